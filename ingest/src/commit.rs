@@ -96,7 +96,7 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
         state.hear(now);
     }
     committed.sequence = log.sequence();
-    wal.ring(log.pending_bytes());
+    wal.submit(&mut log);
     drop(log);
     drop(committer);
     committed
@@ -144,7 +144,7 @@ pub(crate) fn commit_late(core: &Core, batch: &WriteBatch, committed: &mut Commi
     }
     step.late(late, &mut committer, &mut log, committed);
     committed.sequence = log.sequence();
-    wal.ring(log.pending_bytes());
+    wal.submit(&mut log);
 }
 
 /// One commit under way.

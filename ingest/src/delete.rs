@@ -46,7 +46,7 @@ pub(crate) fn in_head(core: &Core, deletion: &Deletion) -> Option<(u64, u64)> {
     log.prepare();
     log.record(RecordKind::Tombstones, durable, |out| deletion.encode(out));
     let series = apply(core, deletion);
-    wal.ring(log.pending_bytes());
+    wal.submit(&mut log);
     Some((series, log.sequence()))
 }
 

@@ -1,6 +1,6 @@
 //! The near end of the WAL: records are encoded here, in memory, in the order in which they count.
 //!
-//! The commit owns it through one lock. What was encoded waits in parts until the writer takes it.
+//! The commit owns it through one lock. What was encoded waits in parts until the commit hands it over.
 
 use super::{
     floats::{FloatsEncoder, FloatsScratch},
@@ -69,7 +69,7 @@ impl Log {
         self.epoch
     }
 
-    /// Bytes that the writer has not taken yet.
+    /// Bytes that were not taken yet.
     pub(crate) fn pending_bytes(&self) -> usize {
         self.pending_bytes
     }
@@ -158,10 +158,15 @@ impl Log {
     }
 
     /// Gives a buffer back for use again.
-    pub(crate) fn recycle(&mut self, mut buffer: Vec<u8>) {
-        if self.spare.capacity() < buffer.capacity() && buffer.capacity() <= SPARE_BYTES_MAX {
-            buffer.clear();
-            self.spare = buffer;
-        }
+    pub(crate) fn recycle(&mut self, buffer: Vec<u8>) {
+        keep_larger(&mut self.spare, buffer);
+    }
+}
+
+/// Makes a buffer the spare one, empty, if it is larger than that and not too large.
+pub(super) fn keep_larger(spare: &mut Vec<u8>, mut buffer: Vec<u8>) {
+    if spare.capacity() < buffer.capacity() && buffer.capacity() <= SPARE_BYTES_MAX {
+        buffer.clear();
+        *spare = buffer;
     }
 }

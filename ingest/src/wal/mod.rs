@@ -1,14 +1,15 @@
 //! The write-ahead log: what was accepted is here before anybody hears of it.
 //!
-//! Two ends. Commits encode records in memory through [`Wal::log`]; one background task takes what has gathered, writes
-//! it with one sync, and releases everybody who waited for it in [`Wal::wait`] (group commit). The format is our own; `WAL.md`
-//! draws it.
+//! Two ends. Commits encode records in memory through [`Wal::log`] and [submit](Wal::submit) them; one background task takes what
+//! has gathered, writes it with one sync, and releases everybody who waited for it in [`Wal::wait`] (group commit). The format is our own;
+//! `WAL.md` draws it.
 
 pub(crate) mod floats;
 pub(crate) mod format;
 pub(crate) mod histograms;
 pub(crate) mod late;
 pub(crate) mod log;
+mod outbox;
 pub(crate) mod parity;
 pub(crate) mod payload;
 pub(crate) mod reader;
@@ -21,6 +22,7 @@ use crate::{metrics::Metrics, settings::SyncPolicy};
 use futures::future::{self, Either};
 use log::Log;
 use model::env::{Clock, Env};
+use outbox::Outbox;
 use std::{
     sync::{
         Arc,
@@ -28,7 +30,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use writer::{SegmentInfo, Writer};
 
 /// Pause before the first try to resume after a failure; it doubles up to [`RESUME_PAUSE_MAX`].
@@ -52,17 +54,38 @@ struct Status {
     ended: bool,
 }
 
+impl Status {
+    /// What is told to who waits for a record; `None` while that is open.
+    fn answer(&self, sequence: u64) -> Option<Result<(), Arc<str>>> {
+        if self.acknowledged >= sequence {
+            return Some(Ok(()));
+        }
+        let ended = || self.ended.then(|| "the ingester is shutting down".into());
+        self.failure.clone().or_else(ended).map(Err)
+    }
+}
+
+/// A push that waits for a record.
+struct Waiter {
+    sequence: u64,
+    answer: oneshot::Sender<Result<(), Arc<str>>>,
+}
+
 /// The WAL of one data folder.
 pub(crate) struct Wal {
     log: Mutex<Log>,
+    outbox: Mutex<Outbox>,
     policy: SyncPolicy,
     /// The last record that is on the disk for certain.
     durable: AtomicU64,
-    /// Bytes taken from the log that the disk does not have for certain.
+    /// Bytes taken from the outbox that the disk does not have for certain.
     unsettled_bytes: AtomicUsize,
-    /// Bytes in the log, for who must not wait for its lock.
+    /// Bytes in the outbox, for who must not wait for its lock.
     pending_bytes: AtomicUsize,
     status: watch::Sender<Status>,
+    /// Each is woken once, with its answer. If they watched the status, every sync would also wake those who wait for the next one, and
+    /// each of these would take the processor from the writer.
+    waiters: Mutex<Vec<Waiter>>,
     /// Bytes written since the start, told in steps of [`GROWTH_STEP`].
     written_bytes: watch::Sender<u64>,
     /// Rings when there is something to write.
@@ -77,7 +100,7 @@ pub(crate) struct Wal {
 impl Wal {
     /// A WAL that goes on behind what replay found; records up to `durable` are on the disk.
     pub(crate) fn new(
-        log: Log,
+        mut log: Log,
         writer: Writer,
         segments: Vec<SegmentInfo>,
         durable: u64,
@@ -89,13 +112,18 @@ impl Wal {
             acknowledged: durable,
             ..Status::default()
         };
+        // The first segment is begun before anything is committed.
+        let mut outbox = Outbox::default();
+        outbox.fill(&mut log);
         Arc::new(Self {
             log: Mutex::new(log),
+            outbox: Mutex::new(outbox),
             policy,
             durable: AtomicU64::new(durable),
             pending_bytes: AtomicUsize::new(0),
             unsettled_bytes: AtomicUsize::new(0),
             status: watch::Sender::new(status),
+            waiters: Mutex::default(),
             written_bytes: watch::Sender::new(0),
             bell: Notify::new(),
             closing: AtomicBool::new(false),
@@ -115,12 +143,28 @@ impl Wal {
         self.durable.load(Ordering::Acquire)
     }
 
-    /// Tells the writer that so many bytes wait in the log.
-    pub(crate) fn ring(&self, pending_bytes: usize) {
-        if pending_bytes > 0 {
-            self.pending_bytes.store(pending_bytes, Ordering::Relaxed);
-            self.bell.notify_one();
+    /// Gives the writer the records in the log, if there are any. Whoever encoded some does so before the log is let go.
+    pub(crate) fn submit(&self, log: &mut Log) {
+        if log.pending_bytes() > 0 {
+            self.fill_outbox(log);
         }
+    }
+
+    fn fill_outbox(&self, log: &mut Log) {
+        let mut outbox = self.outbox.lock();
+        outbox.fill(log);
+        self.pending_bytes.store(outbox.bytes(), Ordering::Relaxed);
+        drop(outbox);
+        self.bell.notify_one();
+    }
+
+    /// Moves what was submitted to the writer; tells whether that has anything that is not safe.
+    fn empty_outbox(&self) -> bool {
+        let (mut writer, mut outbox) = (self.writer.lock(), self.outbox.lock());
+        writer.add(outbox.take());
+        self.unsettled_bytes.store(writer.unsettled_bytes(), Ordering::Relaxed);
+        self.pending_bytes.store(0, Ordering::Relaxed);
+        writer.is_dirty()
     }
 
     /// Why nothing can be acknowledged at the moment.
@@ -140,15 +184,34 @@ impl Wal {
 
     /// Completes when everything up to record `sequence` may be acknowledged; with an error when the WAL fails before.
     pub(crate) async fn wait(&self, sequence: u64) -> Result<(), Arc<str>> {
-        let mut status = self.status.subscribe();
-        let reached = |status: &Status| status.acknowledged >= sequence || status.failure.is_some() || status.ended;
-        match status.wait_for(reached).await {
-            Ok(status) if status.acknowledged >= sequence => Ok(()),
-            Ok(status) => Err(status
-                .failure
-                .clone()
-                .unwrap_or_else(|| "the ingester is shutting down".into())),
-            Err(_) => Err("the ingester is gone".into()),
+        let answered = {
+            // Looked at under the lock, so that no change comes between the look and the place in the list.
+            let mut waiters = self.waiters.lock();
+            if let Some(answer) = self.status.borrow().answer(sequence) {
+                return answer;
+            }
+            if waiters.len() == waiters.capacity() {
+                // While a disk hangs, senders give up and come again.
+                waiters.retain(|waiter| !waiter.answer.is_closed());
+            }
+            let (answer, answered) = oneshot::channel();
+            waiters.push(Waiter { sequence, answer });
+            answered
+        };
+        answered.await.unwrap_or_else(|_| Err("the ingester is gone".into()))
+    }
+
+    /// Changes the status, and answers those who waited for that, in the order in which they came.
+    fn publish(&self, change: impl FnOnce(&mut Status)) {
+        self.status.send_modify(change);
+        let status = self.status.borrow().clone();
+        let is_due = |waiter: &mut Waiter| status.answer(waiter.sequence).is_some();
+        let due: Vec<Waiter> = self.waiters.lock().extract_if(.., is_due).collect();
+        for waiter in due {
+            if let Some(answer) = status.answer(waiter.sequence) {
+                // Its sender may have given up.
+                let _ = waiter.answer.send(answer);
+            }
         }
     }
 
@@ -195,9 +258,9 @@ impl Wal {
         let first_sequence = {
             let mut log = self.log.lock();
             log.roll();
+            self.fill_outbox(&mut log);
             log.sequence() + 1
         };
-        self.bell.notify_one();
         let mut status = self.status.subscribe();
         loop {
             // The status changes behind the list of segments, so nothing is missed in between.
@@ -257,7 +320,7 @@ impl Wal {
                 self.idle(&env, last_sync).await;
             }
         }
-        self.status.send_modify(|status| status.ended = true);
+        self.publish(|status| status.ended = true);
     }
 
     fn is_sync_due(&self, since: Duration) -> bool {
@@ -293,22 +356,15 @@ impl Wal {
 
     /// Writes what has gathered; tells whether there was anything.
     async fn step(self: &Arc<Self>, env: &Env, sync: bool) -> bool {
-        let parts = self.log.lock().take();
-        self.pending_bytes.store(0, Ordering::Relaxed);
         let retrying = self.status.borrow().failure.is_some();
-        {
-            let mut writer = self.writer.lock();
-            writer.add(parts);
-            self.unsettled_bytes.store(writer.unsettled_bytes(), Ordering::Relaxed);
-            if !writer.is_dirty() && !retrying {
-                return false;
-            }
+        if !self.empty_outbox() && !retrying {
+            return false;
         }
         let (wal, clock) = (Arc::clone(self), Arc::clone(&env.clock));
         let work = move || wal.write_what_comes(sync, &*clock);
         env.spawn.blocking("wal", Box::new(work)).await;
         // With an interval, parts that wait for their sync are no reason to spin.
-        self.policy == SyncPolicy::EveryWrite || self.log.lock().pending_bytes() > 0
+        self.policy == SyncPolicy::EveryWrite || self.pending_bytes.load(Ordering::Relaxed) > 0
     }
 
     /// The blocking part of a step. While it wrote, others have committed and wait for the next write; going back to the task for it,
@@ -323,18 +379,13 @@ impl Wal {
             if self.policy != SyncPolicy::EveryWrite || self.status.borrow().failure.is_some() {
                 return;
             }
-            let parts = self.log.lock().take();
-            if parts.is_empty() {
+            if !self.empty_outbox() {
                 return;
             }
-            self.pending_bytes.store(0, Ordering::Relaxed);
-            let mut writer = self.writer.lock();
-            writer.add(parts);
-            self.unsettled_bytes.store(writer.unsettled_bytes(), Ordering::Relaxed);
         }
     }
 
-    /// Writes what was taken from the log.
+    /// Writes what was taken from the outbox.
     fn write(&self, sync: bool) {
         let mut writer = self.writer.lock();
         let (progress, result) = writer.step(sync);
@@ -365,15 +416,15 @@ impl Wal {
         };
         let failure: Option<Arc<str>> = result.err().map(|error| self.tell_failure(&error));
         self.metrics.wal_healthy.set(i64::from(failure.is_none()));
-        self.status.send_modify(|status| {
+        self.publish(|status| {
             if status.failure.is_some() && failure.is_none() {
                 tracing::info!("the write-ahead log is writable again");
             }
             status.failure = failure;
             status.acknowledged = status.acknowledged.max(acknowledged.unwrap_or(0));
         });
-        let mut log = self.log.lock();
-        progress.buffers.into_iter().for_each(|buffer| log.recycle(buffer));
+        let mut outbox = self.outbox.lock();
+        progress.buffers.into_iter().for_each(|buffer| outbox.recycle(buffer));
     }
 
     fn tell_failure(&self, error: &std::io::Error) -> Arc<str> {
@@ -403,62 +454,4 @@ fn note_changed(segments: &mut Vec<SegmentInfo>, changed: impl IntoIterator<Item
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use futures::executor::block_on;
-    use model::env::{Fs as _, memory::MemoryFs};
-    use prometheus_client::registry::Registry;
-    use std::{path::Path, sync::mpsc, thread};
-
-    #[test]
-    fn a_segment_that_ended_counts_with_its_full_size() {
-        let policy = SyncPolicy::EveryWrite;
-        let fs = MemoryFs::new();
-        fs.create_dir(Path::new("/wal")).unwrap();
-        let mut writer = Writer::new(Arc::new(fs), Path::new("/wal"), 1, 0, policy);
-        let mut segments = Vec::new();
-        for (sequence, fresh, bytes) in [(1, true, 100), (2, false, 1000), (3, true, 10)] {
-            writer.add(vec![log::Part {
-                fresh,
-                first_sequence: sequence,
-                last_sequence: sequence,
-                bytes: vec![1; bytes],
-            }]);
-            writer.step(true).1.unwrap();
-            note_changed(&mut segments, writer.take_changed());
-        }
-        let sizes = segments.iter().map(|segment| (segment.number, segment.bytes));
-        assert_eq!(sizes.collect::<Vec<_>>(), [(1, 1140), (2, 40)]);
-        // The first one is retired.
-        segments.remove(0);
-        let first = SegmentInfo {
-            number: 1,
-            ..segments[0]
-        };
-        note_changed(&mut segments, vec![first]);
-        assert_eq!(segments.len(), 1);
-    }
-
-    #[test]
-    #[expect(clippy::disallowed_methods, reason = "two real threads must meet")]
-    fn a_segment_that_comes_between_two_looks_is_noticed() {
-        let policy = SyncPolicy::EveryWrite;
-        let writer = Writer::new(Arc::new(MemoryFs::new()), Path::new("/wal"), 1, 0, policy);
-        let metrics = Arc::new(Metrics::new(&mut Registry::default()));
-        let wal = Wal::new(Log::new(0, 1000), writer, Vec::new(), 0, policy, metrics);
-        let (tell, told) = mpsc::channel();
-        wal.status.send_modify(|_| {
-            // Whoever waits cannot read the status now, and so stands in front of it.
-            let rolling = Arc::clone(&wal);
-            thread::spawn(move || tell.send(block_on(rolling.roll())));
-            thread::sleep(Duration::from_millis(50));
-            wal.segments.lock().push(SegmentInfo {
-                number: 1,
-                first_sequence: 1,
-                continues: false,
-                bytes: 0,
-            });
-        });
-        assert_eq!(told.recv_timeout(Duration::from_secs(10)), Ok(Ok(1)));
-    }
-}
+mod tests;
