@@ -252,7 +252,8 @@ impl<'a> Rebuild<'a> {
         for (index, ((number, labels), &hash)) in series.iter().zip(&hashes).enumerate() {
             if index.is_multiple_of(FETCHED) {
                 let near = hashes[index..].iter().take(FETCHED);
-                self.core.head.index.read().fetch(near.copied());
+                let index = self.core.head.index.read();
+                near.for_each(|hash| index.fetch(*hash));
             }
             if self.slots.knows(*number) {
                 continue;

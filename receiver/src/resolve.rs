@@ -9,7 +9,6 @@
 //! old one is forgotten. What is used moves back into the young half. The same happens every half an hour, so that the memory of series that
 //! nobody sends any more comes back.
 
-mod index;
 mod key;
 mod table;
 mod tables;

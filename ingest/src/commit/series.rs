@@ -3,7 +3,7 @@
 use super::{Columns, Committed, NOT_TAKEN, Step, TOO_MANY};
 use crate::{
     core::Committer,
-    head::{postings::NewSeries, shard::FETCHED},
+    head::postings::NewSeries,
     wal::{format::RecordKind, log::Log, payload::SymbolsEncoder},
 };
 use model::{
@@ -52,15 +52,13 @@ impl Step<'_> {
                 SeriesId::New(labels) => Some((position, index.hash(self.tenant, labels), labels)),
                 SeriesId::Known(_) => None,
             });
-        let mut missing: Vec<Missing<'_>> = by_labels.collect();
-        for near in missing.chunks(FETCHED) {
-            index.fetch(near.iter().map(|(_, hash, _)| *hash));
-            for &(position, hash, labels) in near {
-                if let Some(slot) = index.find_hashed(hash, self.tenant, labels) {
-                    resolved[position] = slot;
-                    let series_ref = self.core.series_ref(slot, index.number(slot));
-                    committed.outcome.refs.push((position as u32, series_ref));
-                }
+        // The place of each is on its way while the next ones are hashed.
+        let mut missing: Vec<Missing<'_>> = by_labels.inspect(|(_, hash, _)| index.fetch(*hash)).collect();
+        for &(position, hash, labels) in &missing {
+            if let Some(slot) = index.find_hashed(hash, self.tenant, labels) {
+                resolved[position] = slot;
+                let series_ref = self.core.series_ref(slot, index.number(slot));
+                committed.outcome.refs.push((position as u32, series_ref));
             }
         }
         missing.retain(|(position, ..)| resolved[*position] == NOT_TAKEN);

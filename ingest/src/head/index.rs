@@ -6,14 +6,15 @@
 use super::{
     pages::Pages,
     postings::{NewSeries, Postings},
-    symbols::{Symbols, spread},
+    symbols::Symbols,
 };
 use crate::codec::{Cursor, put_uvarint};
-use hashbrown::{HashMap, HashTable};
+use hashbrown::HashMap;
 use model::{
     label::{Labels, LabelsBuilder},
     matcher::Matcher,
     near::prefetch,
+    slots::SlotTable,
     tenant::Tenant,
 };
 use rayon::iter::{IndexedParallelIterator as _, IntoParallelRefMutIterator as _, ParallelIterator as _};
@@ -38,13 +39,9 @@ struct Record {
 
 const _: () = assert!(size_of::<Record>() == 32, "two records share a cache line");
 
-/// A series in the identity table.
-#[derive(Debug, Clone, Copy)]
-struct Identity {
-    slot: u32,
-    /// Half of the hash of tenant and labels. A table that grows asks for it; in the records it would have to be fetched from all over the
-    /// memory, a twentieth of what a new series cost.
-    hash: u32,
+/// The part of the identity table in which a series with this hash is. There it is known by the lower half.
+fn stripe(hash: u64) -> usize {
+    (hash >> 32) as usize % STRIPES
 }
 
 /// A tenant of the head.
@@ -61,7 +58,7 @@ pub(crate) struct Index {
     tenants: Vec<TenantIndex>,
     by_name: HashMap<Tenant, u32>,
     /// Series by hash.
-    identities: Vec<HashTable<Identity>>,
+    identities: Vec<SlotTable>,
     records: Pages<Record>,
     free: Vec<u32>,
     /// Counts dropped series; ids that were found before may name other series once it has changed.
@@ -86,7 +83,7 @@ impl Index {
             symbols: Symbols::new(seed),
             tenants: Vec::new(),
             by_name: HashMap::new(),
-            identities: (0..STRIPES).map(|_| HashTable::new()).collect(),
+            identities: (0..STRIPES).map(|_| SlotTable::default()).collect(),
             records: Pages::new(),
             free: Vec::new(),
             dropped: 0,
@@ -179,20 +176,14 @@ impl Index {
         self.find_hashed(self.hash(tenant, labels), tenant, labels)
     }
 
-    /// Reads where series with these hashes would be noted, so that looking them up one after the other does not wait for each: a loop so
-    /// short waits for many at once.
-    pub(crate) fn fetch(&self, hashes: impl Iterator<Item = u64>) {
-        let first = |hash: u64| self.identities[(hash >> 58) as usize].find(spread(hash as u32), |_| true);
-        // Nothing is done with what is read; the processor does not know.
-        std::hint::black_box(hashes.fold(0, |sum, hash| sum ^ first(hash).map_or(0, |series| series.slot)));
+    /// Has fetched where a series with this hash would be noted, so that looking many up one after the other does not wait for each.
+    pub(crate) fn fetch(&self, hash: u64) {
+        self.identities[stripe(hash)].prefetch(hash as u32);
     }
 
     /// The slot of a series with its [`Self::hash`].
     pub(crate) fn find_hashed(&self, hash: u64, tenant: u32, labels: &Labels) -> Option<u32> {
-        let half = hash as u32;
-        let is_it = |series: &Identity| series.hash == half && self.is_series(series.slot, tenant, labels);
-        let found = self.identities[(hash >> 58) as usize].find(spread(half), is_it);
-        found.map(|series| series.slot)
+        self.identities[stripe(hash)].find(hash as u32, |slot| self.is_series(slot, tenant, labels))
     }
 
     fn is_series(&self, slot: u32, tenant: u32, labels: &Labels) -> bool {
@@ -258,9 +249,7 @@ impl Index {
             tenant,
         };
         self.records.set(slot as usize, record);
-        let half = hash as u32;
-        let stripe = &mut self.identities[(hash >> 58) as usize];
-        stripe.insert_unique(spread(half), Identity { slot, hash: half }, |other| spread(other.hash));
+        self.identities[stripe(hash)].add(hash as u32, slot);
         slot
     }
 
@@ -301,10 +290,7 @@ impl Index {
         let Some(labels) = self.labels(slot) else { return };
         let tenant = self.records[slot as usize].tenant;
         let hash = self.hash(tenant, &labels);
-        let stripe = &mut self.identities[(hash >> 58) as usize];
-        if let Ok(entry) = stripe.find_entry(spread(hash as u32), |other| other.slot == slot) {
-            entry.remove();
-        }
+        self.identities[stripe(hash)].remove(hash as u32, slot);
         let record = std::mem::take(&mut self.records[slot as usize]);
         self.tenants[tenant as usize].postings.remove(slot, record.pairs());
         self.before = Labels::empty();
@@ -328,11 +314,7 @@ impl Index {
         // Made of runs that are in order, which this sort only joins.
         self.free.sort_by(|a, b| b.cmp(a));
         self.records.release(|record| record.number == 0);
-        for stripe in &mut self.identities {
-            if stripe.capacity() > 4 * stripe.len() {
-                stripe.shrink_to(2 * stripe.len(), |series| spread(series.hash));
-            }
-        }
+        self.identities.iter_mut().for_each(SlotTable::shrink);
         self.symbols.shrink();
     }
 
@@ -422,7 +404,7 @@ impl Index {
     /// Bytes of memory, allocator overhead and posting lists apart.
     pub(crate) fn memory(&self) -> usize {
         let labels: usize = self.records.iter().map(|(_, record)| record.labels.len()).sum();
-        let identities: usize = self.identities.iter().map(|stripe| stripe.capacity() * 9).sum();
+        let identities: usize = self.identities.iter().map(SlotTable::memory).sum();
         self.symbols.memory() + self.records.capacity() * size_of::<Record>() + labels + identities
     }
 }

@@ -3,10 +3,12 @@
 //! Most label values belong to very few series, a few to nearly all. A posting list therefore has three sizes: up to three ids in
 //! place, a sorted vector, a compressed bitmap.
 
+mod end;
 mod many;
 
 pub(crate) use many::NewSeries;
 
+use end::End;
 use hashbrown::HashMap;
 use model::matcher::{MatchOp, Matcher};
 use roaring::{MultiOps, RoaringBitmap};
@@ -24,7 +26,7 @@ const SORTED_MAX: usize = 64;
 pub(super) enum Posting {
     Few { len: u8, ids: [u32; 3] },
     Sorted(Box<Vec<u32>>),
-    Many(Box<RoaringBitmap>),
+    Many(Box<RoaringBitmap>, End),
 }
 
 const _: () = assert!(
@@ -46,9 +48,14 @@ impl Posting {
             _ => {
                 let ids = || sorted.iter().copied();
                 let bitmap = RoaringBitmap::from_sorted_iter(ids());
-                Self::Many(Box::new(bitmap.unwrap_or_else(|_| ids().collect())))
+                Self::many(bitmap.unwrap_or_else(|_| ids().collect()))
             }
         }
+    }
+
+    fn many(bitmap: RoaringBitmap) -> Self {
+        let end = End::of(&bitmap);
+        Self::Many(Box::new(bitmap), end)
     }
 
     fn empty() -> Self {
@@ -71,7 +78,7 @@ impl Posting {
             Self::Sorted(sorted) if sorted.len() >= SORTED_MAX => {
                 let mut bitmap: RoaringBitmap = sorted.iter().copied().collect();
                 bitmap.insert(id);
-                *self = Self::Many(Box::new(bitmap));
+                *self = Self::many(bitmap);
             }
             Self::Sorted(sorted) => {
                 if sorted.last() < Some(&id) {
@@ -80,9 +87,7 @@ impl Posting {
                     sorted.insert(place, id);
                 }
             }
-            Self::Many(bitmap) => {
-                bitmap.insert(id);
-            }
+            Self::Many(bitmap, end) => end.add(bitmap, id, id),
         }
     }
 
@@ -99,7 +104,7 @@ impl Posting {
                     sorted.remove(place);
                 }
             }
-            Self::Many(bitmap) => {
+            Self::Many(bitmap, _) => {
                 bitmap.remove(id);
             }
         }
@@ -109,7 +114,7 @@ impl Posting {
         match self {
             Self::Few { len, .. } => u64::from(*len),
             Self::Sorted(sorted) => sorted.len() as u64,
-            Self::Many(bitmap) => bitmap.len(),
+            Self::Many(bitmap, _) => bitmap.len(),
         }
     }
 
@@ -118,7 +123,7 @@ impl Posting {
         match self {
             Self::Few { len, ids: few } => few[..usize::from(*len)].iter().any(|&id| ids.contains(id)),
             Self::Sorted(sorted) => sorted.iter().any(|&id| ids.contains(id)),
-            Self::Many(bitmap) => !bitmap.is_disjoint(ids),
+            Self::Many(bitmap, _) => !bitmap.is_disjoint(ids),
         }
     }
 }
@@ -313,7 +318,7 @@ impl NameIndex {
             match posting {
                 Posting::Few { len, ids } => few.extend_from_slice(&ids[..usize::from(*len)]),
                 Posting::Sorted(sorted) => few.extend_from_slice(sorted),
-                Posting::Many(bitmap) => many.push(&**bitmap),
+                Posting::Many(bitmap, _) => many.push(&**bitmap),
             }
         }
         few.sort_unstable();

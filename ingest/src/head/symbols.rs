@@ -15,7 +15,7 @@ struct Symbol {
 const _: () = assert!(size_of::<Symbol>() == 24, "the hash fills a hole");
 
 /// Spreads half a hash over what a table looks at.
-pub(super) fn spread(hash: u32) -> u64 {
+fn spread(hash: u32) -> u64 {
     u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 

@@ -21,5 +21,6 @@ pub mod push;
 pub mod select;
 pub mod admin;
 pub mod near;
+pub mod slots;
 pub mod processor;
 pub mod env;

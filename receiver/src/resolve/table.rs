@@ -8,8 +8,8 @@
 //! keys and has them looked up together ([`RouteReader::find_lost`]). Each look-up waits for two places in memory, one of the index and
 //! the slot. Those of many keys are fetched before, place by place ([`Half::fetch`]), so that the waits happen at the same time.
 
-use super::{Key, index::Index};
-use model::{near::prefetch, push::SeriesRef};
+use super::Key;
+use model::{near::prefetch, push::SeriesRef, slots::SlotTable};
 use parking_lot::{RwLock, RwLockReadGuard};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -31,27 +31,34 @@ struct Slot {
 
 const _: () = assert!(size_of::<Slot>() == 32, "two slots share a cache line");
 
+/// By which the index knows a key.
+#[inline]
+fn hash(key: Key) -> u32 {
+    (key.spread() >> 32) as u32
+}
+
 /// One generation of routes.
 #[derive(Default)]
 pub(crate) struct Half {
     slots: Vec<Slot>,
-    index: Index,
+    index: SlotTable,
 }
 
 impl Half {
     fn find(&self, key: Key) -> Option<SlotNumber> {
-        self.index.find(key, |number| self.slots[number as usize].key == key)
+        self.index
+            .find(hash(key), |number| self.slots[number as usize].key == key)
     }
 
     /// Has fetched what the look-ups of some keys will read: first the index for all of them, then the slots. Gives for each the number
     /// of the slot that is it most likely.
     #[inline(never)]
     fn fetch(&self, keys: impl Iterator<Item = Key> + Clone) -> [SlotNumber; FETCHED_MAX] {
-        keys.clone().for_each(|key| self.index.prepare(key));
+        keys.clone().for_each(|key| self.index.prefetch(hash(key)));
         let mut numbers = [NO_SLOT; FETCHED_MAX];
         for (number, key) in numbers.iter_mut().zip(keys) {
             // The first one whose hash looks right, without looking at its slot.
-            *number = self.index.find(key, |_| true).unwrap_or(NO_SLOT);
+            *number = self.index.find(hash(key), |_| true).unwrap_or(NO_SLOT);
             if let Some(slot) = self.slots.get(*number as usize) {
                 prefetch(slot);
             }
@@ -75,7 +82,7 @@ impl Half {
             next: AtomicU32::new(number.wrapping_add(1)),
             labels_end: AtomicU32::new(0),
         });
-        self.index.add(key, number);
+        self.index.add(hash(key), number);
         true
     }
 }

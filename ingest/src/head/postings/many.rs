@@ -4,7 +4,7 @@
 //! stays from series to series is looked up once and takes all of them as one range. Series by series it was two look-ups and two
 //! insertions for each label, half of what a new series cost.
 
-use super::{Posting, Postings, SORTED_MAX};
+use super::{Posting, Postings, SORTED_MAX, end::add_range};
 use roaring::RoaringBitmap;
 use std::ops::Range;
 
@@ -163,8 +163,8 @@ impl Postings {
 impl Posting {
     fn insert_range(&mut self, first: u32, last: u32) {
         let count = (last - first) as usize + 1;
-        if let Self::Many(bitmap) = self {
-            return add_range(bitmap, first, last);
+        if let Self::Many(bitmap, end) = self {
+            return end.add(bitmap, first, last);
         }
         if self.len() as usize + count <= SORTED_MAX {
             return (first..=last).for_each(|id| self.insert(id));
@@ -172,30 +172,10 @@ impl Posting {
         let mut bitmap: RoaringBitmap = match self {
             Self::Few { len, ids } => ids[..usize::from(*len)].iter().copied().collect(),
             Self::Sorted(sorted) => sorted.iter().copied().collect(),
-            Self::Many(_) => RoaringBitmap::new(),
+            Self::Many(..) => RoaringBitmap::new(),
         };
         add_range(&mut bitmap, first, last);
-        *self = Self::Many(Box::new(bitmap));
-    }
-}
-
-/// Ids whose upper bits are the same share a container of a bitmap.
-const CONTAINER_IDS: u32 = 1 << 16;
-
-/// Adds a range of ids. A container that begins with a range would be one of runs for ever, which take far more memory than bits when
-/// single ids come later; so each begins with a single one.
-fn add_range(bitmap: &mut RoaringBitmap, first: u32, last: u32) {
-    let mut first = first;
-    loop {
-        let end = last.min(first | (CONTAINER_IDS - 1));
-        bitmap.insert(first);
-        if first < end {
-            bitmap.insert_range(first + 1..=end);
-        }
-        if end == last {
-            return;
-        }
-        first = end + 1;
+        *self = Self::many(bitmap);
     }
 }
 
