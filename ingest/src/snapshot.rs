@@ -7,17 +7,22 @@ use crate::{
     cut::{self, Job},
     ranks::Ranks,
 };
-use model::{env::Fs, tenant::Tenant, time::TimeRange};
+use model::{
+    env::{File as _, Fs},
+    tenant::Tenant,
+    time::TimeRange,
+};
 use std::{
     io,
     path::{Path, PathBuf},
 };
+use storage::paced::Paced;
 
 /// Folder of the snapshots in the data folder.
 const SNAPSHOTS_DIR: &str = "snapshots";
 
 /// Bytes copied at once.
-const STEP_BYTES: usize = 1 << 20;
+const STEP_BYTES: usize = 256 << 10;
 
 /// Makes a snapshot of a tenant and gives the name of its folder.
 pub(crate) fn snapshot(core: &Core, tenant: &Tenant, skip_head: bool) -> Result<String, String> {
@@ -77,7 +82,7 @@ fn copy_folder(fs: &dyn Fs, from: &Path, to: &Path) -> io::Result<()> {
             continue;
         }
         let bytes = fs.map(&source)?;
-        let mut file = fs.create(&target)?;
+        let mut file = Paced::new(fs.create(&target)?);
         for step in bytes.chunks(STEP_BYTES) {
             file.append(step)?;
         }
