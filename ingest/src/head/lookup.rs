@@ -38,7 +38,10 @@ pub(crate) struct Found {
 impl Selection {
     /// Slots that may satisfy the matchers, ascending.
     pub(crate) fn candidates(&self) -> Vec<u32> {
-        self.slots.iter().collect()
+        let mut slots = Vec::with_capacity(self.slots.len() as usize);
+        // Not `collect`, which finds its place in the bitmap anew for each.
+        self.slots.iter().for_each(|slot| slots.push(slot));
+        slots
     }
 
     /// Whether a candidate is a series that satisfies the matchers.

@@ -8,7 +8,11 @@
 //! compared each time, and a chunk that is not as it was written comes back empty, which nobody takes for a chunk.
 
 use bytes::Bytes;
-use model::{near::prefetch, select::Chunk, time::Timestamp};
+use model::{
+    near::{prefetch, prefetch_all},
+    select::Chunk,
+    time::{TimeRange, Timestamp},
+};
 use std::{cell::Cell, collections::VecDeque, ops::Range};
 use storage::{block::SummedChunk, chunk::checksum};
 
@@ -37,6 +41,11 @@ impl Sealed {
     /// Timestamp of the last sample.
     pub(crate) fn max_time(&self) -> Timestamp {
         self.min_time.wrapping_add(i64::from(self.span))
+    }
+
+    /// Whether the time from its first to its last sample overlaps `range`.
+    pub(crate) fn reaches(&self, range: TimeRange) -> bool {
+        range.overlaps(TimeRange::new(self.min_time, self.max_time()))
     }
 
     /// Bytes of its data.
@@ -210,6 +219,18 @@ impl SealedChunks {
         let bytes = piece.map(|piece| piece.full.as_ref().map_or(&piece.filling[..], |full| full));
         let end = bytes.and_then(|bytes| bytes.get(chunk.range().end));
         end.inspect(|end| prefetch(*end));
+    }
+
+    /// Has all of a chunk fetched if it lies in a file: it is compared with its checksum when it is asked for.
+    pub(crate) fn prefetch_in_file(&self, chunk: &Sealed) {
+        let full = self
+            .piece(chunk.piece)
+            .filter(|piece| piece.in_file)
+            .and_then(|piece| piece.full.as_ref());
+        let data = chunk.range();
+        if let Some(bytes) = full.and_then(|full| full.get(data.start..data.end + CHECKSUM_BYTES)) {
+            prefetch_all(bytes);
+        }
     }
 
     fn piece(&self, number: u32) -> Option<&Piece> {

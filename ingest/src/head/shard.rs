@@ -5,6 +5,7 @@
 
 mod delete;
 mod known;
+mod read;
 mod window;
 
 pub(crate) use known::{Lookup, is_same_histogram};
@@ -14,7 +15,6 @@ use super::{
     late::{LateSamples, LateValue},
     sealed::{ChunkInfo, Sealed, SealedChunks},
 };
-use bytes::Bytes;
 use model::{
     histogram::Histogram,
     near::prefetch,
@@ -26,7 +26,7 @@ use std::{
     collections::{HashMap, HashSet},
     sync::{Arc, atomic::AtomicUsize},
 };
-use storage::chunk::{ChunkError, Chunks, ENCODING_XOR, HistogramChunk};
+use storage::chunk::{ChunkError, ENCODING_XOR, HistogramChunk};
 
 /// Series of a shard.
 pub(crate) const SHARD_SLOTS: usize = 4096;
@@ -311,19 +311,6 @@ impl Shard {
         }
     }
 
-    /// The same, if there is one that reaches into `range`.
-    pub(crate) fn copy_open_in(&self, place: usize, range: TimeRange, out: &mut Vec<u8>) {
-        if self.open_in(place, range).is_some() {
-            self.copy_open(place, out);
-        }
-    }
-
-    /// The open chunk of a series if it reaches into `range`.
-    fn open_in(&self, place: usize, range: TimeRange) -> Option<ChunkInfo> {
-        let reaches = |info: &ChunkInfo| range.overlaps(TimeRange::new(info.min_time, info.max_time));
-        self.open_chunk(place).filter(reaches)
-    }
-
     /// Adds a complete chunk that is newer than all there are; the newest sample stays what it is.
     pub(crate) fn add_sealed(&mut self, place: usize, info: ChunkInfo, data: &[u8]) {
         let sealed = self.sealed.add(info, |out| out.extend_from_slice(data));
@@ -363,59 +350,6 @@ impl Shard {
     /// Appends chunks of the late samples of a series that are in none of `blocks`.
     pub(crate) fn copy_late(&self, place: usize, blocks: &HashSet<u32>, out: &mut Vec<Chunk>) {
         self.late.copy_chunks(place, TimeRange::ALL, blocks, &self.sealed, out);
-    }
-
-    /// The newest sample of the series when that is a float of its open chunk and lies in `range`.
-    #[inline]
-    pub(crate) fn newest_float(&self, place: usize, range: TimeRange) -> Option<(Timestamp, f64)> {
-        let hot = &self.hot[place];
-        let known = hot.flags == 0 && hot.open_count() > 0 && range.contains(hot.last_at);
-        known.then(|| (hot.last_at, f64::from_bits(hot.last_bits)))
-    }
-
-    /// The part of `range` in which the newest of its samples is, if there are any. Every chunk has a sample where it begins.
-    pub(crate) fn newest_part(&self, place: usize, range: TimeRange) -> TimeRange {
-        let open = self.open_chunk(place).map(|open| open.min_time);
-        let begins = self.cold[place].sealed.iter().map(|chunk| chunk.min_time).chain(open);
-        let last = begins.rev().find(|begin| *begin <= range.max);
-        TimeRange::new(last.map_or(range.min, |last| last.max(range.min)), range.max)
-    }
-
-    /// Whether the series has a sample in `range`, as far as its chunks tell.
-    pub(crate) fn has_samples(&self, place: usize, range: TimeRange) -> bool {
-        let reaches = |chunk: &Sealed| range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time()));
-        self.open_in(place, range).is_some()
-            || self.cold[place].sealed.iter().any(reaches)
-            || self.late.has_samples(place, range)
-    }
-
-    /// Appends the chunks of a series that reach into `range`: those in order ascending, then the late ones. `open` is what
-    /// [`Self::copy_open_in`] gave.
-    pub(crate) fn copy_chunks(&self, place: usize, range: TimeRange, open: Bytes, out: &mut Chunks) {
-        out.reserve_exact(self.cold[place].sealed.len() + 1);
-        for sealed in &self.cold[place].sealed {
-            if range.overlaps(TimeRange::new(sealed.min_time, sealed.max_time())) {
-                out.push(sealed.chunk(&self.sealed));
-            }
-        }
-        if let Some(info) = self.open_in(place, range) {
-            out.push(Chunk {
-                min_time: info.min_time,
-                max_time: info.max_time,
-                encoding: info.encoding,
-                data: open,
-            });
-        }
-        self.late.copy_chunks(place, range, &HashSet::new(), &self.sealed, out);
-    }
-
-    /// All chunks of a series.
-    #[cfg(test)]
-    pub(crate) fn all_chunks(&self, place: usize) -> Chunks {
-        let (mut open, mut chunks) = (Vec::new(), Chunks::new());
-        self.copy_open_in(place, TimeRange::ALL, &mut open);
-        self.copy_chunks(place, TimeRange::ALL, open.into(), &mut chunks);
-        chunks
     }
 
     /// Places of series that hold no samples and got none since `before` gives for their tenant.

@@ -251,26 +251,42 @@ impl Wanted {
             }
             give_way();
             let shard = shard.lock_behind();
-            if !self.labels_only && !self.newest_only {
-                near.iter()
-                    .for_each(|found: &Found| shard.prefetch_chunks(place(found.slot)));
-            }
-            let open = self.copy_open(&shard, &near, &mut scratch);
-            for (found, open) in near.drain(..).zip(open) {
-                let identity = found.identity;
-                if let Some(series) = self.series(&shard, found, open) {
-                    take(identity, series);
+            near.retain(|found: &Found| shard.series(place(found.slot), found.number).is_some());
+            let ranges = self.fetch(&shard, &near);
+            let open = copy_open(&shard, &near, &ranges, &mut scratch);
+            for ((found, range), open) in near.drain(..).zip(&ranges).zip(open) {
+                if let Some(samples) = self.samples(&shard, place(found.slot), *range, open) {
+                    take(
+                        found.identity,
+                        Series {
+                            labels: found.labels,
+                            samples,
+                        },
+                    );
                 }
             }
         }
     }
 
-    /// When the samples were taken that are needed of a series.
-    fn range(&self, shard: &Shard, place: usize) -> TimeRange {
-        match self.newest_only {
-            true => shard.newest_part(place, self.range),
-            false => self.range,
+    /// Tells for some series of which time their chunks are needed, if any are, and has them fetched: the lists of all series first, then
+    /// what those point to, so that the waits for memory happen at the same time.
+    fn fetch(&self, shard: &Shard, near: &[Found]) -> [Option<TimeRange>; FETCHED] {
+        let mut ranges = [None; FETCHED];
+        let places = near.iter().map(|found| place(found.slot));
+        for (place, range) in places.clone().zip(&mut ranges) {
+            if !self.labels_only && self.newest(shard, place).is_none() {
+                shard.prefetch_in(place, self.range);
+                *range = Some(self.range);
+            }
         }
+        for (place, range) in places.zip(&mut ranges) {
+            let Some(range) = range else { continue };
+            if self.newest_only {
+                *range = shard.newest_part(place, *range);
+            }
+            shard.prefetch_spilled(place, *range);
+        }
+        ranges
     }
 
     /// The newest sample of a series, if no other is asked for.
@@ -278,42 +294,41 @@ impl Wanted {
         shard.newest_float(place, self.range).filter(|_| self.newest_only)
     }
 
-    /// The open chunks of some series, put together in `scratch`. They lie in one piece of memory, which costs less than one for each.
-    fn copy_open(&self, shard: &Shard, near: &[Found], scratch: &mut Vec<u8>) -> impl Iterator<Item = Bytes> + use<> {
-        scratch.clear();
-        let mut ends = [0; FETCHED];
-        for (found, end) in near.iter().zip(&mut ends).filter(|_| !self.labels_only) {
-            let place = place(found.slot);
-            if shard.series(place, found.number).is_some() && self.newest(shard, place).is_none() {
-                shard.copy_open_in(place, self.range(shard, place), scratch);
-            }
-            *end = scratch.len();
+    /// The samples of a series: its chunks in `needed`, of which `open` is the open one. `None` when it has none in the range.
+    fn samples(&self, shard: &Shard, place: usize, needed: Option<TimeRange>, open: Bytes) -> Option<Box<dyn Samples>> {
+        if let Some((at, value)) = self.newest(shard, place) {
+            return Some(Box::new(Newest { at, value }));
         }
-        let (all, mut begin) = (Bytes::copy_from_slice(scratch), 0);
-        let slice = move |end| all.slice(std::mem::replace(&mut begin, end)..end);
-        ends.into_iter().take(near.len()).map(slice)
+        if !shard.has_samples(place, self.range) {
+            return None;
+        }
+        let mut chunks = Chunks::new();
+        if let Some(needed) = needed {
+            shard.copy_chunks(place, needed, open, &mut chunks);
+        }
+        Some(Box::new(ChunkSamples::new(chunks, Arc::clone(&self.origin))))
     }
+}
 
-    /// The series with its samples, of which `open` has those in the open chunk; `None` when it has none in the range, or is gone.
-    fn series(&self, shard: &Shard, found: Found, open: Bytes) -> Option<Series> {
-        let place = place(found.slot);
-        shard.series(place, found.number)?;
-        let samples: Box<dyn Samples> = match self.newest(shard, place) {
-            Some((at, value)) => Box::new(Newest { at, value }),
-            None if !shard.has_samples(place, self.range) => return None,
-            None => {
-                let mut chunks = Chunks::new();
-                if !self.labels_only {
-                    shard.copy_chunks(place, self.range(shard, place), open, &mut chunks);
-                }
-                Box::new(ChunkSamples::new(chunks, Arc::clone(&self.origin)))
-            }
-        };
-        Some(Series {
-            labels: found.labels,
-            samples,
-        })
+/// The open chunks of some series that reach into their ranges, put together in `scratch`. They lie in one piece of memory, which costs
+/// less than one for each.
+fn copy_open(
+    shard: &Shard,
+    near: &[Found],
+    ranges: &[Option<TimeRange>],
+    scratch: &mut Vec<u8>,
+) -> impl Iterator<Item = Bytes> + use<> {
+    scratch.clear();
+    let mut ends = [0; FETCHED];
+    for ((found, range), end) in near.iter().zip(ranges).zip(&mut ends) {
+        if let Some(range) = range {
+            shard.copy_open_in(place(found.slot), *range, scratch);
+        }
+        *end = scratch.len();
     }
+    let (all, mut begin) = (Bytes::copy_from_slice(scratch), 0);
+    let slice = move |end| all.slice(std::mem::replace(&mut begin, end)..end);
+    ends.into_iter().take(near.len()).map(slice)
 }
 
 /// The newest sample of a series.

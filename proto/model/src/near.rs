@@ -19,3 +19,16 @@ pub fn prefetch<T: ?Sized>(place: &T) {
     #[cfg(not(target_arch = "x86_64"))]
     let _ = place;
 }
+
+/// Bytes of a cache line.
+const LINE_BYTES: usize = 64;
+
+/// The same for all lines of a short list.
+#[inline]
+pub fn prefetch_all<T>(items: &[T]) {
+    items
+        .iter()
+        .step_by((LINE_BYTES / size_of::<T>()).max(1))
+        .for_each(prefetch);
+    items.last().into_iter().for_each(prefetch);
+}

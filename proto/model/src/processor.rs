@@ -26,6 +26,21 @@ pub fn give_way() {
     }
 }
 
+/// So many calls of [`give_way_at_times`] share a look at the clock.
+const CALLS_PER_LOOK: u32 = 32;
+
+/// [`give_way`] for loops whose steps take microseconds or less, such as one for each series: a look at the clock would cost as much.
+#[inline]
+pub fn give_way_at_times() {
+    thread_local! {
+        static CALLS: Cell<u32> = const { Cell::new(0) };
+    }
+    CALLS.set(CALLS.get().wrapping_add(1));
+    if CALLS.get().is_multiple_of(CALLS_PER_LOOK) {
+        give_way();
+    }
+}
+
 /// Runs `work` as it is compiled for this processor: once more for all that have AVX2 and the bit instructions that came with it. What
 /// `work` calls is compiled so where it is inlined, so mark it and the closure `#[inline(always)]`. The results are the same.
 ///

@@ -40,7 +40,7 @@ use crate::{
 use model::{
     histogram::{Histogram, ResetHint},
     label::Labels,
-    processor::{give_way, on_this},
+    processor::{give_way_at_times, on_this},
     sample::{STALE_NAN_BITS, SampleBuffer, is_stale},
     select::Series,
     time::TimeRange,
@@ -59,6 +59,13 @@ pub(crate) struct Selected {
     pub(crate) range: TimeRange,
     /// Whether count and sum of histograms are enough.
     pub(crate) stats_only: bool,
+}
+
+impl Drop for Selected {
+    /// To free a hundred thousand series takes ten milliseconds.
+    fn drop(&mut self) {
+        self.series.drain(..).for_each(|_| give_way_at_times());
+    }
 }
 
 impl Selected {
@@ -222,7 +229,6 @@ impl Evaluator<'_> {
     ) -> Result<Vec<R>, QueryError> {
         let shared = &self.shared;
         let run = |scratch: &mut Scratch, part: &[T]| {
-            give_way();
             let result = shared.cancel.check().and_then(|()| work(shared, part, scratch));
             let [queryable, read] = std::mem::take(&mut scratch.counted);
             shared.counts.add(queryable, read);
@@ -385,7 +391,7 @@ fn retain<T>(items: &mut Vec<T>, keep: &[bool]) {
 /// Whether all series have the same name, type and unit.
 pub(crate) fn is_one_metric(series: &[Series]) -> bool {
     let same = |pair: &[Series]| column::metadata(&pair[0].labels).eq(column::metadata(&pair[1].labels));
-    series.windows(2).all(same)
+    series.windows(2).inspect(|_| give_way_at_times()).all(same)
 }
 
 /// The metric name of a series, or the empty string.

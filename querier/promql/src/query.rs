@@ -1,7 +1,7 @@
 //! What a query is, how it may end, and how it is stopped: the nouns of [`crate::engine`].
 
 use crate::{ast::ParserOptions, value::Value};
-use model::{select::SelectError, time::Timestamp};
+use model::{processor::give_way, select::SelectError, time::Timestamp};
 use std::{
     any::Any,
     sync::{
@@ -298,8 +298,9 @@ impl Cancel {
         self.canceled.store(true, Ordering::Relaxed);
     }
 
-    /// Fails when the evaluation should stop.
+    /// Fails when the evaluation should stop. Where it could stop it can also wait, so others are offered the processor here.
     pub fn check(&self) -> Result<(), QueryError> {
+        give_way();
         if self.canceled.load(Ordering::Relaxed) {
             return Err(QueryError::Canceled("expression evaluation".into()));
         }

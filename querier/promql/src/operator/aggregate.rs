@@ -22,7 +22,7 @@ use crate::{
     plan::{Aggregate, Grid, Instant, Kind, Yield},
     query::QueryError,
 };
-use model::{label::Labels, select::Series};
+use model::{label::Labels, processor::give_way_at_times, select::Series};
 
 /// Series that are evaluated before they are accumulated. Waking threads for few cells costs more than the cells, and many cells leave
 /// the caches before they are accumulated.
@@ -194,7 +194,7 @@ impl Evaluator<'_> {
 /// Whether groups are the same with and without the names of the series, which differ by other labels.
 fn names_do_not_matter<'l>(aggregate: &Aggregate, labels: impl Iterator<Item = &'l Labels> + Clone) -> bool {
     let by_name = !aggregate.without && aggregate.grouping.iter().any(|name| is_metadata(name));
-    let pairs = labels.clone().zip(labels.skip(1));
+    let pairs = labels.clone().zip(labels.skip(1)).inspect(|_| give_way_at_times());
     !by_name && pairs.into_iter().all(|(one, other)| metadata(one).eq(metadata(other)))
 }
 
@@ -291,6 +291,7 @@ impl<'a> Accumulation<'a> {
     /// Adds what a thread made of some series.
     fn join(&mut self, mut part: Part, notes: &mut Annotations) -> Result<(), QueryError> {
         for (place, share) in part.take_shares() {
+            give_way_at_times();
             match (share, &mut self.groups[place].total) {
                 (Share::Series(cells), _) => self.total(place)?.add_floats(&cells),
                 (Share::Several(several), Some(total)) => total.join(&several),
@@ -327,6 +328,7 @@ impl<'a> Accumulation<'a> {
             ..
         } = self;
         let column = |(labels, group): (Labels, Group)| {
+            give_way_at_times();
             let cells = group.total?.finish(&mut |note| notes.add(note, span));
             (!cells.is_empty()).then_some(Column {
                 labels,

@@ -17,7 +17,9 @@ use crate::{
     value::{MatrixSeries, Point, Value, VectorSample},
 };
 use hashbrown::HashSet;
-use model::{histogram::Histogram, label::Labels, sample::HistogramSample, time::Timestamp};
+use model::{
+    histogram::Histogram, label::Labels, processor::give_way_at_times, sample::HistogramSample, time::Timestamp,
+};
 use std::sync::Arc;
 
 type TimedHistogram = (Timestamp, Arc<Histogram>);
@@ -124,6 +126,7 @@ fn range(matrix: Matrix, grid: Grid) -> Result<Value, QueryError> {
     let mut series: Vec<MatrixSeries> = columns
         .into_iter()
         .map(|column| {
+            give_way_at_times();
             let mut series = MatrixSeries {
                 labels: column.labels,
                 ..MatrixSeries::default()

@@ -3,7 +3,7 @@
 use crate::operator::column::{Column, is_metadata};
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
-use model::label::Labels;
+use model::{label::Labels, processor::give_way_at_times};
 use smallvec::SmallVec;
 use std::hash::{BuildHasher, Hasher};
 
@@ -80,6 +80,7 @@ impl<'a> GroupFinder<'a> {
             }
             return 0;
         }
+        give_way_at_times();
         let own = || labels.iter().filter(|(name, _)| names_group(grouping, without, name));
         let mut hasher = self.hashing.build_hasher();
         for (name, value) in own() {
