@@ -65,6 +65,13 @@ pub struct Row {
     pub load: (f64, f64),
 }
 
+impl Row {
+    /// CPU seconds per million samples until the last acknowledgement.
+    pub fn cpu_per_million(&self) -> f64 {
+        self.user_per_million + self.system_per_million
+    }
+}
+
 /// What a server did with what it had when it was started again.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub struct Kept {
@@ -382,9 +389,7 @@ pub fn table(rows: &[Row]) -> String {
         .map(str::to_owned)
         .to_vec(),
     ];
-    let first = rows
-        .first()
-        .map_or(f64::NAN, |row| row.user_per_million + row.system_per_million);
+    let first = rows.first().map_or(f64::NAN, Row::cpu_per_million);
     for row in rows {
         let Outcome {
             samples,
@@ -392,7 +397,7 @@ pub fn table(rows: &[Row]) -> String {
             ack_ms,
             ..
         } = &row.outcome;
-        let cpu = row.user_per_million + row.system_per_million;
+        let cpu = row.cpu_per_million();
         let kept = |text: fn(&Kept) -> String| row.kept.as_ref().map_or("–".to_owned(), text);
         cells.push(vec![
             row.server.clone(),
@@ -474,6 +479,7 @@ pub(crate) mod tests {
                     p99: 5.0,
                     max: 20.0,
                 },
+                later_ack_ms: None,
                 errors: Default::default(),
                 first_refusal: None,
                 message_bytes: 1,

@@ -1,6 +1,8 @@
 //! BENCHMARKS.md: what the suite measured, as tables, with what a reader needs to repeat and to doubt it.
 
 use crate::{
+    mixed::Mixed,
+    outcome::Latency,
     questions::QUESTIONS,
     suite::{Measured, PARTS},
 };
@@ -33,6 +35,8 @@ it is told not to answer from its cache of results.
 - **The population** is harder to compress than many real ones (an eighth of the values is noise). Bytes per sample compare within \
 this page only.
 - Prometheus gets fewer scrapes, as the tables say. That is in its disfavour where new series count: they are spread over fewer samples.
+- **Waiting times on a virtual machine** have the host in them. Its disk can stand still for a tenth of a second, for instance while memory \
+that some process freed is reported to it. Only Narthex and the floor wait for the disk before they answer.
 - Everything runs on loopback, without TLS, with servers at their defaults.";
 
 /// The whole file.
@@ -53,15 +57,15 @@ pub fn benchmarks(date: &str, measured: &[Measured]) -> String {
     text + &format!("\n## What is not comparable\n\n{DOUBTS}\n")
 }
 
-/// A heading, a sentence, and a table with a line for each of the `measured` that `line` makes one of; nothing without lines.
-fn section(
+/// A heading, a sentence, and a table with the lines that `lines` makes of each of the `measured`; nothing without lines.
+fn section<L: IntoIterator<Item = Vec<String>>>(
     title: &str,
     note: &str,
     head: &[&str],
     measured: &[Measured],
-    line: impl Fn(&Measured) -> Option<Vec<String>>,
+    lines: impl Fn(&Measured) -> L,
 ) -> String {
-    let lines: Vec<Vec<String>> = measured.iter().filter_map(line).collect();
+    let lines: Vec<Vec<String>> = measured.iter().flat_map(lines).collect();
     if lines.is_empty() {
         return String::new();
     }
@@ -102,7 +106,11 @@ fn ingest(measured: &[Measured]) -> String {
         |one| {
             let row = &one.row;
             let first = measured.iter().find(|other| other.part.name == one.part.name)?;
-            let others: Vec<String> = one.others.iter().map(|cpu| format!("{cpu:.3}")).collect();
+            let others: Vec<String> = one
+                .others
+                .iter()
+                .map(|row| format!("{:.3}", row.cpu_per_million()))
+                .collect();
             Some(vec![
                 one.part.name.to_owned(),
                 row.server.clone(),
@@ -125,16 +133,32 @@ fn ingest(measured: &[Measured]) -> String {
 fn acknowledgements(measured: &[Measured]) -> String {
     section(
         "Acknowledgements at saturation",
-        "Milliseconds from when a request was sent. The generator sends as fast as answers come.",
-        &["load", "server", "p50", "p99", "slowest"],
+        "Milliseconds from when a request was sent. The generator sends as fast as answers come. In loads this short the first scrape, in \
+         which every series is new, can be more than a hundredth of all requests and so decide the 99th percentile: it is told with and \
+         without that scrape.",
+        &[
+            "load",
+            "server",
+            "p50",
+            "p99",
+            "p99, other rounds",
+            "p99 after the first scrape",
+            "slowest",
+        ],
         measured,
         |one| {
             let acks = &one.row.outcome.ack_ms;
+            let others = one.others.iter().map(|row| format!("{:.1}", row.outcome.ack_ms.p99));
             Some(vec![
                 one.part.name.to_owned(),
                 one.row.server.clone(),
                 format!("{:.1}", acks.p50),
                 format!("{:.1}", acks.p99),
+                others.collect::<Vec<_>>().join(", "),
+                one.row
+                    .outcome
+                    .later_ack_ms
+                    .map_or("–".to_owned(), |acks| format!("{:.1}", acks.p99)),
                 format!("{:.1}", acks.max),
             ])
         },
@@ -260,37 +284,45 @@ fn together(measured: &[Measured]) -> String {
         "Samples at half of what the server took before, and 10 questions a second, each in turn: 99th percentiles in milliseconds, \
          alone and together, each in five turns, one after the other. *Usual* is the turn in the middle by that figure: a disk that stops \
          for a tenth of a second decides all turns together, wherever it happens to fall. Then, and the slowest, of \
-         acknowledgements while everything is brought into the lasting format.",
+         acknowledgements while everything is brought into the lasting format. Every round has a line.",
         &[
             "load",
             "server",
             "samples/s",
             "ack alone",
             "ack together",
+            "×",
             "usual alone",
             "usual together",
             "answer alone",
             "answer together",
+            "×",
             "ack, flush",
             "slowest, flush",
         ],
         measured,
         |one| {
-            let mixed = one.row.mixed?;
             let ms = |figure: f64| format!("{figure:.1}");
-            Some(vec![
-                one.part.name.to_owned(),
-                one.row.server.clone(),
-                thousands(mixed.rate),
-                ms(mixed.acks_alone.p99),
-                ms(mixed.acks_together.p99),
-                ms(mixed.acks_usual[0]),
-                ms(mixed.acks_usual[1]),
-                ms(mixed.answers_alone.p99),
-                ms(mixed.answers_together.p99),
-                ms(mixed.acks_through_flush.p99),
-                ms(mixed.acks_through_flush.max),
-            ])
+            let times = |together: Latency, alone: Latency| format!("**{:.2}**", together.p99 / alone.p99);
+            let line = |mixed: Mixed| {
+                vec![
+                    one.part.name.to_owned(),
+                    one.row.server.clone(),
+                    thousands(mixed.rate),
+                    ms(mixed.acks_alone.p99),
+                    ms(mixed.acks_together.p99),
+                    times(mixed.acks_together, mixed.acks_alone),
+                    ms(mixed.acks_usual[0]),
+                    ms(mixed.acks_usual[1]),
+                    ms(mixed.answers_alone.p99),
+                    ms(mixed.answers_together.p99),
+                    times(mixed.answers_together, mixed.answers_alone),
+                    ms(mixed.acks_through_flush.p99),
+                    ms(mixed.acks_through_flush.max),
+                ]
+            };
+            let rounds = std::iter::once(&one.row).chain(&one.others);
+            rounds.filter_map(|row| row.mixed).map(line).collect::<Vec<_>>()
         },
     )
 }
@@ -359,7 +391,7 @@ mod tests {
             scrapes: part.scrapes,
             series_ever: part.series as u64,
             row: row(server, cpu),
-            others: vec![cpu + 1.0],
+            others: vec![row(server, cpu + 1.0)],
         }
     }
 
@@ -390,5 +422,31 @@ mod tests {
             let first = columns.next().unwrap();
             assert!(columns.all(|count| count == first), "{table}");
         }
+    }
+
+    #[test]
+    fn every_round_of_reading_while_writing_is_told() {
+        let ms = |p99| Latency {
+            p50: 1.0,
+            p99,
+            max: 99.0,
+        };
+        let mixed = |together| Mixed {
+            rate: 100.0,
+            acks_alone: ms(4.0),
+            acks_together: ms(together),
+            acks_usual: [3.0, 3.0],
+            acks_through_flush: ms(9.0),
+            answers_alone: ms(50.0),
+            answers_together: ms(75.0),
+        };
+        let mut measured = one(8, "narthex 1", 0.25);
+        (measured.row.mixed, measured.others[0].mixed) = (Some(mixed(5.0)), Some(mixed(40.0)));
+        let text = together(&[measured]);
+        assert!(
+            text.contains("| 4.0 | 5.0 | **1.25** | 3.0 | 3.0 | 50.0 | 75.0 | **1.50** |"),
+            "{text}"
+        );
+        assert!(text.contains("| 4.0 | 40.0 | **10.00** |"), "{text}");
     }
 }

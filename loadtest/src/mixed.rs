@@ -28,6 +28,9 @@ pub const QUESTIONS_PER_SECOND: f64 = 10.0;
 /// else count in one of them only. An odd number, so that one is in the middle.
 const TURNS: usize = 5;
 
+/// The rest before the first turn is as long as a part, and so long at most.
+const REST_MAX: Duration = Duration::from_secs(30);
+
 /// How far back the load before ends: what is written here comes after it, and must neither lie in the future nor be too old.
 const ROOM_MS: i64 = 3_600_000;
 
@@ -99,6 +102,9 @@ pub fn mixed(
         mut answers_alone,
         mut answers_together,
     ] = [(); 4].map(|()| Vec::with_capacity(TURNS));
+    // What the server before this one left, memory and files, holds up the disk of a virtual machine for up to half a minute. That would
+    // always fall into the first turn, which is one without questions, and flatter the others.
+    thread::sleep(time.min(REST_MAX));
     for _ in 0..TURNS {
         let (acks, ()) = write_beside(&part(turn_scrapes), fleet, &stop, || ())?;
         acks_alone.push(acks);

@@ -19,6 +19,8 @@ pub struct Outcome {
     pub seconds: f64,
     /// Milliseconds from when a request was due until its acknowledgement.
     pub ack_ms: Latency,
+    /// The same without the first scrape, in which every series is new; `None` when there was no other.
+    pub later_ack_ms: Option<Latency>,
     /// Answers other than 2xx, by status, and failed connections.
     pub errors: BTreeMap<String, u64>,
     /// Text of the first refusal.
@@ -59,6 +61,8 @@ pub(crate) struct Tally {
     pub(crate) unknown: u64,
     /// Microseconds.
     pub(crate) acks: Histogram<u64>,
+    /// Those of them that came after the first scrape.
+    pub(crate) later_acks: Histogram<u64>,
     pub(crate) errors: BTreeMap<String, u64>,
     pub(crate) first_refusal: Option<String>,
     pub(crate) message_bytes: u64,
@@ -72,6 +76,7 @@ impl Tally {
             refused: 0,
             unknown: 0,
             acks: Histogram::new(3).expect("three digits are a valid precision"),
+            later_acks: Histogram::new(3).expect("three digits are a valid precision"),
             errors: BTreeMap::new(),
             first_refusal: None,
             message_bytes: 0,
@@ -84,6 +89,9 @@ impl Tally {
         self.refused += other.refused;
         self.unknown += other.unknown;
         self.acks.add(&other.acks).expect("the histograms grow as needed");
+        self.later_acks
+            .add(&other.later_acks)
+            .expect("the histograms grow as needed");
         for (error, count) in other.errors {
             *self.errors.entry(error).or_default() += count;
         }
@@ -104,6 +112,7 @@ impl Tally {
             requests: self.acks.len(),
             seconds: elapsed.as_secs_f64(),
             ack_ms: Latency::of(&self.acks),
+            later_ack_ms: (!self.later_acks.is_empty()).then(|| Latency::of(&self.later_acks)),
             errors: self.errors,
             first_refusal: self.first_refusal,
             message_bytes: self.message_bytes,

@@ -141,8 +141,8 @@ pub struct Measured {
     pub series_ever: u64,
     /// What it did in the round in which its samples took least CPU time.
     pub row: Row,
-    /// CPU seconds per million samples in the other rounds.
-    pub others: Vec<f64>,
+    /// What it did in the other rounds.
+    pub others: Vec<Row>,
 }
 
 impl Part {
@@ -244,7 +244,7 @@ pub fn run(
 impl Measured {
     /// CPU seconds per million samples until the last acknowledgement.
     pub fn cpu_per_million(&self) -> f64 {
-        self.row.user_per_million + self.row.system_per_million
+        self.row.cpu_per_million()
     }
 
     /// CPU microseconds for each new series, its samples included.
@@ -260,7 +260,7 @@ impl Measured {
         } else {
             (other, self)
         };
-        best.others.push(worse.cpu_per_million());
+        best.others.push(worse.row);
         best.others.append(&mut worse.others);
         best
     }

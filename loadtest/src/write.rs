@@ -5,6 +5,7 @@
 //! growing pauses, as the remote write protocol asks. Whoever needs to know the fate of each sample gives an
 //! [`Observer`].
 
+mod bodies;
 mod lane;
 
 use crate::{
@@ -227,7 +228,7 @@ impl<'a, W: Workload> Writing<'a, W> {
     /// memory that is free; then each is made when it is due.
     pub fn make_ahead(&mut self) -> anyhow::Result<bool> {
         let samples = self.lanes.iter().map(Lane::samples).sum::<u64>();
-        if samples * SAMPLE_BYTES > available_memory()? / 2 {
+        if samples * SAMPLE_BYTES > (available_memory()? + bodies::spare_bytes()) / 2 {
             return Ok(false);
         }
         thread::scope(|scope| {

@@ -1,6 +1,6 @@
 //! One connection: makes the requests for its share of the series, and sends them one after the other.
 
-use super::{Ending, Observer, Order, Part, Plan, Snappy, tenant_name};
+use super::{Ending, Observer, Order, Part, Plan, Snappy, bodies::Bodies, tenant_name};
 use crate::{
     http::Client,
     late::Late,
@@ -10,6 +10,7 @@ use crate::{
     wire::{Body, LabelTable},
 };
 use std::{
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -37,13 +38,14 @@ pub(super) struct Lane<'a, W> {
     encoder: snap::raw::Encoder,
     compressed: Vec<u8>,
     /// Requests that were made ahead, if any are.
-    made: Option<Vec<Made>>,
+    made: Option<(Vec<Made>, Bodies)>,
     tally: Tally,
 }
 
 /// A request that only has to be sent.
 struct Made {
-    body: Vec<u8>,
+    /// Where its body is among those that were made ahead.
+    body: Range<usize>,
     message_bytes: u64,
     samples: u64,
     series: Arc<[usize]>,
@@ -141,18 +143,18 @@ impl<'a, W: Workload> Lane<'a, W> {
     }
 
     pub(super) fn make_ahead(&mut self) {
-        self.made = Some(Vec::new());
+        self.made = Some((Vec::new(), Bodies::new()));
         self.walk();
     }
 
     pub(super) fn run(mut self, started: Instant) -> Tally {
         self.started = started;
-        let Some(made) = self.made.take() else {
+        let Some((made, bodies)) = self.made.take() else {
             self.walk();
             return self.tally;
         };
         for request in made {
-            if !self.send(&request.body, &request) {
+            if !self.send(bodies.get(request.body.clone()), &request) {
                 break;
             }
         }
@@ -187,7 +189,7 @@ impl<'a, W: Workload> Lane<'a, W> {
     }
 
     /// Cuts the members into requests: full ones, none with two tenants.
-    fn batches(&self, members: &[u32]) -> Vec<std::ops::Range<usize>> {
+    fn batches(&self, members: &[u32]) -> Vec<Range<usize>> {
         let per_batch = self.plan.batch / self.plan.samples_each;
         let (mut batches, mut start) = (Vec::new(), 0);
         for end in 1..=members.len() {
@@ -292,7 +294,7 @@ impl<'a, W: Workload> Lane<'a, W> {
             return false;
         }
         let mut request = Made {
-            body: Vec::new(),
+            body: 0..0,
             message_bytes: ready.body.bytes().len() as u64,
             samples: ready.body.samples() as u64,
             series: Arc::clone(&ready.series),
@@ -304,8 +306,8 @@ impl<'a, W: Workload> Lane<'a, W> {
         let compressed = std::mem::take(&mut self.compressed);
         let body = ready.template.as_ref().map_or(&compressed[..], Template::bytes);
         let goes_on = match &mut self.made {
-            Some(made) => {
-                request.body = body.to_vec();
+            Some((made, bodies)) => {
+                request.body = bodies.add(body);
                 made.push(request);
                 !self.stop.load(Ordering::Relaxed)
             }
@@ -338,7 +340,7 @@ impl<'a, W: Workload> Lane<'a, W> {
         if request.regular {
             self.observer.ended(&request.part(), ending);
         }
-        self.tally_ending(ending, request.samples, due);
+        self.tally_ending(ending, request, due);
         true
     }
 
@@ -363,12 +365,19 @@ impl<'a, W: Workload> Lane<'a, W> {
         self.compressed.truncate(length);
     }
 
-    fn tally_ending(&mut self, ending: Ending, samples: u64, due: Instant) {
+    fn tally_ending(&mut self, ending: Ending, request: &Made, due: Instant) {
+        let samples = request.samples;
         match ending {
             Ending::Acknowledged => {
                 self.tally.samples += samples;
                 let waited = due.elapsed().as_micros() as u64;
                 self.tally.acks.record(waited).expect("the histogram grows as needed");
+                if request.first_scrape > 0 {
+                    self.tally
+                        .later_acks
+                        .record(waited)
+                        .expect("the histogram grows as needed");
+                }
             }
             Ending::Refused => self.tally.refused += samples,
             Ending::Unknown => self.tally.unknown += samples,
