@@ -4,7 +4,11 @@
 //! written is freed: an answer is never in memory twice.
 
 use super::json::Json;
-use model::{histogram::Histogram, processor::give_way_at_times, time::Timestamp};
+use model::{
+    histogram::Histogram,
+    processor::{give_way, give_way_at_times},
+    time::Timestamp,
+};
 use promql::format::number::{write_fixed, write_short_timestamp};
 use promql::value::{MatrixSeries, Point, Value, VectorSample};
 use std::{sync::Arc, vec};
@@ -52,7 +56,6 @@ impl ValueWriter {
     pub(super) fn write(&mut self, json: &mut Json) -> bool {
         let end = json.out.len() + PIECE_BYTES;
         while json.out.len() < end {
-            give_way_at_times();
             let more = match &mut self.rest {
                 Rest::Vector(samples) => samples.next().map(|sample| write_sample(json, &sample)),
                 Rest::Matrix(series) => series.next().map(|series| write_series(json, &series)),
@@ -87,6 +90,7 @@ impl ValueWriter {
 }
 
 fn write_sample(json: &mut Json, sample: &VectorSample) {
+    give_way_at_times();
     json.raw("{\"metric\":").labels(&sample.labels);
     match &sample.value {
         Point::Float(value) => {
@@ -102,6 +106,7 @@ fn write_sample(json: &mut Json, sample: &VectorSample) {
 }
 
 fn write_series(json: &mut Json, series: &MatrixSeries) {
+    give_way();
     json.raw("{\"metric\":").labels(&series.labels);
     if !series.floats.is_empty() {
         json.raw(",\"values\":[");
