@@ -236,11 +236,7 @@ fn measure(core: &Core, refs: &[SeriesRef], order: &[u32], steps: std::ops::Rang
         for batch in &batches {
             let committed = commit(core, batch, batch.floats[0].at);
             assert_eq!(committed.written as usize, batch.floats.len());
-            let mut log = core.wal().expect("it is ready").log();
-            for part in log.take() {
-                bytes += part.bytes.len();
-                log.recycle(part.bytes);
-            }
+            bytes += core.wal().expect("it is ready").discard();
             samples += batch.floats.len();
         }
         spent += thread_cpu() - begin;

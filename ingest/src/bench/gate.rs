@@ -73,8 +73,7 @@ fn log() {
 fn counted_commit(core: &Core, batches: &[WriteBatch]) -> u64 {
     let one = |batch: &WriteBatch| {
         let written = commit::commit(core, batch, batch.floats[0].at).written;
-        let mut log = core.wal().expect("it is ready").log();
-        log.take().into_iter().for_each(|part| log.recycle(part.bytes));
+        assert!(core.wal().expect("it is ready").discard() > 0);
         written
     };
     batches.iter().map(one).sum()

@@ -293,7 +293,7 @@ impl Shard {
         })
     }
 
-    /// Has fetched what [`Self::copy_chunks`] will read for the series at a place.
+    /// Has fetched the open chunk of the series at a place, and the list of its complete ones.
     pub(crate) fn prefetch_chunks(&self, place: usize) {
         if let (Some(hot), Some(cold)) = (self.hot.get(place), self.cold.get(place)) {
             cold.sealed.first().inspect(|sealed| prefetch(*sealed));

@@ -158,6 +158,15 @@ impl Wal {
         self.bell.notify_one();
     }
 
+    /// Drops what was submitted and tells its bytes, for measurements without a disk.
+    #[cfg(test)]
+    pub(crate) fn discard(&self) -> usize {
+        let mut outbox = self.outbox.lock();
+        let bytes = outbox.bytes();
+        outbox.take().into_iter().for_each(|part| outbox.recycle(part.bytes));
+        bytes
+    }
+
     /// Moves what was submitted to the writer; tells whether that has anything that is not safe.
     fn empty_outbox(&self) -> bool {
         let (mut writer, mut outbox) = (self.writer.lock(), self.outbox.lock());
