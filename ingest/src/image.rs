@@ -302,9 +302,9 @@ fn write_shard(
     writer: &mut ImageWriter<'_>,
 ) -> io::Result<()> {
     let (live, together): (Vec<(u32, u64)>, usize) = {
-        let mut shard = shard.lock();
+        let shard = shard.lock();
         // What lies in files may have to come from the disk first.
-        let is_in_memory = shard.pieces().in_files().next().is_none();
+        let is_in_memory = !shard.has_spilled();
         let series = (first..).zip(&shard.hot).filter(|(_, hot)| hot.flags & FLAG_FREE == 0);
         let live = series.map(|(slot, hot)| (slot, hot.number)).collect();
         (live, if is_in_memory { TOGETHER } else { 1 })

@@ -279,12 +279,15 @@ impl Wanted {
                 *range = Some(self.range);
             }
         }
+        let has_spilled = shard.has_spilled();
         for (place, range) in places.zip(&mut ranges) {
             let Some(range) = range else { continue };
             if self.newest_only {
                 *range = shard.newest_part(place, *range);
             }
-            shard.prefetch_spilled(place, *range);
+            if has_spilled {
+                shard.prefetch_spilled(place, *range);
+            }
         }
         ranges
     }
@@ -299,12 +302,12 @@ impl Wanted {
         if let Some((at, value)) = self.newest(shard, place) {
             return Some(Box::new(Newest { at, value }));
         }
-        if !shard.has_samples(place, self.range) {
-            return None;
-        }
         let mut chunks = Chunks::new();
         if let Some(needed) = needed {
             shard.copy_chunks(place, needed, open, &mut chunks);
+        }
+        if chunks.is_empty() && !shard.has_samples(place, self.range) {
+            return None;
         }
         Some(Box::new(ChunkSamples::new(chunks, Arc::clone(&self.origin))))
     }

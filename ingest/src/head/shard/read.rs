@@ -59,6 +59,11 @@ impl Shard {
         }
     }
 
+    /// Whether any complete chunks lie in files.
+    pub(crate) fn has_spilled(&self) -> bool {
+        self.sealed.in_files().next().is_some()
+    }
+
     /// Has fetched what [`Self::copy_chunks`] will read of files.
     pub(crate) fn prefetch_spilled(&self, place: usize, range: TimeRange) {
         self.sealed_in(place, range)
