@@ -131,7 +131,7 @@ impl LateSamples {
     /// Whether the series has chunks or samples that reach into `range`.
     pub(crate) fn has_samples(&self, place: usize, range: TimeRange) -> bool {
         self.series.get(&place).is_some_and(|series| {
-            let packed = |sealed: &Sealed| range.overlaps(TimeRange::new(sealed.min_time, sealed.max_time()));
+            let packed = |sealed: &Sealed| sealed.reaches(range);
             series.open.iter().any(|sample| range.contains(sample.at)) || series.sealed.iter().any(packed)
         })
     }
@@ -173,10 +173,7 @@ impl LateSamples {
         out: &mut impl Extend<Chunk>,
     ) {
         let Some(series) = self.series.get(&place) else { return };
-        let reaches = |sealed: &&Sealed| {
-            range.overlaps(TimeRange::new(sealed.min_time, sealed.max_time()))
-                && (sealed.block == 0 || !skip.contains(&sealed.block))
-        };
+        let reaches = |sealed: &&Sealed| sealed.reaches(range) && (sealed.block == 0 || !skip.contains(&sealed.block));
         out.extend(series.sealed.iter().filter(reaches).map(|sealed| sealed.chunk(chunks)));
         let begin = series.open.partition_point(|sample| sample.at < range.min);
         let end = series.open.partition_point(|sample| sample.at <= range.max);
