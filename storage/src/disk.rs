@@ -2,8 +2,10 @@
 //!
 //! The binary hands [`Disk`] to everything that touches local files; simulations hand over something else. Syncs are real ones.
 
+mod file;
 mod removal;
 
+use file::DiskFile;
 use model::env::{Entry, File, Fs, Mapped};
 use rustix::{fs::FlockOperation, io::Errno};
 use std::{
@@ -42,11 +44,7 @@ impl Fs for Disk {
             .create_new(true)
             .open(path)
             .map_err(|error| told(error, "create", path))?;
-        Ok(Box::new(DiskFile {
-            file,
-            end: 0,
-            filled: 0,
-        }))
+        Ok(Box::new(DiskFile::new(file, 0)))
     }
 
     fn open_append(&self, path: &Path) -> io::Result<Box<dyn File>> {
@@ -55,7 +53,7 @@ impl Fs for Disk {
             .open(path)
             .map_err(|error| told(error, "open", path))?;
         let end = file.seek(SeekFrom::End(0))?;
-        Ok(Box::new(DiskFile { file, end, filled: end }))
+        Ok(Box::new(DiskFile::new(file, end)))
     }
 
     #[expect(clippy::disallowed_methods, reason = "this is the implementation of the seam")]
@@ -173,50 +171,8 @@ impl Fs for Disk {
     }
 }
 
-/// An open file.
-struct DiskFile {
-    file: fs::File,
-    /// Where the next append goes.
-    end: u64,
-    /// Up to here there are bytes: those that were appended, then zeros.
-    filled: u64,
-}
-
-/// Written at once when zeros are.
-static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
-
 /// File systems give space in pieces of this size or a multiple.
 const PAGE_BYTES: u64 = 4096;
-
-impl File for DiskFile {
-    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(bytes, self.end)?;
-        self.end += bytes.len() as u64;
-        self.filled = self.filled.max(self.end);
-        Ok(())
-    }
-
-    fn sync(&mut self) -> io::Result<()> {
-        self.file.sync_data()
-    }
-
-    fn fill_ahead(&mut self, len: u64) -> io::Result<()> {
-        // Real zeros: space that is only reserved costs a note in the journal at the first write, just as new space does.
-        let until = (self.end + len).next_multiple_of(PAGE_BYTES);
-        while self.filled < until {
-            let part = (until - self.filled).min(ZEROS.len() as u64);
-            self.file.write_all_at(&ZEROS[..part as usize], self.filled)?;
-            self.filled += part;
-        }
-        Ok(())
-    }
-
-    fn truncate(&mut self, len: u64) -> io::Result<()> {
-        self.file.set_len(len)?;
-        (self.end, self.filled) = (len, len);
-        Ok(())
-    }
-}
 
 /// Bytes of a file that are looked at together.
 const PIECE_BYTES: u64 = 8 << 20;
@@ -321,28 +277,6 @@ mod tests {
         let copied = copy_what_is_there(9000, read(4096)).unwrap();
         let expected = [vec![7; 4096], vec![0; 4096], vec![7; 9000 - 8192]].concat();
         assert!(copied == expected);
-    }
-
-    #[test]
-    fn appends_go_over_the_zeros_ahead() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("a");
-        let mut file = Disk.create(&path).unwrap();
-        file.append(b"one").unwrap();
-        file.fill_ahead(100).unwrap();
-        file.append(b"two").unwrap();
-        file.sync().unwrap();
-        assert_eq!(Disk.size(&path).unwrap(), PAGE_BYTES);
-        let read = Disk.read(&path).unwrap();
-        assert_eq!(&read[..6], b"onetwo");
-        assert!(read[6..].iter().all(|byte| *byte == 0));
-        let long = vec![b'x'; 5000];
-        file.append(&long).unwrap();
-        file.fill_ahead(0).unwrap();
-        assert_eq!(Disk.size(&path).unwrap(), 2 * PAGE_BYTES);
-        file.truncate(7).unwrap();
-        file.append(b"y").unwrap();
-        assert_eq!(Disk.read(&path).unwrap(), b"onetwoxy");
     }
 
     #[test]

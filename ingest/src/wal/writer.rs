@@ -341,12 +341,15 @@ pub(crate) fn put_in_place<T>(
     Ok(written)
 }
 
-/// Creates a file in the place of what an earlier try may have left.
+/// Creates a file in the place of what an earlier try may have left. Like all files of the log, only a start reads it.
 fn create_anew(fs: &dyn Fs, path: &Path) -> io::Result<Box<dyn File>> {
     match fs.remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => fs.create(path),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
     }
+    let mut file = fs.create(path)?;
+    file.keep_out_of_cache();
+    Ok(file)
 }
 
 /// Creates a file of records under its final name only when header and `bytes` are safe, and gives it back for more.

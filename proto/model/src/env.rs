@@ -147,6 +147,10 @@ pub trait File: Send {
         Ok(())
     }
 
+    /// Says that nobody is going to read the file, so that what is synced of it need not stay in the page cache. It can be read all the
+    /// same. An implementation may leave it.
+    fn keep_out_of_cache(&mut self) {}
+
     /// Cuts the file to `len` bytes, zeros ahead included; the next append goes there.
     fn truncate(&mut self, len: u64) -> io::Result<()>;
 }
