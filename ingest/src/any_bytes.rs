@@ -3,6 +3,7 @@
 //! answers, takes samples and cuts.
 
 use crate::{
+    ends::{End, Ends, identity},
     support::*,
     wal::{
         format::{FileKind, RecordHeader, RecordKind, SEGMENT_HEADER_BYTES, SegmentHeader},
@@ -137,7 +138,11 @@ async fn real_records() -> [Vec<(RecordKind, Vec<u8>)>; 2] {
     let ingester = world.open_when_free().await;
     wait_until("there is an image", || !records(&fs, FileKind::Image).is_empty()).await;
     ingester.shutdown().await;
-    [log, records(&fs, FileKind::Image)]
+    let mut image = records(&fs, FileKind::Image);
+    let end = |number| End::new(identity(&tenant, &series(number)), NOW + 500_000, Some(1));
+    let ends = Ends::default().with(vec![end(1), end(2), end(3)], 0);
+    image.extend(ends.encode(&tenant).map(|payload| (RecordKind::ImageEnds, payload)));
+    [log, image]
 }
 
 /// Reads everything of the tenant whose records are damaged. A chunk may hold nonsense, which is an error and nothing worse.
@@ -158,7 +163,7 @@ async fn read(ingester: &crate::Ingester) {
 #[tokio::test(start_paused = true)]
 async fn records_may_hold_anything() {
     let [log, image] = real_records().await;
-    for kind in (1..=7).chain([32, 33]) {
+    for kind in (1..=7).chain(32..=34) {
         let found = log.iter().chain(&image).any(|(found, _)| *found as u8 == kind);
         assert!(found, "no record of kind {kind} is there to be damaged");
     }

@@ -2,6 +2,7 @@
 
 use crate::{
     blocks::{LocalBlocks, TENANT_LABEL},
+    ends::Ends,
     head::{
         Head,
         chunk::Hot,
@@ -98,6 +99,8 @@ pub(crate) struct TenantState {
     /// Newest and oldest timestamp ever taken in this run.
     pub(crate) newest: Timestamp,
     pub(crate) oldest: Timestamp,
+    /// What is left of its series that ended.
+    pub(crate) ends: Ends,
     /// How far behind our clock the tenant lives; see [`TenantState::hear`]. `None` until it was heard in this run.
     behind: Option<i64>,
 }
@@ -147,6 +150,7 @@ impl TenantState {
             partly_cut: BTreeSet::new(),
             newest: i64::MIN,
             oldest: i64::MAX,
+            ends: Ends::default(),
             behind: None,
         }
     }

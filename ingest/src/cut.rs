@@ -10,10 +10,7 @@ mod series;
 use crate::{
     blocks::LocalBlock,
     core::{Core, TenantState, Window, millis, new_ulid},
-    head::{
-        chunk::FLAG_FREE,
-        shard::{SHARD_SLOTS, place, shard_of},
-    },
+    head::shard::{SHARD_SLOTS, place, shard_of},
     ranks::Ranks,
 };
 use model::{
@@ -32,9 +29,6 @@ use ulid::Ulid;
 
 /// However busy a window is, it is cut at the latest so long after it was due.
 const BUSY_MAX: Duration = Duration::from_secs(30 * 60);
-
-/// Series that are dropped under one lock.
-const STEP: usize = 256;
 
 /// A block that was cut.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -386,44 +380,4 @@ pub(crate) fn forget(core: &Core, blocks: &[Arc<LocalBlock>]) {
     blocks
         .iter()
         .for_each(|block| block.change(|state| state.forgotten = true));
-}
-
-/// Drops series that hold no samples and are so old that a late sample would be refused anyway.
-pub(crate) fn drop_idle_series(core: &Core) -> u64 {
-    let now = core.env.clock.now();
-    let oldest: Vec<Timestamp> = {
-        let committer = core.committer.lock();
-        committer
-            .tenants
-            .iter()
-            .map(|tenant| tenant.acceptable(now, &core.settings).min)
-            .collect()
-    };
-    let before = |tenant: u32| oldest.get(tenant as usize).copied().unwrap_or(i64::MIN);
-    let mut dropped = 0;
-    for (number, shard) in core.head.shards().iter().enumerate() {
-        let idle = shard.lock().idle(before);
-        for step in idle.chunks(STEP) {
-            // In small steps, since pushes wait meanwhile.
-            let _commit = core.committer.lock_behind();
-            let (mut index, mut shard) = (core.head.index.write(), shard.lock());
-            // A commit may have come in between.
-            let still_idle = shard.idle(before);
-            for &place in step.iter().filter(|place| still_idle.binary_search(place).is_ok()) {
-                debug_assert!(shard.hot[place].flags & FLAG_FREE == 0);
-                shard.remove(place);
-                index.drop_series((number * SHARD_SLOTS + place) as u32);
-                dropped += 1;
-            }
-        }
-        if !idle.is_empty() {
-            shard.lock().shrink();
-        }
-    }
-    if core.head.index.read().is_sparse() {
-        core.head.index.write().shrink();
-    }
-    core.metrics.series.dec_by(dropped as i64);
-    core.metrics.series_dropped.inc_by(dropped);
-    dropped
 }

@@ -6,6 +6,7 @@
 
 use crate::{
     codec::Damage,
+    ends::{End, decode_ends},
     numbers::Numbers,
     wal::{
         floats::{self, Bases, FloatRuns},
@@ -34,6 +35,8 @@ pub(crate) enum Step {
     Delete(Deletion),
     /// A record of an image: payload with the state of series.
     ImageSeries(Vec<u8>),
+    /// A record of an image: what is left of series that ended.
+    Ends(Tenant, Vec<End>),
     /// So many samples depend on something that is lost.
     Dropped(u64),
     /// The record makes no sense: its sequence number, its size.
@@ -89,6 +92,10 @@ impl Decoder {
             }
             RecordKind::Exemplars => Step::Exemplars(payload::decode_exemplars(payload)?),
             RecordKind::ImageSeries => Step::ImageSeries(payload.to_vec()),
+            RecordKind::ImageEnds => {
+                let (tenant, ends) = decode_ends(payload)?;
+                Step::Ends(tenant, ends)
+            }
             RecordKind::ImageSummary => Step::Nothing,
             RecordKind::OutOfOrder => Step::Late(decode_late(payload)?),
             RecordKind::Tombstones => Step::Delete(Deletion::decode(payload)?),

@@ -4,7 +4,12 @@
 //! and keeps what came behind it. Local blocks get tombstones, which every reader honours; before such a block is uploaded it is
 //! written anew without them ([`crate::rewrite`]). A block that is in the bucket already is out of reach, and the answer says so.
 
-use crate::{blocks::LocalBlock, core::Core, wal::format::RecordKind, wal::tombstones::Deletion};
+use crate::{
+    blocks::LocalBlock,
+    core::{Committer, Core},
+    wal::format::RecordKind,
+    wal::tombstones::Deletion,
+};
 use model::time::TimeRange;
 use roaring::RoaringBitmap;
 use std::collections::HashSet;
@@ -22,7 +27,10 @@ pub(crate) struct InBlocks {
 }
 
 /// Takes samples out of the head; gives the number of series that had some. No series may come or go meanwhile.
-pub(crate) fn apply(core: &Core, deletion: &Deletion) -> u64 {
+pub(crate) fn apply(core: &Core, committer: &mut Committer, deletion: &Deletion) -> u64 {
+    if let Some(tenant) = core.head.index.read().tenant_id(&deletion.tenant) {
+        committer.tenants[tenant as usize].ends.doubt(deletion.range);
+    }
     let mut slots = RoaringBitmap::new();
     for selector in &deletion.selectors {
         slots |= core.head.find(&deletion.tenant, selector).exact(&core.head).0;
@@ -41,11 +49,11 @@ pub(crate) fn apply(core: &Core, deletion: &Deletion) -> u64 {
 pub(crate) fn in_head(core: &Core, deletion: &Deletion) -> Option<(u64, u64)> {
     let wal = core.wal()?;
     let durable = wal.durable();
-    let _commit = core.committer.lock();
+    let mut committer = core.committer.lock();
     let mut log = wal.log();
     log.prepare();
     log.record(RecordKind::Tombstones, durable, |out| deletion.encode(out));
-    let series = apply(core, deletion);
+    let series = apply(core, &mut committer, deletion);
     wal.submit(&mut log);
     Some((series, log.sequence()))
 }

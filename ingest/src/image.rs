@@ -264,6 +264,7 @@ fn fill(core: &Core, number: u64, safe: &[Arc<LocalBlock>], file: &mut dyn File)
         write_shard(core, (position * SHARD_SLOTS) as u32, shard, &marks, &mut writer)?;
     }
     write_extras(core, &mut writer)?;
+    write_ends(core, &mut writer)?;
     Ok(writer.parity)
 }
 
@@ -450,6 +451,17 @@ fn write_extras(core: &Core, writer: &mut ImageWriter<'_>) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+fn write_ends(core: &Core, writer: &mut ImageWriter<'_>) -> io::Result<()> {
+    let committer = core.committer.lock();
+    let tenants = committer.tenants.iter().filter(|state| state.ends.newest().is_some());
+    let all: Vec<_> = tenants
+        .map(|state| (state.tenant.clone(), state.ends.clone()))
+        .collect();
+    drop(committer);
+    let mut payloads = all.iter().flat_map(|(tenant, ends)| ends.encode(tenant));
+    payloads.try_for_each(|payload| writer.record(RecordKind::ImageEnds, &payload))
 }
 
 #[cfg(test)]

@@ -193,7 +193,14 @@ impl Ingester {
 
     /// What the head takes, for all tenants.
     pub fn memory(&self) -> HeadMemory {
-        self.core.head.memory()
+        let mut memory = self.core.head.memory();
+        let committer = self.core.committer.lock();
+        memory.index += committer
+            .tenants
+            .iter()
+            .map(|tenant| tenant.ends.memory())
+            .sum::<usize>();
+        memory
     }
 
     /// How many series of each tenant are in the head.

@@ -8,7 +8,7 @@ use crate::{
     blocks::LocalBlock,
     core::{Core, millis},
     cut::{self, CutBlock, Job},
-    delete, image,
+    delete, idle, image,
     lock::Mutex,
     ranks::Ranks,
     retire,
@@ -375,7 +375,7 @@ impl Maintenance {
                 local.leave_to_bucket(now.saturating_sub(millis(FOUND_WITHIN)));
             }
             cut::forget(&core, &safe);
-            cut::drop_idle_series(&core);
+            idle::drop_idle_series(&core, !safe.is_empty());
             spill::spill(&core);
         })
         .await;

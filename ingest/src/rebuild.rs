@@ -9,10 +9,11 @@ use crate::{
     core::{Committer, Core, TenantState},
     decode::Step,
     delete,
+    ends::identity,
     head::{
         chunk::{FLAG_HISTOGRAM, NEVER},
         extras::StoredExemplar,
-        shard::{FETCHED, place, shard_of},
+        shard::{FETCHED, SHARD_SLOTS, place, shard_of},
     },
     image::ImageSummary,
     late,
@@ -39,7 +40,6 @@ use storage::{
     index::{ChunkRef, Scan},
 };
 use ulid::Ulid;
-use xxhash_rust::xxh3::xxh3_128;
 
 /// Cuts that are learnt one by one: with uneven times there may be half as many as samples, of 24 bytes each.
 const CUTS_MAX: usize = 4_000_000;
@@ -232,9 +232,10 @@ impl<'a> Rebuild<'a> {
             Step::Late(entries) => entries.into_iter().for_each(|entry| self.late(entry)),
             Step::Delete(deletion) => {
                 self.core.head.index.write().list();
-                delete::apply(self.core, &deletion);
+                delete::apply(self.core, &mut self.committer, &deletion);
             }
             Step::ImageSeries(payload) => self.images.push(payload),
+            Step::Ends(tenant, ends) => self.tenant(&tenant).ends.restore(&ends),
             Step::Dropped(samples) => self.rebuilt.dropped += samples,
             Step::Damaged(sequence, bytes, damage) => self.rebuilt.damaged(sequence, bytes, damage),
             Step::Nothing => {}
@@ -380,11 +381,25 @@ impl<'a> Rebuild<'a> {
         for (slot, cuts) in &self.slot_cuts.0 {
             let (mut shard, place) = (self.committer.shards[shard_of(*slot)].lock(), place(*slot));
             let until = cuts.iter().map(|cut| cut.until).max().unwrap_or(NEVER);
-            if shard.hot[place].last_at < until {
-                shard.seal(place);
-                shard.hot[place].last_at = until;
-                // Its bits are in the block only, so it must not be answered from here.
-                shard.hot[place].flags |= FLAG_HISTOGRAM;
+            shard.catch_up(place, until, None);
+        }
+    }
+
+    /// The same for series that came back after their end with nothing newer: the log does not say where they went on from.
+    fn catch_up_with_ends(&mut self) {
+        let Committer { shards, tenants, .. } = &self.committer;
+        let index = self.core.head.index.read();
+        for (number, shard) in shards.iter().enumerate() {
+            let mut shard = shard.lock();
+            for place in 0..shard.hot.len() {
+                let hot = &shard.hot[place];
+                if let Some(TenantState { tenant, ends, .. }) = tenants.get(hot.tenant as usize)
+                    && ends.newest().is_some_and(|newest| hot.last_at < newest)
+                    && let Some(labels) = index.labels((number * SHARD_SLOTS + place) as u32)
+                    && let Some(end) = ends.find(identity(tenant, &labels))
+                {
+                    shard.catch_up(place, end.at, end.bits());
+                }
             }
         }
     }
@@ -392,6 +407,7 @@ impl<'a> Rebuild<'a> {
     /// The head is complete.
     pub(crate) fn finish(mut self) -> Rebuilt {
         self.core.head.index.write().list();
+        self.catch_up_with_ends();
         self.catch_up_with_blocks();
         for tenant in &mut self.committer.tenants {
             // A tenant without blocks was never cut: its oldest samples say how far back it goes.
@@ -428,19 +444,4 @@ fn exactly(local: &LocalBlock, chunks: &[ChunkRef]) -> Result<Vec<Cut>, String> 
     times.extend(samples.histograms.iter().map(|sample| sample.at));
     times.sort_unstable();
     Ok(Cut::exactly(&times))
-}
-
-/// A hash that tells series of all tenants apart.
-fn identity(tenant: &Tenant, labels: &Labels) -> u128 {
-    let mut bytes = Vec::with_capacity(labels.text_len() + 64);
-    let mut put = |text: &str| {
-        bytes.extend_from_slice(&(text.len() as u32).to_le_bytes());
-        bytes.extend_from_slice(text.as_bytes());
-    };
-    put(tenant.as_str());
-    labels.iter().for_each(|(name, value)| {
-        put(name);
-        put(value);
-    });
-    xxh3_128(&bytes)
 }

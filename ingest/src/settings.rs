@@ -113,7 +113,7 @@ pub struct IngestSettings {
     /// How old the first sample of a new series may be, if that is more than the out-of-order window. `None`: two hours before the
     /// oldest two-hour window that is not cut yet, and any age as long as the tenant has no newer samples.
     pub age_max: Option<Duration>,
-    /// How far behind the newest sample of its series a sample may be. Local blocks and idle series are kept for as long, so that
+    /// How far behind the newest sample of its series a sample may be. Local blocks and the ends of series are kept for as long, so that
     /// repetitions are recognised: days of it cost disk.
     pub out_of_order: OutOfOrderWindows,
     /// Memory for samples that came out of order. At half of it their blocks are cut early; beyond, pushes with such samples are

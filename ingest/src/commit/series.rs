@@ -3,7 +3,11 @@
 use super::{Columns, Committed, NOT_TAKEN, Step, TOO_MANY};
 use crate::{
     core::Committer,
-    head::postings::NewSeries,
+    ends::{End, Ends, identity},
+    head::{
+        postings::NewSeries,
+        shard::{place, shard_of},
+    },
     wal::{format::RecordKind, log::Log, payload::SymbolsEncoder},
 };
 use model::{
@@ -33,11 +37,22 @@ impl Step<'_> {
             resolved.resize(self.batch.series.len(), NOT_TAKEN);
             committed.outcome.refs.reserve(new.len());
             let mut created = NewSeries::default();
+            let ends = self.ends_in_reach(committer);
             for part in new.chunks(AT_ONCE) {
                 let missing = self.find(part, &mut resolved, committed);
-                self.create(&missing, &mut resolved, committer, committed, &mut created);
+                let back = ends
+                    .as_ref()
+                    .map_or_else(Vec::new, |ends| self.coming_back(&missing, ends));
+                self.create(&missing, &back, &mut resolved, committer, committed, &mut created);
                 self.settle(&created, committer, log);
                 created.clear();
+                for (position, end) in back {
+                    let slot = resolved[position];
+                    if slot != TOO_MANY {
+                        let mut shard = committer.shards[shard_of(slot)].lock();
+                        shard.catch_up(place(slot), end.at, end.bits());
+                    }
+                }
             }
         }
         committer.resolved = resolved;
@@ -65,10 +80,29 @@ impl Step<'_> {
         missing
     }
 
+    /// The ends of the tenant's series, unless the batch has only floats that are newer, as nearly always. A histogram may turn out to be
+    /// invalid, and leave its series without a sample.
+    fn ends_in_reach(&self, committer: &Committer) -> Option<Ends> {
+        let ends = &committer.tenants[self.tenant as usize].ends;
+        let newest = ends.newest()?;
+        let reaches = self.batch.floats.iter().any(|sample| sample.at <= newest) || !self.batch.histograms.is_empty();
+        reaches.then(|| ends.clone())
+    }
+
+    /// Those of the series that were here before and ended: their positions, in order, and where they go on.
+    fn coming_back(&self, missing: &[Missing<'_>], ends: &Ends) -> Vec<(usize, End)> {
+        let with_end = |&(position, _, labels): &Missing<'_>| {
+            let end = ends.find(identity(&self.batch.tenant, labels))?;
+            (end.at >= self.acceptable.min).then_some((position, end))
+        };
+        missing.iter().filter_map(with_end).collect()
+    }
+
     /// Takes some series into the index under one lock of it.
     fn create(
         &self,
         missing: &[Missing<'_>],
+        back: &[(usize, End)],
         resolved: &mut [u32],
         committer: &mut Committer,
         committed: &mut Committed,
@@ -81,12 +115,14 @@ impl Step<'_> {
         let (limit, limit_of_all) = (settings.tenant_series_max(&self.batch.tenant), settings.series_max());
         let mut index = self.core.head.index.write();
         let count_before = index.tenant_series(self.tenant);
+        // How old their samples may be hangs on their end.
+        let is_back = |position| back.binary_search_by_key(&position, |(position, _)| *position).is_ok();
         for &(position, hash, labels) in missing {
             let count = count_before + created.len() as u64;
             // The batch may name a new series twice.
             let (slot, number) = match index.find_hashed(hash, self.tenant, labels) {
                 Some(slot) => (slot, index.number(slot)),
-                None if !self.has_acceptable(position) => continue,
+                None if !self.has_acceptable(position) && !is_back(position) => continue,
                 None if count >= limit || index.len() as u64 >= limit_of_all => {
                     resolved[position] = TOO_MANY;
                     continue;

@@ -70,6 +70,12 @@ impl Extras {
         }
     }
 
+    /// Whether exemplars of series `number` are kept.
+    pub(crate) fn has_exemplars(&self, tenant: u32, number: u64) -> bool {
+        let extras = self.tenants.get(&tenant);
+        extras.is_some_and(|extras| extras.newest.contains_key(&number))
+    }
+
     /// What is to become of an exemplar of series `number`.
     pub(crate) fn judge(&self, tenant: u32, number: u64, exemplar: &Exemplar) -> Verdict {
         let length: usize = exemplar

@@ -4,6 +4,7 @@
 //! for a long run.
 
 mod delete;
+mod idle;
 mod known;
 mod read;
 mod window;
@@ -352,23 +353,6 @@ impl Shard {
         self.late.copy_chunks(place, TimeRange::ALL, blocks, &self.sealed, out);
     }
 
-    /// Places of series that hold no samples and got none since `before` gives for their tenant.
-    pub(crate) fn idle(&self, before: impl Fn(u32) -> Timestamp) -> Vec<usize> {
-        let is_idle = |(place, (hot, cold)): (usize, (&Hot, &Cold))| {
-            hot.flags & FLAG_FREE == 0
-                && hot.flags & FLAG_OPEN_HISTOGRAMS == 0
-                && hot.open_count() == 0
-                && cold.sealed.is_empty()
-                && hot.last_at < before(hot.tenant)
-                && !self.late.has_any(place)
-        };
-        let series = self.hot.iter().zip(&self.cold).enumerate();
-        series
-            .filter(|series| is_idle(*series))
-            .map(|(place, _)| place)
-            .collect()
-    }
-
     /// Frees the place of a series that [`Self::idle`] named.
     pub(crate) fn remove(&mut self, place: usize) {
         self.late.remove(place, &mut self.sealed);
@@ -505,7 +489,7 @@ mod tests {
         shard.forget(&HashSet::from([8]));
         let rest = shard.all_chunks(5);
         assert_eq!(samples(&rest), expected[479..]);
-        assert_eq!(shard.idle(|_| i64::MAX), Vec::<usize>::new());
+        assert!(shard.idle(|_| i64::MAX).is_empty());
     }
 
     #[test]

@@ -154,6 +154,8 @@ pub(crate) enum RecordKind {
     ImageSummary = 32,
     /// Image only: the state of series and their chunks.
     ImageSeries = 33,
+    /// Image only: the newest samples of series that left the head.
+    ImageEnds = 34,
 }
 
 impl RecordKind {
@@ -168,6 +170,7 @@ impl RecordKind {
             7 => Self::OutOfOrder,
             32 => Self::ImageSummary,
             33 => Self::ImageSeries,
+            34 => Self::ImageEnds,
             _ => return None,
         })
     }

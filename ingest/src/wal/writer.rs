@@ -371,3 +371,29 @@ pub(crate) fn create_segment(
     fs.sync_dir(dir)?;
     Ok(file)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use storage::disk::Disk;
+
+    /// Bytes that this thread had a disk read or write, if the kernel tells.
+    fn moved(name: &str) -> Option<usize> {
+        let text = String::from_utf8(Disk.read(Path::new("/proc/thread-self/io")).ok()?).ok()?;
+        text.lines().find_map(|line| line.strip_prefix(name))?.parse().ok()
+    }
+
+    #[test]
+    fn files_of_the_log_are_read_back_from_the_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, bytes) = (dir.path().join("image"), vec![7; 20 << 20]);
+        let write = |file: &mut dyn File| bytes.chunks(300_000).try_for_each(|piece| file.append(piece));
+        put_in_place(&Disk, &path, write).unwrap();
+        let Some(before) = moved("read_bytes: ").filter(|_| moved("write_bytes: ") >= Some(bytes.len())) else {
+            return eprintln!("SKIPPED: {} is on no disk whose traffic is told", dir.path().display());
+        };
+        assert!(Disk.read(&path).unwrap() == bytes);
+        let read = moved("read_bytes: ").unwrap() - before;
+        assert!(read > bytes.len() / 2, "all but {read} bytes were in the page cache");
+    }
+}

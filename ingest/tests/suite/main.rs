@@ -8,6 +8,7 @@ mod damaged_blocks;
 mod damaged_files;
 mod damaged_log;
 mod delete;
+mod ended;
 mod histograms;
 mod history;
 mod lost_blocks;

@@ -202,7 +202,6 @@ async fn what_many_short_lived_series_took_comes_back() {
         let at = NOW + window * 2 * BLOCK_RANGE_MS;
         world.clock.set(at);
         push(&ingester, &generation(29, at)).await;
-        world.clock.set(at + 3 * BLOCK_RANGE_MS / 2);
         ingester.cut_now().await.unwrap();
         ingester.cut_now().await.unwrap();
         left.push((ingester.stats(&Tenant::default(), 0).series, ingester_memory(&ingester)));

@@ -1,0 +1,189 @@
+//! Series that ended leave the head with their cut, and what comes for them afterwards is judged as if they had stayed.
+
+use crate::support::*;
+use ingest::Ingester;
+use model::{
+    admin::Administer as _,
+    env::memory::MemoryFs,
+    histogram::Histogram,
+    label::Labels,
+    matcher::Matcher,
+    push::{SeriesId, WriteBatch},
+    sample::{Exemplar, FloatSample, HistogramSample},
+    tenant::Tenant,
+    time::{BLOCK_RANGE_MS, TimeRange},
+    verdict::{Reason, Verdict},
+};
+use std::{sync::Arc, time::Duration};
+
+const MINUTE: i64 = 60_000;
+
+/// When series 1 ended; series 0 goes on until [`NOW`].
+const END: i64 = NOW - 20 * MINUTE;
+
+const CONTRADICTS: Verdict = Verdict::Rejected(Reason::DuplicateTimestamp);
+
+/// An ingester that has cut both.
+struct Node {
+    fs: MemoryFs,
+    world: World,
+    ingester: Arc<Ingester>,
+}
+
+impl Node {
+    async fn new() -> Self {
+        let fs = MemoryFs::new();
+        let world = World::in_memory(&fs);
+        let ingester = world.open().await;
+        fill(&ingester).await;
+        ingester.cut_now().await.unwrap();
+        assert_eq!(in_head(&ingester), 1);
+        Self { fs, world, ingester }
+    }
+
+    async fn restart(&mut self) {
+        self.fs = self.fs.power_loss(1);
+        self.world.next_process(&self.fs);
+        self.ingester = self.world.open().await;
+    }
+}
+
+async fn fill(ingester: &Ingester) {
+    let ended = [(END - MINUTE, 1.0), (END, 2.0)];
+    push(ingester, &batch(&[(series(0), &[(NOW, 0.0)]), (series(1), &ended)])).await;
+}
+
+fn in_head(ingester: &Ingester) -> u64 {
+    ingester.stats(&Tenant::default(), 0).series
+}
+
+/// Of a sample of the series that ended.
+async fn verdict(ingester: &Ingester, at: i64, value: f64) -> Verdict {
+    let outcome = push(ingester, &batch(&[(series(1), &[(at, value)])])).await;
+    outcome.exceptions.first().map_or(Verdict::Written, |one| one.verdict)
+}
+
+#[tokio::test(start_paused = true)]
+async fn memory_comes_back_with_the_cut_that_is_due() {
+    let mut world = World::in_memory(&MemoryFs::new());
+    world.settings.maintenance_interval = Duration::from_secs(15);
+    let ingester = world.open().await;
+    let memory = || ingester.memory().samples + ingester.memory().index;
+    let all: Vec<_> = (0..30_000).map(|number| (series(number), &[(NOW, 1.0)][..])).collect();
+    push(&ingester, &batch(&all)).await;
+    let most = memory();
+    let mut left = Vec::new();
+    for at in [NOW + BLOCK_RANGE_MS, NOW + 2 * BLOCK_RANGE_MS] {
+        world.clock.set(at);
+        push(&ingester, &batch(&[(series(0), &[(at, 1.0)])])).await;
+        tokio::time::sleep(Duration::from_secs(200)).await;
+        assert_eq!(in_head(&ingester), 1);
+        left.push(memory());
+    }
+    assert!(left[0] < most / 3, "{most} bytes, then {left:?}");
+    assert!(left[1] + 30_000 * 30 < left[0], "the ends go with the next: {left:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_comes_afterwards_is_judged_alike_wherever_a_start_falls() {
+    let steps = [
+        (END - 2 * MINUTE, 5.0, Verdict::Written),
+        (END - MINUTE, 1.0, Verdict::Duplicate),
+        (END - MINUTE, 9.0, CONTRADICTS),
+        (END, 2.0, Verdict::Duplicate),
+        (END, 9.0, CONTRADICTS),
+        (END + MINUTE, 3.0, Verdict::Written),
+    ];
+    let all = [(-2, 5.0), (-1, 1.0), (0, 2.0), (1, 3.0)].map(|(minute, value)| (END + minute * MINUTE, value));
+    for (first, restart) in (0..steps.len()).flat_map(|first| (0..=steps.len()).map(move |at| (first, at))) {
+        let mut node = Node::new().await;
+        for turn in 0..steps.len() {
+            if turn == restart {
+                node.restart().await;
+            }
+            let (at, value, expected) = steps[(first + turn) % steps.len()];
+            let found = verdict(&node.ingester, at, value).await;
+            assert_eq!(found, expected, "turn {turn} from {first}, a start before {restart}");
+        }
+        node.restart().await;
+        assert_eq!(
+            content(&node.ingester, "default-tenant").await,
+            expected(&[(series(0), &[(NOW, 0.0)]), (series(1), &all)])
+        );
+        let blocks = node.ingester.cut_now().await.unwrap();
+        assert_eq!(blocks.iter().map(|block| block.samples).sum::<u64>(), 2);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_last_sample_that_was_deleted_may_come_again() {
+    for restarts in [false, true] {
+        let mut node = Node::new().await;
+        let labels = series(1);
+        let selector = labels.iter().map(|(name, value)| Matcher::equal(name, value)).collect();
+        let tenant = Tenant::default();
+        let deleted = node
+            .ingester
+            .delete_series(&tenant, vec![selector], TimeRange::new(END, END));
+        deleted.await.unwrap();
+        if restarts {
+            node.restart().await;
+        }
+        assert_eq!(verdict(&node.ingester, END, 2.0).await, Verdict::Written);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn power_may_go_anywhere_in_the_cut_that_drops_it() {
+    for stop in 0.. {
+        let fs = MemoryFs::new();
+        let world = World::in_memory(&fs);
+        let ingester = world.open().await;
+        fill(&ingester).await;
+        fs.stop_at(fs.steps() + stop);
+        let is_through = ingester.cut_now().await.is_ok();
+        let mut node = Node { fs, world, ingester };
+        node.restart().await;
+        assert_eq!(verdict(&node.ingester, END - MINUTE, 9.0).await, CONTRADICTS, "{stop}");
+        assert!(stop < 500, "a cut has not so many steps");
+        if is_through {
+            break;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_series_stays_for_its_exemplars() {
+    let ingester = World::in_memory(&MemoryFs::new()).open().await;
+    fill(&ingester).await;
+    let (mut batch, at, value) = (WriteBatch::default(), END, 1.0);
+    let labels = Labels::new([("trace_id", "abc")]).unwrap();
+    batch.floats.push(FloatSample { at, value, start: 0 });
+    batch.exemplars.push(Exemplar { at, value, labels });
+    batch.finish_series(SeriesId::New(series(2)));
+    push(&ingester, &batch).await;
+    ingester.cut_now().await.unwrap();
+    assert_eq!(in_head(&ingester), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_series_that_comes_back_with_nothing_valid_knows_its_end() {
+    let node = Node::new().await;
+    let histogram = Arc::new(Histogram {
+        positive_buckets: vec![1.0],
+        ..Histogram::default()
+    });
+    let mut batch = WriteBatch::default();
+    batch.histograms.push(HistogramSample {
+        at: NOW,
+        start: 0,
+        histogram,
+    });
+    batch.finish_series(SeriesId::New(series(1)));
+    let outcome = push(&node.ingester, &batch).await;
+    assert_eq!(
+        outcome.exceptions[0].verdict,
+        Verdict::Rejected(Reason::InvalidHistogram)
+    );
+    assert_eq!(verdict(&node.ingester, END, 9.0).await, CONTRADICTS);
+}
