@@ -50,6 +50,8 @@ pub struct Row {
     pub resident: u64,
     /// Most resident memory, in bytes, before the flush.
     pub resident_peak: u64,
+    /// Resident memory, in bytes, when that process has flushed and settled; measured where series were replaced.
+    pub resident_flushed: Option<u64>,
     /// Bytes written to storage per sample until settled.
     pub written_per_sample: f64,
     /// What each question cost after the load, if questions were asked.
@@ -159,9 +161,14 @@ pub fn contest(
     let samples = outcome.samples as f64;
     let has_churn = fleet.series_ever(plan.scrapes) > fleet.series() as u64;
     let known_per_million = first_sight.cost_since(after.cpu()).filter(|_| !has_churn);
-    let (mut questions, mut mixed, mut kept) = Default::default();
+    let (mut questions, mut mixed, mut resident_flushed, mut kept) = Default::default();
     if contestant.has_answers() {
         (questions, mixed) = ask(contestant, &server, &plan, fleet, extent, samples_per_second)?;
+        if has_churn {
+            contestant.flush(&server, &mut Client::new(&launch.url, &[], Duration::from_secs(600)))?;
+            thread::sleep(extent.settle);
+            resident_flushed = Some(server.usage()?.resident);
+        }
         contestant.end(server)?;
         kept = Some(keep(contestant, &launch, &plan, fleet, samples)?);
     }
@@ -175,6 +182,7 @@ pub fn contest(
         settled_per_million: per_million(settled.cpu() - before.cpu()),
         resident: after.resident,
         resident_peak: settled.resident_peak,
+        resident_flushed,
         written_per_sample: settled.written.saturating_sub(before.written) as f64 / samples,
         questions,
         mixed,
@@ -491,6 +499,7 @@ pub(crate) mod tests {
             settled_per_million: cpu,
             resident: 1 << 20,
             resident_peak: 1 << 21,
+            resident_flushed: None,
             written_per_sample: 4.0,
             questions: Vec::new(),
             mixed: None,

@@ -24,7 +24,8 @@ not synced; VictoriaMetrics from memory, up to some seconds before they reach a 
 - **Floor** is no server to use: a bare receiver that finds series, appends their samples and has a log on the disk before it answers, \
 without readers, limits, tenants or late samples (`loadtest floor`). How far above it a server is depends less on the processor than CPU \
 seconds do.
-- **Restart**: Narthex and Prometheus are killed by SIGKILL and replay their logs. Narthex begins with a head image where it had a quarter of \
+- **Restart**: Narthex and Prometheus are killed by SIGKILL and replay their logs, Narthex from the disk and Prometheus from the page \
+cache. Narthex begins with a head image where it had a quarter of \
 a minute to write one, as while the questions after the steady load were asked. VictoriaMetrics is ended by SIGTERM, since it would \
 lose what it has in memory; it has no log to replay.
 - **Stored bytes**: Narthex and Prometheus write the same format, Prometheus's blocks, here as one block of less than two hours whose \
@@ -168,11 +169,11 @@ fn acknowledgements(measured: &[Measured]) -> String {
 fn new_series(measured: &[Measured]) -> String {
     section(
         "New series",
-        "CPU microseconds for each series that was not there before, with the one sample that came with it.",
+        "CPU microseconds for each series that was not there before, with all samples of the load.",
         &["load", "server", "new series", "µs each"],
         measured,
         |one| {
-            (one.scrapes == 1).then(|| {
+            (one.scrapes == 1 || one.part.churn > 0.0).then(|| {
                 vec![
                     one.part.name.to_owned(),
                     one.row.server.clone(),
@@ -189,8 +190,17 @@ fn memory(measured: &[Measured]) -> String {
     section(
         "Memory",
         "Resident memory in MiB: after the last acknowledgement, most of all until then, and most while everything was brought into the \
-         lasting format after a restart. *Per series* relates the larger peak to the active series.",
-        &["load", "server", "after", "peak", "peak, flush", "kB per series"],
+         lasting format after a restart. *Per series* relates the larger peak to the active series. Where series are replaced, the \
+         process that took them flushes before its restart, and *flushed* is what it holds two seconds later.",
+        &[
+            "load",
+            "server",
+            "after",
+            "peak",
+            "peak, flush",
+            "kB per series",
+            "flushed",
+        ],
         measured,
         |one| {
             let row = &one.row;
@@ -203,6 +213,7 @@ fn memory(measured: &[Measured]) -> String {
                 mib(row.resident_peak),
                 flush_peak.map_or("–".to_owned(), mib),
                 format!("{:.2}", peak as f64 / 1e3 / one.series as f64),
+                row.resident_flushed.map_or("–".to_owned(), mib),
             ])
         },
     )
@@ -223,7 +234,8 @@ fn lasting(measured: &[Measured]) -> String {
         "Restart, and into the lasting format",
         "Seconds from the start after the end of the process until the server says that it is ready; then CPU-seconds of writing everything \
          into a block, by the call for a snapshot that Narthex and Prometheus have; then of what brings it into the lasting format: a block \
-         cut, its upload and a head image, a snapshot, or a merge; and the bytes that lie there afterwards, index included.",
+         cut, its upload and a head image, a snapshot, or a merge; and the bytes that lie there afterwards, index included. Where series \
+         are replaced all was flushed before the restart.",
         &head,
         measured,
         |one| {

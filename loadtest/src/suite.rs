@@ -110,6 +110,8 @@ pub const PARTS: &[Part] = &[
     },
     Part {
         name: "10 % of the series replaced each scrape",
+        // Half an hour.
+        scrapes: 120,
         churn: 0.1,
         ..PART
     },
