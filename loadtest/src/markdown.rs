@@ -169,16 +169,38 @@ fn acknowledgements(measured: &[Measured]) -> String {
 fn new_series(measured: &[Measured]) -> String {
     section(
         "New series",
-        "CPU microseconds for each series that was not there before, with all samples of the load.",
-        &["load", "server", "new series", "µs each"],
+        "CPU microseconds for each series that was not there before, with all samples of the load, and without those that were not \
+         the first of their series, at what a sample of a known series cost that server in the steady load.",
+        &[
+            "load",
+            "server",
+            "new series",
+            "µs each",
+            "other rounds",
+            "without later samples",
+        ],
         measured,
         |one| {
             (one.scrapes == 1 || one.part.churn > 0.0).then(|| {
+                let samples_each = one.row.outcome.samples as f64 / one.series_ever as f64;
+                let others = one
+                    .others
+                    .iter()
+                    .map(|row| format!("{:.1}", row.cpu_per_million() * samples_each));
+                let is_steady =
+                    |other: &&Measured| other.part.name == PARTS[0].name && other.row.server == one.row.server;
+                let known = measured
+                    .iter()
+                    .find(is_steady)
+                    .and_then(|steady| steady.row.known_per_million);
+                let alone = known.map(|known| one.cpu_per_series() - known * (samples_each - 1.0));
                 vec![
                     one.part.name.to_owned(),
                     one.row.server.clone(),
                     thousands(one.series_ever as f64),
                     format!("{:.1}", one.cpu_per_series()),
+                    others.collect::<Vec<_>>().join(", "),
+                    alone.map_or("–".to_owned(), |cpu| format!("{cpu:.1}")),
                 ]
             })
         },
@@ -424,6 +446,12 @@ mod tests {
         );
         assert_eq!(text.matches("- narthex 1: `narthex 1 --flag=<x>`").count(), 1);
         assert!(!text.contains("## Questions") && !text.contains("## Reading while writing"));
+    }
+
+    #[test]
+    fn replaced_series_are_told_with_and_without_their_later_samples() {
+        let text = new_series(&[one(0, "narthex 1", 0.2), one(6, "narthex 1", 0.5)]);
+        assert!(text.contains("| 100,000 | 5.0 | 15.0 | 3.2 |"), "{text}");
     }
 
     #[test]
