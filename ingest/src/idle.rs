@@ -26,7 +26,7 @@ struct Bounds {
     ended: Timestamp,
 }
 
-/// Drops idle series. With `after_cut` the head has just forgotten samples; one that only repeats its last is not dropped each round.
+/// Drops idle series. Those that ended go only `after_cut`: one that keeps repeating its last sample would else go and come each round.
 pub(crate) fn drop_idle_series(core: &Core, after_cut: bool) {
     let now = core.env.clock.now();
     let mut all_bounds = Vec::new();
@@ -49,7 +49,7 @@ pub(crate) fn drop_idle_series(core: &Core, after_cut: bool) {
         core.committer.lock().tenants[tenant].ends = all;
     }
     for of_shard in slots.chunk_by(|one, next| shard_of(*one) == shard_of(*next)) {
-        of_shard.chunks(STEP).for_each(|step| remove(core, step));
+        of_shard.chunks(STEP).for_each(|step| remove(core, step, &all_bounds));
         core.head.with(of_shard[0], |shard, _| shard.shrink());
     }
     if core.head.index.read().is_sparse() {
@@ -71,16 +71,11 @@ fn find(core: &Core, all_bounds: &[Bounds]) -> (Vec<u32>, BTreeMap<usize, Vec<En
     for (number, shard) in core.head.shards().iter().enumerate() {
         let idle = shard.lock().idle(before);
         for step in idle.chunks(STEP) {
-            let extras = core.extras.lock_behind();
             let index = core.head.index.read();
             for series in step {
                 let (slot, tenant) = ((number * SHARD_SLOTS + series.place) as u32, series.tenant as usize);
                 if series.last_at >= all_bounds[tenant].oldest {
-                    // Exemplars are in no block, and are found by their series.
-                    let is_needed = extras.has_exemplars(series.tenant, index.number(slot));
-                    let Some(labels) = index.labels(slot).filter(|_| !is_needed) else {
-                        continue;
-                    };
+                    let Some(labels) = index.labels(slot) else { continue };
                     let identity = identity(&index.tenants()[tenant].tenant, &labels);
                     let end = End::new(identity, series.last_at, series.last_bits);
                     ends.entry(tenant).or_default().push(end);
@@ -93,12 +88,17 @@ fn find(core: &Core, all_bounds: &[Bounds]) -> (Vec<u32>, BTreeMap<usize, Vec<En
 }
 
 /// Drops some series of one shard, but for those that got a sample meanwhile.
-fn remove(core: &Core, slots: &[u32]) {
+fn remove(core: &Core, slots: &[u32], all_bounds: &[Bounds]) {
     let committer = core.committer.lock_behind();
+    let extras = core.extras.lock();
     let mut index = core.head.index.write();
     let mut shard = committer.shards[shard_of(slots[0])].lock();
     for &slot in slots {
-        if shard.is_idle(place(slot)) {
+        let hot = &shard.hot[place(slot)];
+        // Exemplars are in no block, and are found by their series.
+        let is_needed =
+            extras.has_exemplars(hot.tenant, hot.number) && hot.last_at >= all_bounds[hot.tenant as usize].oldest;
+        if shard.is_idle(place(slot)) && !is_needed {
             shard.remove(place(slot));
             index.drop_series(slot);
             core.metrics.series.dec();

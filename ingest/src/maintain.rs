@@ -28,11 +28,14 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     path::PathBuf,
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 use storage::{block::sync_folders, bucket::ObjectStore};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 /// Readers that do not know a block keep the head from forgetting its samples for so long after it is in the bucket. No query takes longer.
 const READERS_TIME_MAX: Duration = Duration::from_secs(600);
@@ -74,7 +77,9 @@ pub(crate) struct Maintenance {
     pub(crate) bucket: Arc<dyn ObjectStore>,
     wal_dir: PathBuf,
     /// Held for a round.
-    turn: tokio::sync::Mutex<()>,
+    turn: Arc<tokio::sync::Mutex<()>>,
+    /// Whether a round has looked for series that ended: a replay brings back those that were dropped since the last image.
+    has_looked: AtomicBool,
     /// After a failure, no image is tried before this moment of the monotonic clock.
     image_not_before: Mutex<Duration>,
     /// After a failure, the bucket is not looked at before this moment of the monotonic clock.
@@ -89,7 +94,8 @@ impl Maintenance {
             core,
             bucket,
             wal_dir,
-            turn: tokio::sync::Mutex::new(()),
+            turn: Arc::default(),
+            has_looked: AtomicBool::new(false),
             image_not_before: Mutex::default(),
             bucket_not_before: Mutex::default(),
             running: watch::Sender::new(true),
@@ -101,10 +107,11 @@ impl Maintenance {
         self.core.closing.send_replace(true);
     }
 
-    /// Completes when the loop has ended.
+    /// Completes when the loop has ended, and what was asked for beside it.
     pub(crate) async fn closed(&self) {
         // An error means that the loop is gone as well.
         let _ = self.running.subscribe().wait_for(|running| !running).await;
+        drop(self.turn.lock().await);
     }
 
     /// Rounds until closed. Runs as a task of its own.
@@ -112,6 +119,7 @@ impl Maintenance {
         while !self.core.is_closing() {
             self.pause().await;
             if !self.core.is_closing() {
+                let _turn = self.turn.lock().await;
                 // What failed is told in the log and tried again.
                 let _ = self.round(false).await;
             }
@@ -139,14 +147,26 @@ impl Maintenance {
     }
 
     /// Cuts and uploads everything that the head holds, and tells when it is in the bucket, as all blocks are then that are here.
-    pub(crate) async fn cut_now(&self) -> Result<Vec<CutBlock>, CutError> {
+    pub(crate) async fn cut_now(self: &Arc<Self>) -> Result<Vec<CutBlock>, CutError> {
         if self.core.wal().is_none() {
             return Err(CutError::NotReady(self.core.not_ready()));
         }
         if self.core.is_closing() {
             return Err(CutError::NotReady("the ingester is shutting down".into()));
         }
-        self.round(true).await
+        // A task of its own, since the caller may go away. The turn must not end while a thread is still at work, nor a cut between
+        // its marks and its block.
+        let (turn, this) = (Arc::clone(&self.turn).lock_owned().await, Arc::clone(self));
+        let (tell, told) = oneshot::channel();
+        let round = async move {
+            let outcome = this.round(true).await;
+            drop((this, turn));
+            // What failed is in the log as well.
+            let _ = tell.send(outcome);
+        };
+        self.core.env.spawn.task("cut", Box::pin(round));
+        let cut_short = |_| Err(CutError::NotReady("the work was cut short".into()));
+        told.await.unwrap_or_else(cut_short)
     }
 
     /// Deletes samples in head, log and local blocks, and tells when they are gone for good.
@@ -217,8 +237,8 @@ impl Maintenance {
         rewritten.await.unwrap_or_default()
     }
 
+    /// For who has the turn.
     async fn round(&self, everything: bool) -> Result<Vec<CutBlock>, CutError> {
-        let _turn = self.turn.lock().await;
         let Some(wal) = self.core.wal() else {
             return Err(CutError::NotReady(self.core.not_ready()));
         };
@@ -359,6 +379,7 @@ impl Maintenance {
     /// Forgets, writes an image, and deletes local blocks that the bucket is known to have; gives what failed.
     async fn let_go(&self, wal: &Arc<Wal>, confirmed: Vec<Arc<LocalBlock>>) -> Vec<String> {
         let core = Arc::clone(&self.core);
+        let is_first = !self.has_looked.swap(true, Ordering::Relaxed);
         self.background("forget", move || {
             let now = core.env.clock.now();
             // A reader that never ends must not keep the head from ever forgetting.
@@ -375,7 +396,7 @@ impl Maintenance {
                 local.leave_to_bucket(now.saturating_sub(millis(FOUND_WITHIN)));
             }
             cut::forget(&core, &safe);
-            idle::drop_idle_series(&core, !safe.is_empty());
+            idle::drop_idle_series(&core, is_first || !safe.is_empty());
             spill::spill(&core);
         })
         .await;

@@ -81,11 +81,13 @@ impl Step<'_> {
     }
 
     /// The ends of the tenant's series, unless the batch has only floats that are newer, as nearly always. A histogram may turn out to be
-    /// invalid, and leave its series without a sample.
+    /// invalid, and leave its series without a sample; an exemplar may come by itself.
     fn ends_in_reach(&self, committer: &Committer) -> Option<Ends> {
         let ends = &committer.tenants[self.tenant as usize].ends;
         let newest = ends.newest()?;
-        let reaches = self.batch.floats.iter().any(|sample| sample.at <= newest) || !self.batch.histograms.is_empty();
+        let reaches = self.batch.floats.iter().any(|sample| sample.at <= newest)
+            || !self.batch.histograms.is_empty()
+            || !self.batch.exemplars.is_empty();
         reaches.then(|| ends.clone())
     }
 

@@ -65,6 +65,8 @@ pub(crate) struct Index {
     dropped: u64,
     /// The same, when memory was given back last.
     shrunk_at: u64,
+    /// The highest number that a series got.
+    number_max: u64,
     seed: u64,
     scratch: Vec<u8>,
     /// The series that came last, and its symbols: the next one mostly has the same labels but for one or two. Empty when a symbol may
@@ -88,6 +90,7 @@ impl Index {
             free: Vec::new(),
             dropped: 0,
             shrunk_at: 0,
+            number_max: 0,
             seed,
             scratch: Vec::new(),
             before: Labels::empty(),
@@ -249,6 +252,7 @@ impl Index {
             tenant,
         };
         self.records.set(slot as usize, record);
+        self.number_max = self.number_max.max(number);
         self.identities[stripe(hash)].add(hash as u32, slot);
         slot
     }
@@ -326,6 +330,11 @@ impl Index {
             builder.push(self.symbols.text(name), self.symbols.text(value));
         }
         Some(builder.build_sorted())
+    }
+
+    /// Series that come from now on have higher numbers.
+    pub(crate) fn number_max(&self) -> u64 {
+        self.number_max
     }
 
     /// The number of the series in a slot, 0 when it is free.

@@ -22,6 +22,8 @@ pub(crate) struct Selection {
     untried: bool,
     /// State of the index at the beginning: when it has changed, slots may hold other series.
     dropped: u64,
+    /// Series with higher numbers came since. They are left out: one that left and came back may have been given already.
+    number_max: u64,
 }
 
 /// A series that matched.
@@ -47,7 +49,7 @@ impl Selection {
     /// Whether a candidate is a series that satisfies the matchers.
     fn holds(&self, index: &Index, slot: u32) -> bool {
         let certain = !self.untried && index.dropped() == self.dropped;
-        certain || index.satisfies(slot, self.tenant, &self.matchers)
+        certain || (index.number(slot) <= self.number_max && index.satisfies(slot, self.tenant, &self.matchers))
     }
 
     /// Those of some candidates that satisfy the matchers, with the labels that are wanted of them.
@@ -107,7 +109,7 @@ impl Head {
         let (slots, rest) = index.tenants()[id as usize]
             .postings
             .narrow(matchers, |text| index.symbol(text));
-        let dropped = index.dropped();
+        let (dropped, number_max) = (index.dropped(), index.number_max());
         drop(index);
         let mut selection = Selection {
             slots,
@@ -115,6 +117,7 @@ impl Head {
             matchers: matchers.to_vec(),
             untried: false,
             dropped,
+            number_max,
         };
         for matcher in rest {
             self.try_values(&mut selection, matcher);
@@ -234,5 +237,19 @@ mod tests {
                 prop_assert_eq!(values.collect::<BTreeSet<_>>(), expected.collect::<BTreeSet<_>>());
             }
         }
+    }
+
+    #[test]
+    fn a_series_that_comes_back_into_a_later_slot_is_not_given_again() {
+        let (head, tenant) = (Head::new(1), Tenant::default());
+        let labels = |value| Labels::new([("a", value)]).unwrap();
+        let id = head.index.write().ensure_tenant(&tenant);
+        let slots = [(1, "x"), (2, "y")].map(|(number, value)| head.index.write().create(id, number, &labels(value)));
+        let selection = head.find(&tenant, &[]);
+        let given = |slot| selection.resolve(&head, &[slot], &mut Projection::default()).len();
+        assert_eq!(given(slots[0]), 1);
+        slots.iter().for_each(|slot| head.index.write().drop_series(*slot));
+        assert_eq!(head.index.write().create(id, 3, &labels("x")), slots[1]);
+        assert_eq!(given(slots[1]), 0);
     }
 }

@@ -356,7 +356,7 @@ async fn local_blocks_go_when_readers_of_the_bucket_had_time() {
         Verdict::Duplicate,
         "the newest sample is still known"
     );
-    // Series without samples leave the head once nothing of theirs would be taken any more.
+    // Nothing is left of series without samples once nothing of theirs would be taken any more.
     world.clock.set(NOW + 8 * 12 * BLOCK_RANGE_MS);
     ingester.cut_now().await.unwrap();
     let select = model::select::SelectTenants::tenant(&*ingester, &Default::default());

@@ -1,6 +1,7 @@
-//! Series that ended leave the head with their cut, and what comes for them afterwards is judged as if they had stayed.
+//! Series that ended leave the head with their cut, and what comes for them afterwards is still judged by what they had.
 
 use crate::support::*;
+use futures::FutureExt as _;
 use ingest::Ingester;
 use model::{
     admin::Administer as _,
@@ -10,6 +11,7 @@ use model::{
     matcher::Matcher,
     push::{SeriesId, WriteBatch},
     sample::{Exemplar, FloatSample, HistogramSample},
+    select::{SelectRequest, SelectTenants as _},
     tenant::Tenant,
     time::{BLOCK_RANGE_MS, TimeRange},
     verdict::{Reason, Verdict},
@@ -186,4 +188,43 @@ async fn a_series_that_comes_back_with_nothing_valid_knows_its_end() {
         Verdict::Rejected(Reason::InvalidHistogram)
     );
     assert_eq!(verdict(&node.ingester, END, 9.0).await, CONTRADICTS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_an_image_a_replay_knows_it_by_two_numbers_and_lets_it_go_again() {
+    for comes_back in [false, true] {
+        let fs = MemoryFs::new();
+        let mut world = World::in_memory(&fs);
+        world.settings.maintenance_interval = Duration::from_secs(15);
+        let ingester = world.open().await;
+        fill(&ingester).await;
+        // A reader keeps the head from forgetting until the image is written.
+        let request = SelectRequest::new(vec![Matcher::not_equal("__name__", "")], TimeRange::ALL);
+        let reader = ingester.tenant(&Tenant::default()).select(request).await.unwrap();
+        ingester.cut_now().await.unwrap();
+        assert_eq!(in_head(&ingester), 2);
+        drop(reader);
+        tokio::time::sleep(Duration::from_secs(16)).await;
+        assert_eq!(in_head(&ingester), 1);
+        for at in [END - 1, END + 1].into_iter().filter(|_| comes_back) {
+            assert_eq!(verdict(&ingester, at, 4.0).await, Verdict::Written);
+        }
+        let whole = content(&ingester, "default-tenant").await;
+        let mut node = Node { fs, world, ingester };
+        node.restart().await;
+        node.world.clock.set(NOW + 50 * MINUTE);
+        tokio::time::sleep(Duration::from_secs(16)).await;
+        assert_eq!(in_head(&node.ingester), 1 + u64::from(comes_back));
+        assert_eq!(content(&node.ingester, "default-tenant").await, whole);
+    }
+}
+
+#[tokio::test]
+async fn a_cut_goes_on_when_who_asked_for_it_is_gone() {
+    let dir = tempfile::tempdir().unwrap();
+    let ingester = World::on_disk(dir.path()).open().await;
+    fill(&ingester).await;
+    assert!(ingester.cut_now().now_or_never().is_none());
+    wait_until("the series has left", || in_head(&ingester) == 1).await;
+    ingester.shutdown().await;
 }
