@@ -43,11 +43,13 @@ fn select(cut: bool) {
         let window = BLOCK_RANGE_MS as u64 / 15_000;
         for step in (1..GATE_STEPS).chain(window..window + GATE_STEPS) {
             if cut && step == window {
-                NOW.store(BEGIN + BLOCK_RANGE_MS, Ordering::Relaxed);
+                // Before the time has passed, or the series would have ended.
                 assert_eq!(ingester.cut_now().await.expect("it is cut").len(), 1);
+                NOW.store(BEGIN + BLOCK_RANGE_MS, Ordering::Relaxed);
             }
             for batch in scrape(&refs, &order, step) {
-                ingester.push(&batch, batch.floats[0].at).await.expect("it is taken");
+                let outcome = ingester.push(&batch, batch.floats[0].at).await.expect("it is taken");
+                assert!(outcome.unknown.is_empty(), "the head still has the series");
             }
         }
         ingester
