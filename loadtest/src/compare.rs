@@ -132,11 +132,7 @@ pub fn contest(
     };
 
     let stop = AtomicBool::new(false);
-    let first_sight = FirstSight {
-        samples: fleet.series() as u64 * plan.samples_each as u64,
-        ended: AtomicU64::new(0),
-        reached: OnceLock::new(),
-    };
+    let first_sight = FirstSight::new(fleet.series() as u64 * plan.samples_each as u64);
     let progress = |samples| {
         first_sight.watch(samples, &server);
         progress(samples);
@@ -146,13 +142,7 @@ pub fn contest(
     let (load_before, own_before, before) = (load_average(), Usage::own()?.cpu(), server.usage()?);
     let outcome = writing.go();
     let (after, own_after) = (server.usage()?, Usage::own()?.cpu());
-    ensure!(
-        outcome.samples > 0,
-        "{} acknowledged nothing: {:?}, first {:?}",
-        launch.name,
-        outcome.errors,
-        outcome.first_refusal
-    );
+    took_some(&launch, &outcome)?;
     thread::sleep(extent.settle);
     let settled = server.usage()?;
     let load_after = load_average();
@@ -165,9 +155,7 @@ pub fn contest(
     if contestant.has_answers() {
         (questions, mixed) = ask(contestant, &server, &plan, fleet, extent, samples_per_second)?;
         if has_churn {
-            contestant.flush(&server, &mut Client::new(&launch.url, &[], Duration::from_secs(600)))?;
-            thread::sleep(extent.settle);
-            resident_flushed = Some(server.usage()?.resident);
+            resident_flushed = Some(resident_after_flush(contestant, &server, extent.settle)?);
         }
         contestant.end(server)?;
         kept = Some(keep(contestant, &launch, &plan, fleet, samples)?);
@@ -193,6 +181,26 @@ pub fn contest(
     })
 }
 
+/// Figures per sample need some.
+fn took_some(launch: &Launch, outcome: &Outcome) -> anyhow::Result<()> {
+    ensure!(
+        outcome.samples > 0,
+        "{} acknowledged nothing: {:?}, first {:?}",
+        launch.name,
+        outcome.errors,
+        outcome.first_refusal
+    );
+    Ok(())
+}
+
+/// Bytes that a server holds when it has brought everything into its lasting format and had time to settle.
+fn resident_after_flush(contestant: Contestant, server: &Server, settle: Duration) -> anyhow::Result<u64> {
+    let mut client = Client::new(&server.launch().url, &[], Duration::from_secs(600));
+    contestant.flush(server, &mut client)?;
+    thread::sleep(settle);
+    Ok(server.usage()?.resident)
+}
+
 /// Tells what a server used for series when it saw them first from what it uses for them ever after.
 struct FirstSight {
     /// Samples in the first request of each series. Connections go on in step, but not exactly, so the last of the new series come a
@@ -205,6 +213,14 @@ struct FirstSight {
 }
 
 impl FirstSight {
+    fn new(samples: u64) -> Self {
+        Self {
+            samples,
+            ended: AtomicU64::new(0),
+            reached: OnceLock::new(),
+        }
+    }
+
     fn watch(&self, samples: u64, server: &Server) {
         let ended = self.ended.fetch_add(samples, Ordering::Relaxed) + samples;
         if ended >= self.samples
