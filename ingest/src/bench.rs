@@ -245,7 +245,7 @@ fn measure(core: &Core, refs: &[SeriesRef], order: &[u32], steps: std::ops::Rang
 }
 
 #[test]
-#[ignore = "measures time"]
+#[ignore = "measures time; make speed"]
 fn commit_path() {
     for count in [100_000usize, 1_000_000] {
         let runtime = tokio::runtime::Builder::new_current_thread()

@@ -90,19 +90,19 @@ fn measured(count: usize, steps: u64) {
 }
 
 #[test]
-#[ignore = "measures time and memory"]
+#[ignore = "measures time and memory; make speed"]
 fn a_million_series() {
     measured(1_000_000, 21);
 }
 
 #[test]
-#[ignore = "measures time and memory"]
+#[ignore = "measures time and memory; make speed"]
 fn fifty_minutes() {
     measured(100_000, 200);
 }
 
 #[test]
-#[ignore = "measures time and memory"]
+#[ignore = "measures time and memory; make speed"]
 fn a_whole_window() {
     measured(100_000, 480);
 }
@@ -110,7 +110,7 @@ fn a_whole_window() {
 /// Restart and cut of the same data again and again, for profiles: `NARTHEX_BENCH_DATA` names a folder that is filled once and copied
 /// for each run, `NARTHEX_BENCH_SHAPE` a shape such as `100000x200`, or with a third number `50x21x2000`: so many tenants.
 #[test]
-#[ignore = "measures time"]
+#[ignore = "measures time; make speed"]
 fn again() {
     let Ok(kept) = std::env::var("NARTHEX_BENCH_DATA") else {
         return eprintln!("NARTHEX_BENCH_DATA names no folder: nothing is measured");

@@ -101,7 +101,7 @@ impl Shape {
 }
 
 #[test]
-#[ignore = "measures time"]
+#[ignore = "measures time; make speed"]
 fn many_beside_one() {
     let shape = |tenants, each, push| Shape { tenants, each, push };
     let mut one: Option<Costs> = None;
