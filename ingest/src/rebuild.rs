@@ -11,7 +11,7 @@ use crate::{
     delete,
     ends::identity,
     head::{
-        chunk::{FLAG_HISTOGRAM, NEVER},
+        chunk::NEVER,
         extras::StoredExemplar,
         shard::{FETCHED, SHARD_SLOTS, place, shard_of},
     },
@@ -325,10 +325,7 @@ impl<'a> Rebuild<'a> {
             return;
         }
         if is_cut(self.slot_cuts.of(slot), *at) {
-            shard.seal(place);
-            shard.hot[place].last_at = *at;
-            shard.hot[place].flags |= FLAG_HISTOGRAM;
-            return;
+            return shard.catch_up(place, *at, None);
         }
         self.rebuilt.samples += 1;
         let tenant = &mut tenants[shard.hot[place].tenant as usize];

@@ -5,10 +5,7 @@
 
 use crate::{
     core::TenantState,
-    head::{
-        chunk::FLAG_HISTOGRAM,
-        shard::{SHARD_SLOTS, Shard, place, shard_of},
-    },
+    head::shard::{SHARD_SLOTS, Shard, place, shard_of},
     lock::Mutex,
     wal::floats::{FloatRun, FloatRuns},
 };
@@ -260,10 +257,7 @@ pub(crate) fn put_float(shard: &mut Shard, place: usize, at: Timestamp, bits: u6
     }
     if !cuts.is_empty() && is_cut(cuts, at) {
         // The block has it; the series only remembers that it was there.
-        shard.seal(place);
-        let hot = &mut shard.hot[place];
-        (hot.last_at, hot.last_bits) = (at, bits);
-        hot.flags &= !FLAG_HISTOGRAM;
+        shard.catch_up(place, at, Some(bits));
         return None;
     }
     Some(shard.append_float(place, at, bits))
