@@ -148,30 +148,17 @@ impl Maintenance {
 
     /// Cuts and uploads everything that the head holds, and tells when it is in the bucket, as all blocks are then that are here.
     pub(crate) async fn cut_now(self: &Arc<Self>) -> Result<Vec<CutBlock>, CutError> {
-        if self.core.wal().is_none() {
-            return Err(CutError::NotReady(self.core.not_ready()));
-        }
-        if self.core.is_closing() {
-            return Err(CutError::NotReady("the ingester is shutting down".into()));
-        }
-        // A task of its own, since the caller may go away. The turn must not end while a thread is still at work, nor a cut between
-        // its marks and its block.
-        let (turn, this) = (Arc::clone(&self.turn).lock_owned().await, Arc::clone(self));
-        let (tell, told) = oneshot::channel();
-        let round = async move {
-            let outcome = this.round(true).await;
-            drop((this, turn));
-            // What failed is in the log as well.
-            let _ = tell.send(outcome);
-        };
-        self.core.env.spawn.task("cut", Box::pin(round));
-        let cut_short = |_| Err(CutError::NotReady("the work was cut short".into()));
-        told.await.unwrap_or_else(cut_short)
+        let round = self.in_turn(async |this| this.round(true).await);
+        round.await.map_err(CutError::NotReady)?
     }
 
     /// Deletes samples in head, log and local blocks, and tells when they are gone for good.
-    pub(crate) async fn delete(&self, deletion: Deletion) -> Result<Deleted, AdminError> {
-        let _turn = self.turn().await?;
+    pub(crate) async fn delete(self: &Arc<Self>, deletion: Deletion) -> Result<Deleted, AdminError> {
+        let deleted = self.in_turn(async |this| this.delete_everywhere(deletion).await);
+        deleted.await.map_err(AdminError::Unavailable)?
+    }
+
+    async fn delete_everywhere(&self, deletion: Deletion) -> Result<Deleted, AdminError> {
         let (core, out) = (Arc::clone(&self.core), deletion.clone());
         let in_head = self
             .background("delete", move || delete::in_head(&core, &deletion))
@@ -190,9 +177,10 @@ impl Maintenance {
     }
 
     /// Writes local blocks of a tenant anew that have deleted samples. Those that are in the bucket as well go soon as they are.
-    pub(crate) async fn clean_tombstones(&self, tenant: &Tenant) -> Result<(), AdminError> {
-        let _turn = self.turn().await?;
-        let failures = self.rewrite(Some(tenant.clone())).await;
+    pub(crate) async fn clean_tombstones(self: &Arc<Self>, tenant: &Tenant) -> Result<(), AdminError> {
+        let tenant = Some(tenant.clone());
+        let rewritten = self.in_turn(async |this| this.rewrite(tenant).await);
+        let failures = rewritten.await.map_err(AdminError::Unavailable)?;
         match failures.is_empty() {
             true => Ok(()),
             false => Err(AdminError::Storage(failures.join("; "))),
@@ -200,24 +188,36 @@ impl Maintenance {
     }
 
     /// Copies what is here of a tenant; gives the name of the folder.
-    pub(crate) async fn snapshot(&self, tenant: &Tenant, skip_head: bool) -> Result<String, AdminError> {
-        let _turn = self.turn().await?;
+    pub(crate) async fn snapshot(self: &Arc<Self>, tenant: &Tenant, skip_head: bool) -> Result<String, AdminError> {
         let (core, tenant) = (Arc::clone(&self.core), tenant.clone());
-        let copied = self
-            .background("snapshot", move || snapshot(&core, &tenant, skip_head))
-            .await;
+        let copy = move || snapshot(&core, &tenant, skip_head);
+        let copied = self.in_turn(async |this| this.background("snapshot", copy).await);
+        let copied = copied.await.map_err(AdminError::Unavailable)?;
         copied.ok_or_else(cut_short)?.map_err(AdminError::Storage)
     }
 
-    /// The turn for an operation that must not meet a cut, an upload or an image.
-    async fn turn(&self) -> Result<tokio::sync::MutexGuard<'_, ()>, AdminError> {
+    /// Does what somebody asked for when no cut, upload or image is under way, or says why not. It is a task of its own, since who asked
+    /// may go away: the turn must not end while a thread is still at work, nor a cut or a deletion half done.
+    async fn in_turn<F>(self: &Arc<Self>, work: impl FnOnce(Arc<Self>) -> F) -> Result<F::Output, String>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
         if self.core.wal().is_none() {
-            return Err(AdminError::Unavailable(self.core.not_ready()));
+            return Err(self.core.not_ready());
         }
         if self.core.is_closing() {
-            return Err(AdminError::Unavailable("the ingester is shutting down".into()));
+            return Err("the ingester is shutting down".into());
         }
-        Ok(self.turn.lock().await)
+        let turn = Arc::clone(&self.turn).lock_owned().await;
+        let (work, (tell, told)) = (work(Arc::clone(self)), oneshot::channel());
+        let task = async move {
+            let outcome = work.await;
+            drop(turn);
+            // Who went away learns of it by asking again.
+            let _ = tell.send(outcome);
+        };
+        self.core.env.spawn.task("admin", Box::pin(task));
+        told.await.map_err(|_| "the work was cut short".into())
     }
 
     /// Writes blocks anew that have deleted samples and are not in the bucket; gives what failed.

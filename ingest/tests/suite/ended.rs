@@ -228,3 +228,60 @@ async fn a_cut_goes_on_when_who_asked_for_it_is_gone() {
     wait_until("the series has left", || in_head(&ingester) == 1).await;
     ingester.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_deletion_goes_on_when_who_asked_for_it_is_gone() {
+    let (node, tenant) = (Node::new().await, Tenant::default());
+    let all = vec![vec![Matcher::not_equal("__name__", "")]];
+    assert!(
+        node.ingester
+            .delete_series(&tenant, all, TimeRange::ALL)
+            .now_or_never()
+            .is_none()
+    );
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let left = content(&node.ingester, "default-tenant").await;
+    assert!(left.values().all(|samples| samples.is_empty()), "{left:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_exemplar_by_itself_brings_it_back() {
+    let node = Node::new().await;
+    let (mut batch, at, value) = (WriteBatch::default(), END, 2.0);
+    let labels = Labels::new([("trace_id", "abc")]).unwrap();
+    batch.exemplars.push(Exemplar { at, value, labels });
+    batch.finish_series(SeriesId::New(series(1)));
+    assert!(push(&node.ingester, &batch).await.exceptions.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_takes_its_room_under_the_limit_and_repetitions_are_still_known() {
+    let mut node = Node::new().await;
+    node.world.settings.tenant_series_max = 2;
+    node.restart().await;
+    let other = push(&node.ingester, &batch(&[(series(2), &[(NOW, 1.0)])])).await;
+    assert!(other.exceptions.is_empty());
+    assert_eq!(verdict(&node.ingester, END, 2.0).await, Verdict::Duplicate);
+    assert_eq!(
+        verdict(&node.ingester, END - 1, 2.0).await,
+        Verdict::Rejected(Reason::SeriesLimit)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_disk_may_fill_anywhere_in_the_cut_that_drops_it() {
+    let mut dropped_without_image = false;
+    for room in (0..10_000).step_by(50) {
+        let fs = MemoryFs::new();
+        let world = World::in_memory(&fs);
+        let ingester = world.open().await;
+        fill(&ingester).await;
+        fs.set_capacity(Some(fs.used() + room));
+        dropped_without_image |= ingester.cut_now().await.is_err() && in_head(&ingester) == 1;
+        fs.set_capacity(None);
+        let mut node = Node { fs, world, ingester };
+        node.restart().await;
+        assert_eq!(verdict(&node.ingester, END - MINUTE, 9.0).await, CONTRADICTS, "{room}");
+    }
+    assert!(dropped_without_image, "the disk never filled between the two");
+}
