@@ -65,6 +65,10 @@ impl fmt::Display for Tenant {
 /// Headers that name the tenant, as Thanos and as Mimir, Cortex and Loki users know them.
 pub const TENANT_HEADERS: [&str; 2] = ["thanos-tenant", "x-scope-orgid"];
 
+/// What Thanos's query frontend puts in `X-Scope-OrgID` when its client sent no tenant. Beside `THANOS-TENANT` it is a
+/// placeholder; alone it is an ordinary tenant (Mimir's default).
+pub const PLACEHOLDER_ORG_ID: &str = "anonymous";
+
 /// Why a request's tenant is not clear.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CarrierError {
@@ -89,6 +93,7 @@ pub fn tenant_of<'a>(header: impl Fn(&str) -> Option<&'a str>) -> Result<Tenant,
         let Some(id) = header(carrier) else { continue };
         let tenant = Tenant::new(id).map_err(|error| CarrierError::Invalid { carrier, error })?;
         match found {
+            Some(_) if id == PLACEHOLDER_ORG_ID => {}
             Some(first) if first != tenant => return Err(CarrierError::Contradiction(first, tenant)),
             _ => found = Some(tenant),
         }
