@@ -1,9 +1,11 @@
 //! Whether an endpoint is worth asking: what it said of itself last, and a circuit breaker.
 //!
-//! A dead endpoint costs a query nothing: after a few failures in a row it fails at once for a while that doubles, and one call
-//! is let through when the while is over. An endpoint that answers what it is, and not what it is asked for, is caught by the
-//! same rule, so a good answer to the former does not close the breaker early, unless it was silent on that as well: then the
-//! process is another one by now.
+//! Reads fail at once in two cases:
+//!
+//! - The last `Info` call failed. Read errors only bring that call forward, because an error may be specific to one
+//!   query, tenant or block, and gRPC status codes do not reliably tell which.
+//! - Several reads in a row timed out. The breaker then opens for a period that doubles. A successful `Info` call
+//!   closes it early only if the previous one failed, which indicates a restart.
 //!
 //! Processes come back within seconds, and until then the answers of others may lack something. So one that is not asked for anything is
 //! asked what it is by the questions themselves, by one of them every now and then, which does not wait long.
@@ -35,7 +37,9 @@ pub(super) struct Health {
     down: Option<String>,
     /// When that was.
     checked: Timestamp,
-    /// Failed reads in a row, and the last reason.
+    /// Reads in a row that returned an error.
+    errors: u32,
+    /// Reads in a row that timed out, and the last reason.
     failures: u32,
     failure: String,
     /// Until when it is not asked, on the monotonic clock.
@@ -95,11 +99,20 @@ impl Health {
 
     /// A read ended well.
     pub(super) fn served(&mut self) {
+        self.errors = 0;
         self.failures = 0;
         self.closed_until = Duration::ZERO;
     }
 
-    /// A read failed. `monotonic` is the time now.
+    /// A read returned an error. After several, the next query checks whether the endpoint is still up.
+    pub(super) fn returned_error(&mut self, monotonic: Duration) {
+        self.errors = self.errors.saturating_add(1);
+        if self.errors >= FAILURES_MAX {
+            self.look_from.get_or_insert(monotonic);
+        }
+    }
+
+    /// A read timed out. `monotonic` is the time now.
     pub(super) fn failed(&mut self, error: &SelectError, monotonic: Duration) {
         self.failures = self.failures.saturating_add(1);
         self.failure = error.to_string();

@@ -166,11 +166,10 @@ impl Shared {
 
     /// Waits for a call whose success says little yet, such as one that opens a stream; remembers only if it failed.
     async fn begin<T>(&self, call: impl Future<Output = Result<T, SelectError>> + Send) -> Result<T, SelectError> {
-        let answer = self.within(call).await;
-        match &answer {
-            // Asking for too much says nothing about the endpoint.
-            Ok(_) | Err(SelectError::Limit(_) | SelectError::Canceled(_)) => {}
-            Err(error) => self.health.write().failed(error, self.env.clock.monotonic()),
+        let in_time = self.within(async { Ok(call.await) }).await;
+        let answer = in_time.inspect_err(|timeout| self.health.write().failed(timeout, self.env.clock.monotonic()))?;
+        if let Err(SelectError::Unavailable(_)) = &answer {
+            self.health.write().returned_error(self.env.clock.monotonic());
         }
         answer
     }

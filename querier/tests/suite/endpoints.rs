@@ -384,6 +384,26 @@ async fn an_endpoint_that_is_back_is_found_by_questions() {
 }
 
 #[tokio::test]
+async fn failing_queries_do_not_open_the_circuit_breaker() {
+    for error in [
+        SelectError::Unavailable("no such block".into()),
+        SelectError::Corrupt("bad chunk".into()),
+    ] {
+        let broken = Tenant::new("broken").unwrap();
+        let server = serve(Arc::new(One(Arc::new(Memory::failing(error.clone())), broken.clone()))).await;
+        let endpoint = server.endpoint();
+        let healthy = endpoint.tenant(&Tenant::default());
+        for _ in 0..5 {
+            assert_eq!(answer(&*endpoint.tenant(&broken), all()).await.unwrap_err(), error);
+            let invalid = healthy.label_values(String::new(), Vec::new(), TimeRange::ALL, 0).await;
+            assert_eq!(invalid.unwrap_err().to_string(), "label name is empty");
+        }
+        assert_eq!(endpoint.status().error, None);
+        assert!(answer(&*healthy, all()).await.is_ok());
+    }
+}
+
+#[tokio::test]
 async fn a_slow_endpoint_is_given_up_after_its_time() {
     let mut memory = Memory::new();
     memory.delay = Duration::from_secs(60);
