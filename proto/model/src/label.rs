@@ -1,7 +1,9 @@
 //! Label sets: what identifies a series.
 
 mod packed;
+mod escape;
 
+pub use escape::escape_invalid_utf8;
 use packed::Packed;
 use std::{cmp::Ordering, fmt};
 

@@ -4,6 +4,7 @@
 //! version 2 in the form without label-index sections. A reader trusts no byte: lengths and checksums are verified, and damage
 //! is an [`IndexError`] that says where.
 
+mod escapes;
 mod symbols;
 mod candidates;
 mod postings;

@@ -1,6 +1,6 @@
 //! Postings: for each label value the ids of the series that have it, and the table that finds them.
 
-use super::{IndexError, SAMPLING};
+use super::{IndexError, SAMPLING, escapes::Escapes};
 use crate::cursor::{Cursor, checked_section};
 use std::ops::Range;
 
@@ -98,6 +98,7 @@ pub(super) struct PostingsTable {
     samples: Vec<u32>,
     /// Where the list of all series is.
     all: Option<u64>,
+    escapes: Escapes,
 }
 
 /// An entry of the table.
@@ -120,7 +121,7 @@ fn read_entry<'a>(cursor: &mut Cursor<'a>) -> Option<Entry<'a>> {
 }
 
 impl PostingsTable {
-    /// Checks the whole table once: checksum, order, UTF-8.
+    /// Checks the whole table once: checksum and order.
     pub(super) fn open(bytes: &[u8], offset: u64) -> Result<Self, IndexError> {
         let (section, intact) = checked_section(bytes, offset).ok_or(IndexError::truncated(TABLE, offset))?;
         if !intact {
@@ -134,6 +135,7 @@ impl PostingsTable {
             names: Vec::new(),
             samples: Vec::new(),
             all: None,
+            escapes: Escapes::default(),
         };
         let mut previous: Option<Entry<'_>> = None;
         for _ in 0..count {
@@ -143,30 +145,28 @@ impl PostingsTable {
                 return Err(IndexError::malformed(TABLE, offset, "entries are not sorted"));
             }
             previous = Some(entry);
-            table.note(entry, at, (total - cursor.remaining()) as u32, offset)?;
+            table.note(entry, at, (total - cursor.remaining()) as u32);
         }
         Ok(table)
     }
 
-    fn note(&mut self, entry: Entry<'_>, at: u32, end: u32, offset: u64) -> Result<(), IndexError> {
-        let malformed = |reason| IndexError::malformed(TABLE, offset, reason);
-        let text = |bytes| std::str::from_utf8(bytes).map_err(|_| malformed("an entry is not UTF-8"));
-        let (name, value) = (text(entry.name)?, text(entry.value)?);
+    fn note(&mut self, entry: Entry<'_>, at: u32, end: u32) {
+        let (name, value) = (self.escapes.add(entry.name), self.escapes.add(entry.value));
         if name.is_empty() && value.is_empty() {
             self.all = Some(entry.list);
-            return Ok(());
+            return;
         }
         if self.names.last().is_none_or(|last| last.name != name) {
             let samples = self.samples.len()..self.samples.len();
             self.names.push(Name {
-                name: name.to_owned(),
+                name: name.into_owned(),
                 samples,
                 values: 0,
                 end,
             });
         }
         let Some(last) = self.names.last_mut() else {
-            return Ok(());
+            return;
         };
         if last.values.is_multiple_of(SAMPLING) {
             self.samples.push(at);
@@ -174,7 +174,6 @@ impl PostingsTable {
         }
         last.values += 1;
         last.end = end;
-        Ok(())
     }
 
     /// Where the list of all series is.
@@ -208,7 +207,7 @@ impl PostingsTable {
 
     /// The values of `name` from the first that is at least `from` on, each with where its list is.
     pub(super) fn values_from<'a>(
-        &self,
+        &'a self,
         bytes: &'a [u8],
         name: &str,
         from: &'a [u8],
@@ -217,8 +216,9 @@ impl PostingsTable {
         let mut cursor = Cursor::new(match self.name(name) {
             Some(name) => {
                 let samples = &self.samples[name.samples.clone()];
-                let below =
-                    samples.partition_point(|&sample| entry_at(content, sample).is_some_and(|e| e.value <= from));
+                let below = samples.partition_point(|&sample| {
+                    entry_at(content, sample).is_some_and(|e| self.escapes.bytes(e.value) <= from)
+                });
                 // An empty range of samples cannot be: a name is noted with its first value.
                 let start = samples.get(below.saturating_sub(1)).copied().unwrap_or(name.end);
                 content.get(start as usize..name.end as usize).unwrap_or_default()
@@ -227,8 +227,8 @@ impl PostingsTable {
         });
         // The table was walked when it was opened, so an entry that cannot be read does not occur.
         std::iter::from_fn(move || read_entry(&mut cursor))
-            .skip_while(move |entry| entry.value < from)
-            .filter_map(|entry| Some((std::str::from_utf8(entry.value).ok()?, entry.list)))
+            .skip_while(move |entry| self.escapes.bytes(entry.value) < from)
+            .filter_map(|entry| Some((self.escapes.text(entry.value)?, entry.list)))
     }
 }
 

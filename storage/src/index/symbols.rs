@@ -1,8 +1,8 @@
 //! The symbol table: every label name and value once, sorted, named by number elsewhere in the index.
 
-use super::{IndexError, SAMPLING};
+use super::{IndexError, SAMPLING, escapes::Escapes};
 use crate::cursor::{Cursor, checked_section};
-use std::{cell::RefCell, cmp::Ordering, ops::Range};
+use std::{borrow::Cow, cell::RefCell, cmp::Ordering, ops::Range};
 
 const PART: &str = "symbol table";
 
@@ -14,10 +14,11 @@ pub(super) struct Symbols {
     /// Offset into the content of symbols 0, 32, 64, …
     samples: Vec<u32>,
     count: u32,
+    escapes: Escapes,
 }
 
 impl Symbols {
-    /// Checks the whole table once: checksum, order, UTF-8.
+    /// Checks the whole table once: checksum and order.
     pub(super) fn open(bytes: &[u8], offset: u64) -> Result<Self, IndexError> {
         let (section, intact) = checked_section(bytes, offset).ok_or(IndexError::truncated(PART, offset))?;
         if !intact {
@@ -29,17 +30,14 @@ impl Symbols {
         let content = start..start + cursor.remaining();
         let total = cursor.remaining();
         let mut samples = Vec::with_capacity((count as usize / SAMPLING + 1).min(total));
-        let mut previous: Option<&[u8]> = None;
+        let (mut previous, mut escapes) = (None, Escapes::default());
         for index in 0..count as usize {
             if index % SAMPLING == 0 {
                 samples.push((total - cursor.remaining()) as u32);
             }
-            let symbol = cursor.counted().ok_or(IndexError::truncated(PART, offset))?;
-            if previous.is_some_and(|previous| previous >= symbol) {
+            let symbol = escapes.add(cursor.counted().ok_or(IndexError::truncated(PART, offset))?);
+            if previous.is_some_and(|previous: Cow<'_, str>| previous >= symbol) {
                 return Err(IndexError::malformed(PART, offset, "symbols are not sorted"));
-            }
-            if std::str::from_utf8(symbol).is_err() {
-                return Err(IndexError::malformed(PART, offset, "a symbol is not UTF-8"));
             }
             previous = Some(symbol);
         }
@@ -47,6 +45,7 @@ impl Symbols {
             content,
             samples,
             count,
+            escapes,
         })
     }
 
@@ -69,7 +68,7 @@ impl Symbols {
     }
 
     /// The symbol of that number; `None` when there is none. `bytes` is the index that the table was opened on.
-    pub(super) fn get<'a>(&self, bytes: &'a [u8], number: u32) -> Option<&'a str> {
+    pub(super) fn get<'a>(&'a self, bytes: &'a [u8], number: u32) -> Option<&'a str> {
         if number >= self.count {
             return None;
         }
@@ -79,7 +78,7 @@ impl Symbols {
         for _ in 0..number as usize % SAMPLING {
             cursor.counted()?;
         }
-        std::str::from_utf8(cursor.counted()?).ok()
+        self.escapes.text(cursor.counted()?)
     }
 }
 
@@ -93,7 +92,7 @@ pub(super) struct RecentSymbols<'a> {
 const RECENT_SLOTS: usize = 1024;
 
 impl<'a> RecentSymbols<'a> {
-    pub(super) fn get(&self, symbols: &Symbols, bytes: &'a [u8], number: u32) -> Option<&'a str> {
+    pub(super) fn get(&self, symbols: &'a Symbols, bytes: &'a [u8], number: u32) -> Option<&'a str> {
         let mut slots = self.slots.borrow_mut();
         if slots.is_empty() {
             slots.resize(RECENT_SLOTS, None);

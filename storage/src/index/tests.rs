@@ -165,3 +165,33 @@ proptest! {
         exercise(bytes);
     }
 }
+
+#[test]
+fn names_and_values_that_are_not_utf8_are_read_escaped() {
+    let mut bytes = small_index();
+    let toc = Toc::read(&bytes).unwrap();
+    for table in [toc.symbols as usize, toc.postings_table as usize] {
+        let len = u32::from_be_bytes(bytes[table..table + 4].try_into().unwrap());
+        let (content, rest) = bytes[table + 4..].split_at_mut(len as usize);
+        for (old, new) in [(b"v68", b"v6\xe8"), (b"v69", b"v6\xe9"), (b"zon", b"z\xf6n")] {
+            let at = content.windows(3).position(|window| window == old).unwrap();
+            content[at..at + 3].copy_from_slice(new);
+        }
+        rest[..4].copy_from_slice(&crc32c::crc32c(content).to_be_bytes());
+    }
+    let index = Index::open(Mapped::new(bytes)).unwrap();
+    let select = |matcher: Matcher| {
+        let mut scan = Scan::new(&index, &[matcher], TimeRange::ALL, false).unwrap();
+        scan.next_batch(&index, 100).unwrap()
+    };
+    let all = select(Matcher::equal("__name__", "up"));
+    assert_eq!((all.len(), index.label_values("job").count()), (70, 70));
+    assert!(all.is_sorted_by(|a, b| a.labels < b.labels));
+    for (series, value) in all.iter().zip(index.label_values("job")) {
+        assert_eq!(series.labels.get("job"), Some(value));
+        assert_eq!(select(Matcher::equal("job", value)), std::slice::from_ref(series));
+    }
+    assert_eq!(select(Matcher::new(MatchOp::Regex, "job", "v6.+").unwrap()).len(), 10);
+    let zone = model::label::escape_invalid_utf8(b"z\xf6ne");
+    assert_eq!(select(Matcher::equal(&zone, "v00")).len(), 35);
+}

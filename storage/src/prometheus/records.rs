@@ -4,9 +4,10 @@
 use crate::cursor::Cursor;
 use model::{
     histogram::{Histogram, ResetHint, Span},
-    label::Labels,
+    label::{Labels, escape_invalid_utf8},
     time::{TimeRange, Timestamp},
 };
+use std::borrow::Cow;
 
 /// Schema of histograms with custom bounds.
 const CUSTOM_BOUNDS: i32 = -53;
@@ -61,8 +62,8 @@ pub(super) fn read_record(record: &[u8], mut visit: impl FnMut(Entry)) -> Result
     read.ok_or(Unread::Damaged)
 }
 
-fn text<'a>(cursor: &mut Cursor<'a>) -> Option<&'a str> {
-    std::str::from_utf8(cursor.counted()?).ok()
+fn text<'a>(cursor: &mut Cursor<'a>) -> Option<Cow<'a, str>> {
+    cursor.counted().map(escape_invalid_utf8)
 }
 
 fn series(cursor: &mut Cursor<'_>, visit: &mut impl FnMut(Entry)) -> Option<()> {
@@ -273,5 +274,17 @@ mod tests {
             let record: Vec<u8> = std::iter::once(kind).chain(body).collect();
             let _ = read(&record);
         }
+    }
+
+    #[test]
+    fn a_value_that_is_not_utf8_does_not_end_its_record() {
+        let record = b"\x01\0\0\0\0\0\0\0\x01\x01\x01a\x01\xe9\0\0\0\0\0\0\0\x02\x01\x01a\x01b";
+        let mut entries = Vec::new();
+        assert_eq!(read_record(record, |entry| entries.push(entry)), Ok(()));
+        let series = |reference, value: &[u8]| Entry::Series {
+            reference,
+            labels: Labels::new([("a", escape_invalid_utf8(value))]).unwrap(),
+        };
+        assert_eq!(entries, [series(1, b"\xe9"), series(2, b"b")]);
     }
 }
