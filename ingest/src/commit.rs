@@ -72,18 +72,18 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
         // It goes on where it was before the start.
         state.hear(now);
     }
-    let mut acceptable = state.acceptable(now, &core.settings);
-    if state.has_nothing() && core.settings.age_max.is_none() && is_history(batch, acceptable.min) {
-        acceptable.min = 0;
-    }
-    let step = Step {
+    let acceptable = state.acceptable(now, &core.settings);
+    let mut step = Step {
         core,
         batch,
         tenant,
         acceptable,
         durable,
     };
-    let mut late = LateStep::new(core, &batch.tenant, acceptable, None);
+    if state.has_nothing() && core.settings.age_max.is_none() {
+        step.admit_history();
+    }
+    let mut late = LateStep::new(core, &batch.tenant, step.acceptable, None);
     // New series first: in the WAL they stand before their samples.
     step.resolve(&mut committer, &mut log, &mut committed);
     step.floats(&mut committer, &mut log, &mut committed, &mut late);
@@ -100,14 +100,6 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
     drop(log);
     drop(committer);
     committed
-}
-
-/// Whether all samples of a batch are older than `min`, for who writes down what was before. Times that were meant as seconds are not: they
-/// would lie in 1970, where nobody looks for them.
-fn is_history(batch: &WriteBatch, min: Timestamp) -> bool {
-    let histograms = batch.histograms.iter().map(|sample| sample.at);
-    let newest = batch.floats.iter().map(|sample| sample.at).chain(histograms).max();
-    newest.is_some_and(|newest| newest < min && !SECONDS.contains(&newest))
 }
 
 /// Stores the samples of an earlier commit of the batch that were left open and that local blocks up to `read_until` do not know.
@@ -157,6 +149,28 @@ struct Step<'a> {
 }
 
 impl Step<'_> {
+    /// Lifts the age limit if the first batch of a tenant is a backfill: the batch begins with an old sample, or one of
+    /// its series has several. A stray old sample among current ones is still too old, and so are timestamps in seconds.
+    #[cold]
+    fn admit_history(&mut self) {
+        let times = |position| {
+            let Columns { floats, histograms, .. } = self.columns(position);
+            let floats = self.batch.floats[floats].iter().map(|sample| sample.at);
+            floats.chain(self.batch.histograms[histograms].iter().map(|sample| sample.at))
+        };
+        let series = || (0..self.batch.series.len()).map(times);
+        let min = match series().flatten().max() {
+            Some(newest) if newest >= SECONDS.end => SECONDS.end,
+            Some(newest) if newest < SECONDS.start => 0,
+            _ => return,
+        };
+        let is_old = |at: &Timestamp| (min..self.acceptable.min).contains(at);
+        let first = series().flatten().find(|at| *at >= min);
+        if first.as_ref().is_some_and(is_old) || series().any(|times| times.filter(is_old).count() > 1) {
+            self.acceptable.min = min;
+        }
+    }
+
     /// The samples of a series of the batch. Ends that run backwards or over the column, which no honest caller sends, are cut.
     fn columns(&self, position: usize) -> Columns {
         let series = &self.batch.series;

@@ -1,6 +1,6 @@
 //! Histograms, exemplars and metadata of a batch, which are few beside its floats.
 
-use super::{Committed, ShardWalk, Step, note, open};
+use super::{Committed, NOT_TAKEN, ShardWalk, Step, note, open};
 use crate::{
     core::{Committer, TenantState},
     head::{
@@ -120,6 +120,11 @@ impl Step<'_> {
         for (position, series) in self.batch.series.iter().enumerate() {
             let slot = match series.id {
                 SeriesId::Known(known) => self.core.open_ref(known).0,
+                // A later entry of the batch may have created the series.
+                SeriesId::New(ref labels) if committer.resolved[position] == NOT_TAKEN => {
+                    let found = self.core.head.index.read().find(self.tenant, labels);
+                    found.unwrap_or(NOT_TAKEN)
+                }
                 SeriesId::New(_) => committer.resolved[position],
             };
             let number = self.core.head.index.read().number(slot);

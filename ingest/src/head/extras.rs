@@ -3,12 +3,13 @@
 //! Both are bounded for each tenant, both are in the WAL, neither is in blocks.
 
 use model::{
+    label::Labels,
     metadata::Metadata,
     sample::Exemplar,
-    time::TimeRange,
+    time::{TimeRange, Timestamp},
     verdict::{Reason, Verdict},
 };
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 /// Longest label set of an exemplar in characters, as OpenMetrics has it.
 const EXEMPLAR_LABELS_MAX: usize = 128;
@@ -31,8 +32,10 @@ struct TenantExtras {
     metadata: BTreeMap<String, Vec<Metadata>>,
     /// In the order in which they came.
     exemplars: VecDeque<StoredExemplar>,
-    /// The newest exemplar of each series that has one in `exemplars`, with the number of those.
-    newest: HashMap<u64, (Exemplar, usize)>,
+    /// The keys of `exemplars`, to detect duplicates in any order.
+    keys: HashSet<ExemplarKey>,
+    /// How many of `exemplars` each series has.
+    counts: HashMap<u64, usize>,
 }
 
 /// The extras of all tenants, by their number in the index.
@@ -73,10 +76,11 @@ impl Extras {
     /// Whether exemplars of series `number` are kept.
     pub(crate) fn has_exemplars(&self, tenant: u32, number: u64) -> bool {
         let extras = self.tenants.get(&tenant);
-        extras.is_some_and(|extras| extras.newest.contains_key(&number))
+        extras.is_some_and(|extras| extras.counts.contains_key(&number))
     }
 
-    /// What is to become of an exemplar of series `number`.
+    /// What is to become of an exemplar of series `number`. Time order is not required: a native histogram lists its
+    /// exemplars by bucket, and reads sort them.
     pub(crate) fn judge(&self, tenant: u32, number: u64, exemplar: &Exemplar) -> Verdict {
         let length: usize = exemplar
             .labels
@@ -86,18 +90,8 @@ impl Extras {
         if length > EXEMPLAR_LABELS_MAX {
             return Verdict::Rejected(Reason::InvalidExemplar);
         }
-        let newest = self.tenants.get(&tenant).and_then(|extras| extras.newest.get(&number));
-        match newest {
-            Some((newest, _)) if is_same(newest, exemplar) => Verdict::Duplicate,
-            Some((newest, _)) if newest.at > exemplar.at => {
-                let known = &self.tenants[&tenant].exemplars;
-                let is_known = |stored: &StoredExemplar| stored.number == number && is_same(&stored.exemplar, exemplar);
-                if known.iter().any(is_known) {
-                    Verdict::Duplicate
-                } else {
-                    Verdict::Rejected(Reason::InvalidExemplar)
-                }
-            }
+        match self.tenants.get(&tenant) {
+            Some(extras) if extras.keys.contains(&key(number, exemplar)) => Verdict::Duplicate,
             _ => Verdict::Written,
         }
     }
@@ -109,19 +103,16 @@ impl Extras {
             let Some(oldest) = extras.exemplars.pop_front() else {
                 break;
             };
-            if let Some((_, count)) = extras.newest.get_mut(&oldest.number) {
+            extras.keys.remove(&key(oldest.number, &oldest.exemplar));
+            if let Some(count) = extras.counts.get_mut(&oldest.number) {
                 *count -= 1;
                 if *count == 0 {
-                    extras.newest.remove(&oldest.number);
+                    extras.counts.remove(&oldest.number);
                 }
             }
         }
-        let newest = extras
-            .newest
-            .entry(stored.number)
-            .or_insert_with(|| (stored.exemplar.clone(), 0));
-        newest.0 = stored.exemplar.clone();
-        newest.1 += 1;
+        extras.keys.insert(key(stored.number, &stored.exemplar));
+        *extras.counts.entry(stored.number).or_default() += 1;
         extras.exemplars.push_back(stored);
     }
 
@@ -139,14 +130,16 @@ impl Extras {
     }
 }
 
-fn is_same(a: &Exemplar, b: &Exemplar) -> bool {
-    a.at == b.at && a.value.to_bits() == b.value.to_bits() && a.labels == b.labels
+/// Series number, timestamp, value bits and labels.
+type ExemplarKey = (u64, Timestamp, u64, Labels);
+
+fn key(number: u64, exemplar: &Exemplar) -> ExemplarKey {
+    (number, exemplar.at, exemplar.value.to_bits(), exemplar.labels.clone())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::label::Labels;
 
     fn exemplar(at: i64, value: f64) -> Exemplar {
         Exemplar {
@@ -175,10 +168,7 @@ mod tests {
         assert_eq!(extras.exemplars(0, TimeRange::new(18, 100)).len(), 2);
         assert_eq!(extras.judge(0, 1, &exemplar(19, 1.0)), Verdict::Duplicate);
         assert_eq!(extras.judge(0, 1, &exemplar(17, 1.0)), Verdict::Duplicate);
-        assert_eq!(
-            extras.judge(0, 1, &exemplar(17, 2.0)),
-            Verdict::Rejected(Reason::InvalidExemplar)
-        );
+        assert_eq!(extras.judge(0, 1, &exemplar(17, 2.0)), Verdict::Written);
         assert_eq!(extras.judge(0, 1, &exemplar(20, 2.0)), Verdict::Written);
         assert_eq!(
             extras.judge(1, 1, &exemplar(3, 2.0)),
@@ -195,7 +185,7 @@ mod tests {
             extras.put_exemplar(0, stored(2, at), 5);
         }
         assert!(
-            extras.tenants[&0].newest.keys().eq([&2]),
+            extras.tenants[&0].counts.keys().eq([&2]) && extras.tenants[&0].keys.len() == 5,
             "what is gone is not remembered"
         );
     }

@@ -310,6 +310,44 @@ async fn the_head_is_counted_for_each_tenant() {
 }
 
 #[tokio::test]
+async fn exemplars_are_kept_once_in_any_order() {
+    let dir = tempfile::tempdir().unwrap();
+    let world = World::on_disk(dir.path());
+    let exemplar = |(age, trace): (i64, &str)| Exemplar {
+        labels: model::label::Labels::new([("trace_id", trace)]).unwrap(),
+        value: 1.0,
+        at: NOW - age,
+    };
+    // The exemplars even precede the first sample of their series.
+    let mut batch = WriteBatch::default();
+    batch
+        .exemplars
+        .extend([(1, "a"), (9, "b"), (5, "c"), (1, "d")].map(exemplar));
+    batch.finish_series(SeriesId::New(series(1)));
+    batch.floats.push(FloatSample {
+        at: NOW,
+        value: 1.0,
+        start: 0,
+    });
+    batch.finish_series(SeriesId::New(series(1)));
+    // The second round repeats the request after a restart.
+    for duplicates in [0, 5] {
+        let ingester = world.open().await;
+        let outcome = push(&ingester, &batch).await;
+        let verdicts: Vec<_> = outcome.exceptions.iter().map(|exception| exception.verdict).collect();
+        assert_eq!(verdicts, vec![Verdict::Duplicate; duplicates]);
+        let selector = vec![model::matcher::Matcher::equal("series", "1")];
+        let select = ingester.tenant(&Tenant::default());
+        let found = select.exemplars(vec![selector], TimeRange::ALL).await.unwrap().items;
+        assert_eq!(
+            found[0].exemplars,
+            [(9, "b"), (5, "c"), (1, "a"), (1, "d")].map(exemplar)
+        );
+        ingester.shutdown().await;
+    }
+}
+
+#[tokio::test]
 async fn metadata_and_exemplars_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());

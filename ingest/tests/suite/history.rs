@@ -99,3 +99,26 @@ async fn a_server_may_begin_at_the_beginning_of_time_but_not_with_seconds() {
     );
     ingester.shutdown().await;
 }
+
+#[tokio::test]
+async fn one_request_may_hold_history_up_to_the_present() {
+    let dir = tempfile::tempdir().unwrap();
+    let world = World::on_disk(dir.path());
+    let day = minutes(NOW - 24 * 60 * MINUTE, NOW);
+    let in_seconds = [(NOW / 1000, 1.0)];
+    let all = [
+        (series(1), &day[1430..]),
+        (series(2), &day[..]),
+        (series(3), &day[..60]),
+        (series(4), &in_seconds[..]),
+    ];
+    // The second round repeats the request after a restart.
+    for _ in 0..2 {
+        let ingester = world.open().await;
+        let mut verdicts = verdicts(&ingester.push(&batch(&all), NOW).await.unwrap());
+        verdicts.retain(|verdict| *verdict != Verdict::Duplicate);
+        assert_eq!(verdicts, [Verdict::Rejected(Reason::TooOld)]);
+        assert_eq!(content(&ingester, TENANT).await, expected(&all[..3]));
+        ingester.shutdown().await;
+    }
+}
