@@ -7,7 +7,10 @@
 //!
 //! And a connection on which nothing is said at all ends: the library looks at the clock only when it knows which HTTP is spoken.
 
+mod framing;
+
 use axum::http::{Uri, uri::PathAndQuery};
+use framing::Framing;
 use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
@@ -48,8 +51,10 @@ const LINE_BYTES: usize = 60_000;
 /// A rest that is longer is left to the library as well, which refuses it.
 const REST_BYTES_MAX: usize = 1 << 20;
 
-/// Rests that may wait for their requests. Only who does not wait for answers has more than one; and each may be large.
-const RESTS_MAX: usize = 2;
+/// Rests that may wait for their requests, and their total size. Both exceed what the library reads ahead of a client
+/// that pipelines.
+const RESTS_MAX: usize = 16;
+const RESTS_BYTES_MAX: usize = 2 * REST_BYTES_MAX;
 
 /// After so many bytes it is known which HTTP is spoken: they are the first ones of HTTP/2.
 const PREFACE_BYTES: usize = 24;
@@ -82,20 +87,17 @@ impl Rests {
 
     fn add(&self, rest: Rest) {
         let mut rests = self.0.lock();
-        if rests.len() == RESTS_MAX {
+        rests.push_back(rest);
+        while rests.len() > RESTS_MAX || rests.iter().map(|rest| rest.bytes.len()).sum::<usize>() > RESTS_BYTES_MAX {
             rests.pop_front();
         }
-        rests.push_back(rest);
     }
 }
 
 /// A connection that escapes what stands bare in the first line of a request.
-///
-/// Where a request begins is known for the first one, and for each that follows on requests without a body whose headers came at once.
-/// Others are left as they are: a changed byte in a body would move the end of the request, and with it the beginning of somebody else's.
 pub(crate) struct Escaping<S> {
     stream: S,
-    next: Next,
+    framing: Framing,
     /// What was escaped and did not fit where it was read to.
     left: Vec<u8>,
     /// Bytes of the first line that were handed on.
@@ -104,8 +106,6 @@ pub(crate) struct Escaping<S> {
     rest: Vec<u8>,
     /// Whether its address has ended.
     has_ended: bool,
-    /// Whether the request is one for GET.
-    is_get: bool,
     rests: Rests,
     /// Addresses that were cut.
     cuts: u64,
@@ -115,17 +115,6 @@ pub(crate) struct Escaping<S> {
     patience: Option<Pin<Box<Sleep>>>,
 }
 
-/// What the next bytes are.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Next {
-    /// A new request.
-    Request,
-    /// More of its first line.
-    Line,
-    /// Headers, a body, HTTP/2, or not known.
-    Other,
-}
-
 impl<S> Escaping<S> {
     /// Ends after `patience` when the other side says nothing.
     pub(crate) fn new(stream: S, patience: Duration) -> Self {
@@ -133,12 +122,11 @@ impl<S> Escaping<S> {
             unheard: PREFACE_BYTES,
             patience: Some(Box::pin(sleep(patience))),
             stream,
-            next: Next::Request,
+            framing: Framing::default(),
             left: Vec::new(),
             passed: 0,
             rest: Vec::new(),
             has_ended: false,
-            is_get: false,
             rests: Rests::default(),
             cuts: 0,
         }
@@ -152,33 +140,40 @@ impl<S> Escaping<S> {
     /// Looks at the bytes that were read behind `from`.
     fn look(&mut self, buffer: &mut ReadBuf<'_>, from: usize) {
         let fresh = &buffer.filled()[from..];
-        if fresh.is_empty() {
-            return;
+        // `fresh[..copied]` is in `self.left`, rewritten. Nothing is copied unless a request line changes.
+        let (mut position, mut copied) = (0, 0);
+        while position < fresh.len() {
+            let (start, is_request_line) = (position, self.framing.in_request_line());
+            position += self.framing.advance(&fresh[start..]);
+            if is_request_line && let Some(line) = self.rewrite(&fresh[start..position]) {
+                self.left.extend_from_slice(&fresh[copied..start]);
+                self.left.extend(line);
+                copied = position;
+            }
         }
-        if self.next == Next::Request {
-            (self.passed, self.has_ended) = (0, false);
-            self.is_get = fresh.starts_with(b"GET ");
-        }
-        let end = fresh.iter().position(|&byte| byte == b'\n');
-        self.next = match end {
-            None => Next::Line,
-            Some(_) if self.is_get && ends_whole(fresh) => Next::Request,
-            Some(_) => Next::Other,
-        };
-        let (line, rest) = fresh.split_at(end.unwrap_or(fresh.len()));
-        let is_long = self.passed + line.len() > LINE_BYTES || !self.rest.is_empty();
-        if is_long || line.iter().any(|&byte| is_bare(byte)) {
-            let mut escaped = Vec::with_capacity(fresh.len() + 64);
-            line.iter().for_each(|&byte| escape(byte, &mut escaped));
-            let is_last = end.is_some();
-            escaped = self.shorten(escaped, is_last);
-            escaped.extend_from_slice(rest);
+        if copied > 0 {
+            self.left.extend_from_slice(&fresh[copied..]);
             buffer.set_filled(from);
-            self.left = escaped;
             self.give(buffer);
-        } else {
-            self.passed += line.len();
         }
+    }
+
+    /// Escapes and shortens the next part of a request line; `None` if it needs neither.
+    fn rewrite(&mut self, part: &[u8]) -> Option<Vec<u8>> {
+        let is_last = part.ends_with(b"\n");
+        let is_long = self.passed + part.len() > LINE_BYTES || !self.rest.is_empty();
+        let rewritten = if is_long || part.iter().any(|&byte| is_bare(byte)) {
+            let mut escaped = Vec::with_capacity(part.len() + 64);
+            part.iter().for_each(|&byte| escape(byte, &mut escaped));
+            Some(self.shorten(escaped, is_last))
+        } else {
+            self.passed += part.len();
+            None
+        };
+        if is_last {
+            (self.passed, self.has_ended) = (0, false);
+        }
+        rewritten
     }
 
     /// Takes out of a part of the first line, maybe its last one, what its address has too much.
@@ -217,22 +212,6 @@ impl<S> Escaping<S> {
     }
 }
 
-/// Whether a request without a body ends where the bytes do, and not before.
-fn ends_whole(bytes: &[u8]) -> bool {
-    let tells_body = |line: &[u8]| {
-        // Some clients say of each request how long its body is.
-        let is_empty = line.trim_ascii().eq_ignore_ascii_case(b"content-length: 0");
-        let names = [&b"content-length"[..], b"transfer-encoding"];
-        let begins_with = |name: &&[u8]| {
-            line.get(..name.len())
-                .is_some_and(|begin| begin.eq_ignore_ascii_case(name))
-        };
-        !is_empty && names.iter().any(begins_with)
-    };
-    bytes.windows(4).position(|end| end == b"\r\n\r\n") == Some(bytes.len() - 4)
-        && !bytes.split(|&byte| byte == b'\n').any(tells_body)
-}
-
 fn is_bare(byte: u8) -> bool {
     matches!(byte, b'"' | b'<' | b'>' | 0x80..)
 }
@@ -265,9 +244,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Escaping<S> {
                 self.patience = None;
             }
             let is_end = buffer.filled().len() == from;
-            if self.next != Next::Other {
-                self.look(buffer, from);
-            }
+            self.look(buffer, from);
             // All of it may have been taken out, which is not the end.
             if is_end || buffer.filled().len() > from {
                 return Poll::Ready(Ok(()));
@@ -343,7 +320,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_first_line_is_escaped_and_nothing_else() {
-        let rest = "host: \"x\"\r\n\r\nbody=\"<>\"\nGET /\"<>\"\n";
+        let rest = "host: \"x\"\r\ncontent-length: 20\r\n\r\nbody=\"<>\"\nGET /\"<>\"\n";
         let asked = format!("POST /q?query=up{{a=\"ü\"}}>0&b=<1 HTTP/1.1\r\n{rest}");
         let escaped = format!("POST /q?query=up{{a=%22%C3%BC%22}}%3E0&b=%3C1 HTTP/1.1\r\n{rest}");
         for pieces in [[1000, 1000], [1, 2], [7, 1000], [5, 6]] {
@@ -395,11 +372,48 @@ mod tests {
             "GET / HTTP/1.1\r\nContent-Length: 0\r\nContent-Length: 9\r\n\r\n",
             "GET / HTTP/1.1\r\nContent-Length : 0\r\n\r\n",
             "GET / HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n",
-            "POST / HTTP/1.1\r\n\r\n",
+            "POST / HTTP/1.1\r\ncontent-length: 5\r\ntransfer-encoding: chunked\r\n\r\n0\r\n\r\n",
             "GET / HTTP/1.1\r\n\r\nGET / HTTP/1.1\r\ncontent-length: 99\r\n\r\n",
             "PRI * HTTP/2.0\r\n\r\n",
         ] {
             assert_eq!(arrived(&[before, bare], at_once).await, [before, bare].concat());
         }
+    }
+
+    #[tokio::test]
+    async fn requests_after_a_body_are_escaped_however_the_stream_is_split() {
+        let bare = "GET /q?query=\"a\" HTTP/1.1\r\nhost: x\r\n\r\n";
+        let (escaped, len) = (bare.replace('"', "%22"), bare.len());
+        let chunked = format!("POST / HTTP/1.1\r\nTransfer-Encoding: Chunked\r\n\r\n{len:x}\r\n{bare}\r\n");
+        let posts = [
+            "POST / HTTP/1.1\r\n\r\n".to_owned(),
+            format!(
+                "POST / HTTP/1.1\r\nContent-Length: {len}\r\ncookie: {}\r\n\r\n{bare}",
+                "\"".repeat(200)
+            ),
+            format!("POST / HTTP/1.1\ncontent-length:{len}\n\n{bare}\r\n"),
+            format!("{chunked}0\r\n\r\n"),
+            format!("{chunked}{len:X};a=\"b\"\r\n{bare}\r\n0\r\ntrailer: \"c\"\r\n\r\n"),
+            String::new(),
+        ];
+        let sent = posts.join(bare);
+        for size in 1..=sent.len() {
+            assert_eq!(arrived(&[&sent], [size, size]).await, posts.join(&escaped), "{size}");
+        }
+    }
+
+    #[tokio::test]
+    async fn pipelined_long_queries_after_a_post_arrive_whole() {
+        let query = |number| format!("x={}&n={number}", "a".repeat(70_000));
+        let post = "POST / HTTP/1.1\r\ncontent-length: 2\r\n\r\n1\n";
+        let sent = [0, 1, 2, 3]
+            .map(|number| format!("{post}GET /q?{} HTTP/1.1\r\n\r\n", query(number)))
+            .concat();
+        let mut server = Escaping::new(sent.as_bytes(), Duration::from_secs(10));
+        let mut arrived = String::new();
+        server.read_to_string(&mut arrived).await.unwrap();
+        let targets = arrived.split(' ').filter(|word| word.starts_with("/q"));
+        let queries = targets.map(|target| server.rests.query_of(&target.parse().unwrap()).unwrap());
+        assert!(queries.eq((0..4).map(query)));
     }
 }

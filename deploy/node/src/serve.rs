@@ -36,6 +36,9 @@ const CONNECTIONS_MAX: usize = 1024;
 /// A client that has said nothing by then, or a sender that has not finished its headers, is cut off.
 const HEADER_TIME_MAX: Duration = Duration::from_secs(10);
 
+/// Size limit of the headers of an HTTP/2 request. They include the URL, which the HTTP library limits to 64 KiB.
+const HTTP2_HEADER_BYTES_MAX: u32 = 80 << 10;
+
 /// A sender from whose body nothing came for so long is cut off, so that those who stall do not take all connections.
 const BODY_SILENCE_MAX: Duration = Duration::from_secs(30);
 
@@ -129,6 +132,7 @@ where
         .http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(Duration::from_secs(20))
+        .max_header_list_size(HTTP2_HEADER_BYTES_MAX)
         .max_concurrent_streams(256);
     let stream = Escaping::new(stream, HEADER_TIME_MAX);
     let rests = stream.rests();

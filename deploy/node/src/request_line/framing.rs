@@ -1,0 +1,118 @@
+//! Follows HTTP/1 message framing to find the request lines of a connection.
+//!
+//! Treating part of a body as a request line would corrupt the body. So only unambiguous framing is followed: no body,
+//! one `Content-Length`, or one `Transfer-Encoding: chunked`. After anything else no more request lines are reported.
+
+/// Bytes kept of each line. A framing header or chunk size line this long is not followed.
+const KEPT_BYTES_MAX: usize = 128;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum State {
+    #[default]
+    RequestLine,
+    Headers(Option<BodyLength>),
+    /// Remaining bytes of a body.
+    Body(u64),
+    ChunkSize,
+    /// Remaining bytes of a chunk, including its closing CRLF.
+    Chunk(u64),
+    Trailers,
+    /// HTTP/2, or ambiguous framing.
+    Opaque,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum BodyLength {
+    Fixed(u64),
+    Chunked,
+}
+
+/// The position in a stream of requests.
+#[derive(Debug, Default)]
+pub(super) struct Framing {
+    state: State,
+    /// The start of the current line.
+    line: Vec<u8>,
+}
+
+impl Framing {
+    /// Whether the next byte belongs to a request line.
+    pub(super) fn in_request_line(&self) -> bool {
+        self.state == State::RequestLine
+    }
+
+    /// Consumes `bytes` up to the end of the current line, chunk or body. Returns how many that were.
+    pub(super) fn advance(&mut self, bytes: &[u8]) -> usize {
+        let (remaining, next) = match &mut self.state {
+            State::Opaque => return bytes.len(),
+            State::Body(remaining) => (remaining, State::RequestLine),
+            State::Chunk(remaining) => (remaining, State::ChunkSize),
+            _ => return self.advance_line(bytes),
+        };
+        let count = (*remaining).min(bytes.len() as u64);
+        *remaining -= count;
+        if *remaining == 0 {
+            self.state = next;
+        }
+        count as usize
+    }
+
+    fn advance_line(&mut self, bytes: &[u8]) -> usize {
+        let end = memchr::memchr(b'\n', bytes);
+        let kept = end.unwrap_or(bytes.len()).min(KEPT_BYTES_MAX - self.line.len());
+        self.line.extend_from_slice(&bytes[..kept]);
+        let Some(end) = end else { return bytes.len() };
+        self.state = self.after_line().unwrap_or(State::Opaque);
+        self.line.clear();
+        end + 1
+    }
+
+    /// The state after a complete line; `None` if it is ambiguous.
+    fn after_line(&self) -> Option<State> {
+        let before_crlf = self.line.strip_suffix(b"\r");
+        let line = before_crlf.unwrap_or(&self.line);
+        let is_whole = self.line.len() < KEPT_BYTES_MAX;
+        Some(match self.state {
+            State::RequestLine if line.is_empty() => State::RequestLine,
+            State::RequestLine if line.starts_with(b"PRI ") => State::Opaque,
+            State::RequestLine => State::Headers(None),
+            State::Headers(length) if line.is_empty() => match length {
+                None | Some(BodyLength::Fixed(0)) => State::RequestLine,
+                Some(BodyLength::Fixed(length)) => State::Body(length),
+                Some(BodyLength::Chunked) => State::ChunkSize,
+            },
+            State::Headers(known) => {
+                let length = if let Some(rest) = after_name(line, b"content-length") {
+                    BodyLength::Fixed(number(rest.strip_prefix(b":")?, 10)?)
+                } else if let Some(rest) = after_name(line, b"transfer-encoding") {
+                    let coding = rest.strip_prefix(b":")?.trim_ascii();
+                    coding.eq_ignore_ascii_case(b"chunked").then_some(BodyLength::Chunked)?
+                } else {
+                    return Some(self.state);
+                };
+                (is_whole && known.is_none()).then_some(State::Headers(Some(length)))?
+            }
+            State::ChunkSize if is_whole => match number(before_crlf?.split(|&byte| byte == b';').next()?, 16)? {
+                0 => State::Trailers,
+                size => State::Chunk(size.checked_add(2)?),
+            },
+            State::Trailers if is_whole => match before_crlf? {
+                [] => State::RequestLine,
+                _ => State::Trailers,
+            },
+            _ => return None,
+        })
+    }
+}
+
+fn after_name<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+    let (start, rest) = line.split_at_checked(name.len())?;
+    start.eq_ignore_ascii_case(name).then_some(rest)
+}
+
+fn number(digits: &[u8], radix: u32) -> Option<u64> {
+    let digits = std::str::from_utf8(digits.trim_ascii()).ok()?;
+    u64::from_str_radix(digits, radix)
+        .ok()
+        .filter(|_| !digits.starts_with('+'))
+}
