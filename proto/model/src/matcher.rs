@@ -130,7 +130,14 @@ impl Matcher {
 
 /// Compiles `pattern` as Prometheus does: in Go's syntax, anchored at both ends, the dot matches newlines.
 pub fn anchored(pattern: &str) -> Result<regex::Regex, RegexError> {
-    expression::compile(&re2::translate(pattern)?, REGEX_BYTES_MAX).map_err(|error| re2::reason(&error))
+    let translated = re2::translate(pattern, re2::Anchoring::BeforeParsing)?;
+    expression::compile(&translated, REGEX_BYTES_MAX).map_err(|error| re2::reason(&error))
+}
+
+/// Name and index of each named group of a regex from [`anchored`]. As in Go, several groups may share a name.
+pub fn named_groups(regex: &regex::Regex) -> impl Iterator<Item = (&str, usize)> {
+    let names = regex.capture_names().enumerate();
+    names.filter_map(|(index, name)| Some((name?.rsplit('.').next()?, index)))
 }
 
 impl PartialEq for Matcher {
@@ -207,6 +214,9 @@ mod tests {
 
     #[test]
     fn escapes_mean_what_they_mean_in_go() {
+        check("a\\Q.)", &["a.)"], &["ax)"]);
+        check("(?)(?ii)a(?i-i)b", &["ab", "Ab"], &["aB"]);
+        assert!(anchored("\\Qa").is_err());
         check("\\Qa.b*\\E+", &["a.b*", "a.b**"], &["axb"]);
         check("\\_\\<\\>\\ \\/", &["_<> /"], &[]);
         check("\\x41\\x{1F600}\\101\\0", &["A\u{1F600}A\0"], &[]);
@@ -222,7 +232,7 @@ mod tests {
             ("[", "missing closing ]: `[`"),
             ("x[a", "missing closing ]: `[a`"),
             ("ab.*)|(ac", "unexpected ): `ab.*)|(ac`"),
-            ("\\Qa", "missing closing ): `^(?s:\\Qa)$`"),
+            ("(\\Qa)", "missing closing ): `(\\Qa)`"),
             ("(", "missing closing ): `(`"),
             (")", "unexpected ): `)`"),
             ("a\\", "trailing backslash at end of expression: ``"),

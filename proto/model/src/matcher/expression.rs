@@ -65,7 +65,7 @@ impl Expression {
         if let Some(texts) = listed(pattern) {
             return Ok(Self::texts(texts));
         }
-        let translated = re2::translate(pattern)?;
+        let translated = re2::translate(pattern, re2::Anchoring::AfterParsing)?;
         let turn = || LONG_TURNS[NEXT_TURN.fetch_add(1, Relaxed) % LONG_TURNS.len()].lock();
         let _turn = (pattern.len() > LONG_BYTES_MIN).then(turn);
         if let Ok(hir) = regex_syntax::parse(&translated)

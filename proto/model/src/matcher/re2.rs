@@ -27,8 +27,17 @@ pub(super) fn is_plain(pattern: &str) -> bool {
     pattern.bytes().all(is_plain)
 }
 
+/// When Prometheus adds the anchors.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Anchoring {
+    /// As in `label_replace`. An unterminated `\Q` quotes the closing anchor, which is an error.
+    BeforeParsing,
+    /// As in matchers.
+    AfterParsing,
+}
+
 /// The pattern, anchored at both ends, for the `regex` crate.
-pub(super) fn translate(pattern: &str) -> Result<String, RegexError> {
+pub(super) fn translate(pattern: &str, anchoring: Anchoring) -> Result<String, RegexError> {
     if pattern.len() > PATTERN_BYTES_MAX {
         return Err(RegexError::Invalid(format!(
             "expression has {} bytes, at most {PATTERN_BYTES_MAX} are allowed, or {LIST_BYTES_MAX} in a matcher for a plain list such as a|b\\.c",
@@ -46,6 +55,7 @@ pub(super) fn translate(pattern: &str) -> Result<String, RegexError> {
     }
     let mut translation = Translation {
         pattern,
+        anchoring,
         position: 0,
         out: String::with_capacity(pattern.len() + 16),
         groups: 0,
@@ -71,6 +81,7 @@ enum Operand {
 
 struct Translation<'a> {
     pattern: &'a str,
+    anchoring: Anchoring,
     /// Next byte to read.
     position: usize,
     out: String,
@@ -173,12 +184,14 @@ impl Translation<'_> {
             }
             'Q' => {
                 self.position += 1;
-                let Some(length) = self.rest().find("\\E") else {
-                    return error("missing closing )", &self.whole());
+                let length = match self.rest().find("\\E") {
+                    Some(length) => length,
+                    None if self.anchoring == Anchoring::AfterParsing => self.rest().len(),
+                    None => return error("missing closing )", &self.whole()),
                 };
                 let quoted = self.rest()[..length].to_owned();
                 quoted.chars().for_each(|c| self.literal(c));
-                self.position += length + 2;
+                self.position = self.pattern.len().min(self.position + length + 2);
                 Ok(())
             }
             _ => {
@@ -396,30 +409,36 @@ impl Translation<'_> {
             }
         }
         self.position += 1;
-        self.out.push('?');
-        loop {
-            let c = self.advance();
-            match c {
-                Some(':') => {
-                    self.out.push(':');
-                    return Ok(());
+        // Go lets a flag repeat, and clearing wins; the crate takes each flag once.
+        let (mut set, mut cleared) = (String::new(), None::<String>);
+        let end = loop {
+            match self.advance() {
+                Some(flag @ ('i' | 'm' | 's' | 'U')) => {
+                    set.retain(|known| known != flag);
+                    let flags = cleared.as_mut().unwrap_or(&mut set);
+                    if !flags.contains(flag) {
+                        flags.push(flag);
+                    }
                 }
-                // Flags for the rest of the group around them; no group of their own.
-                Some(')') => {
-                    self.groups -= 1;
-                    self.out.push(')');
-                    return Ok(());
-                }
-                Some(flag @ ('i' | 'm' | 's' | 'U' | '-')) => self.out.push(flag),
-                Some(_) => {
+                Some('-') if cleared.is_none() => cleared = Some("-".to_owned()),
+                Some(end @ (':' | ')')) if cleared.as_deref() != Some("-") => break end,
+                _ => {
                     return error(
                         "invalid or unsupported Perl syntax",
                         &self.pattern[start..self.position],
                     );
                 }
-                None => return error("missing closing )", self.pattern),
             }
+        };
+        // With `)` the flags apply to the rest of the enclosing group.
+        self.groups -= i64::from(end == ')');
+        let flags = set + &cleared.unwrap_or_default();
+        if flags.is_empty() && end == ')' {
+            self.out.pop();
+        } else {
+            self.out.push_str(&format!("?{flags}{end}"));
         }
+        Ok(())
     }
 
     fn named_group(&mut self, start: usize, opening: &str) -> Step {
@@ -432,10 +451,12 @@ impl Translation<'_> {
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
             return error("invalid named capture", &self.pattern[start..self.position]);
         }
-        // Go lets a name come again and begin with a digit; for the crate such a group is one without a name.
+        // Go lets a name come again and begin with a digit; the crate does not, so such a name gets a unique prefix.
         if !name.starts_with(|c: char| c.is_ascii_digit()) && !self.names.contains(&name) {
             self.out.push_str(&format!("?P<{name}>"));
             self.names.push(name);
+        } else {
+            self.out.push_str(&format!("?P<_{start}.{name}>"));
         }
         Ok(())
     }
