@@ -6,6 +6,7 @@ pub mod ask;
 pub mod push_client;
 pub mod push_server;
 mod raw;
+mod snappy;
 pub mod thanos_write;
 
 pub use tonic::service::Routes;
@@ -60,6 +61,8 @@ pub async fn serve(
         }
     };
     let incoming = security.accept(listener);
+    let services = services.add_service(health).into_axum_router();
+    let services = Routes::from(services.layer(axum::middleware::from_fn(snappy::middleware)));
     let server = Server::builder()
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -67,7 +70,6 @@ pub async fn serve(
         .http2_keepalive_interval(Some(PING_TIME_MAX))
         .http2_keepalive_timeout(Some(PING_TIME_MAX))
         .add_routes(services)
-        .add_service(health)
         .serve_with_incoming_shutdown(incoming, stop);
     futures::pin_mut!(follow_readiness);
     futures::select_biased! {

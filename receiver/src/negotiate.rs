@@ -197,6 +197,8 @@ mod tests {
         };
         check(&[], None, Ok("default-tenant"));
         check(&[], Some("a"), Ok("a"));
+        check(&[("x-scope-orgid", "anonymous")], None, Ok("anonymous"));
+        check(&[("x-scope-orgid", "anonymous"), ("thanos-tenant", "a")], None, Ok("a"));
         check(&[("thanos-tenant", "a")], None, Ok("a"));
         check(&[("x-scope-orgid", "a"), ("thanos-tenant", "a")], Some("a"), Ok("a"));
         check(

@@ -306,6 +306,7 @@ impl Build<'_> {
         let describe = describe(self.role, local, passed_on, is_ready);
         StoreService::new(shared, describe, querier::endpoint::selectors_of)
             .with_concurrency(self.settings.store.store_concurrency)
+            .with_chunk_encoder(storage::chunk::encode_samples)
     }
 
     /// What takes samples.

@@ -169,6 +169,17 @@ async fn every_carrier_names_the_tenant_and_none_may_contradict() {
         assert!(server.series("one", name, one).await.contains(name), "{name}");
     }
 
+    // The placeholders of Thanos's query frontend name no tenant, and give no access to another one.
+    for (tenant, expected) in [("default-tenant", 200), ("one", 200), ("two", 400), ("anonymous", 400)] {
+        let read = one(server.client.get(server.url("/api/v1/label/__name__/values")));
+        let read = read
+            .header("THANOS-TENANT", tenant)
+            .header("X-Scope-OrgID", "anonymous");
+        let response = read.send().await.unwrap();
+        assert_eq!(response.status(), expected, "{tenant}");
+        assert_eq!(response.text().await.unwrap().contains("by_user"), expected == 200);
+    }
+
     // One that differs, whichever it is.
     for header in ["THANOS-TENANT", "X-Scope-OrgID", "X-Team"] {
         assert_eq!(

@@ -1,29 +1,28 @@
 //! `thanos.WriteableStore/RemoteWrite`: how Thanos's receivers hand series to each other, in both directions.
 //!
 //! ```text
-//! WriteRequest { timeseries = 1, tenant = 2, replica = 3, timeseriesTenantData = 4 { timeseries = 1, tenant = 2 } }
+//! WriteRequest          { repeated timeseries = 1, tenant = 2, replica = 3, repeated timeseriesTenantData = 4 }
+//! TimeSeriesTenantTuple { repeated timeseries = 1, tenant = 2 }
 //! ```
 //!
 //! Where field 4 is there, fields 1 and 2 count for nothing. The series are those of remote write 1.0, so the part of each tenant becomes a
 //! body of that, series by series as they stand. We send fields 1 and 2, which Thanos of any age reads; a batch of ours has one tenant.
-//! Thanos compresses messages with snappy's stream format, which tonic does not know, so that is undone before it.
 
 use super::{
-    causes, channel,
+    causes, endpoint,
     raw::{Answering, Raw, unary, unimplemented},
     security::Security,
 };
 use crate::protobuf::{Fault, Reader, WireError, put_bytes, put_integer, wire};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::{HeaderValue, uri::PathAndQuery};
-use http_body_util::{BodyExt, Full, Limited};
+use http::uri::PathAndQuery;
 use std::{
     collections::HashMap,
     convert::Infallible,
-    io::Read,
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 use tonic::{
     Code, Request, Status, body::Body, client::Grpc, codegen::Service, server::NamedService, transport::Channel,
@@ -37,6 +36,9 @@ const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Tenants of one message.
 const TENANTS_MAX: usize = 10_000;
+
+/// Thanos closes connections that ping more often than every ten seconds, or while no call is open.
+const PING_INTERVAL: Duration = Duration::from_secs(15);
 
 const MESSAGE: &str = "thanos.WriteRequest";
 
@@ -110,9 +112,7 @@ fn read(message: &[u8]) -> Result<RemoteWrite, Fault> {
                         parts.len() - 1
                     }
                 };
-                if let Some(series) = series {
-                    put_bytes(&mut parts[place].1, 1, series);
-                }
+                parts[place].1.extend(series);
             }
             _ => reader.skip(tag)?,
         }
@@ -123,15 +123,15 @@ fn read(message: &[u8]) -> Result<RemoteWrite, Fault> {
     Ok(RemoteWrite { replica, parts })
 }
 
-/// Tenant and series of one element of field 4.
-fn tuple(message: &[u8]) -> Result<(&[u8], Option<&[u8]>), Fault> {
-    let (mut tenant, mut series) = (&[][..], None);
+/// The tenant of one element of field 4, and its series as a body of remote write 1.0.
+fn tuple(message: &[u8]) -> Result<(&[u8], Vec<u8>), Fault> {
+    let (mut tenant, mut series) = (&[][..], Vec::new());
     let mut reader = Reader::new(message);
     while let Some(tag) = reader.tag()? {
         match tag.field {
             1 => {
                 tag.expect(wire::BYTES)?;
-                series = Some(reader.bytes()?);
+                put_bytes(&mut series, 1, reader.bytes()?);
             }
             2 => {
                 tag.expect(wire::BYTES)?;
@@ -166,7 +166,10 @@ impl WriteClient {
     pub fn new(address: &str, security: &Security) -> Result<Self, String> {
         Ok(Self {
             address: address.to_owned(),
-            channel: channel(address, security)?,
+            channel: endpoint(address)?
+                .http2_keep_alive_interval(PING_INTERVAL)
+                .keep_alive_while_idle(false)
+                .connect_with_connector_lazy(security.connector()),
         })
     }
 
@@ -220,10 +223,6 @@ impl Service<http::Request<Body>> for WriteableStore {
         }
         let take = Arc::clone(&self.0);
         Box::pin(async move {
-            let request = match plain(request).await {
-                Ok(request) => request,
-                Err(status) => return Ok(status.into_http()),
-            };
             let take = Box::new(move |message: Bytes| taken(&take, &message));
             Ok(unary(request, MESSAGE_BYTES_MAX, take).await)
         })
@@ -242,50 +241,6 @@ fn taken(take: &TakeWrite, message: &[u8]) -> Answering {
             Err(WriteRefusal::Unavailable(text)) => Err(Status::unavailable(text)),
         }
     })
-}
-
-/// The same request without snappy's stream format.
-async fn plain(mut request: http::Request<Body>) -> Result<http::Request<Body>, Status> {
-    let encoding = request.headers().get("grpc-encoding");
-    if encoding != Some(&HeaderValue::from_static("snappy")) {
-        return Ok(request);
-    }
-    request.headers_mut().remove("grpc-encoding");
-    let (parts, body) = request.into_parts();
-    let framed = Limited::new(body, MESSAGE_BYTES_MAX).collect().await;
-    let framed = framed
-        .map_err(|error| Status::out_of_range(error.to_string()))?
-        .to_bytes();
-    let message = unframed(&framed)?;
-    let mut out = BytesMut::with_capacity(message.len() + 5);
-    out.put_u8(0);
-    out.put_u32(message.len() as u32);
-    out.put_slice(&message);
-    Ok(http::Request::from_parts(parts, Body::new(Full::new(out.freeze()))))
-}
-
-/// The content of a gRPC frame, decompressed when its flag says so.
-fn unframed(framed: &[u8]) -> Result<Vec<u8>, Status> {
-    let broken = || Status::invalid_argument("the message is no frame of gRPC");
-    let (head, content) = framed.split_at_checked(5).ok_or_else(broken)?;
-    let [flag, length @ ..] = head else {
-        return Err(broken());
-    };
-    let length = length.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
-    let content = content.get(..length).ok_or_else(broken)?;
-    if *flag == 0 {
-        return Ok(content.to_vec());
-    }
-    let mut message = Vec::new();
-    let decoder = snap::read::FrameDecoder::new(content);
-    let read = decoder.take(MESSAGE_BYTES_MAX as u64 + 1).read_to_end(&mut message);
-    read.map_err(|error| Status::invalid_argument(format!("decompress snappy: {error}")))?;
-    if message.len() > MESSAGE_BYTES_MAX {
-        return Err(Status::out_of_range(format!(
-            "the message has more than {MESSAGE_BYTES_MAX} bytes"
-        )));
-    }
-    Ok(message)
 }
 
 #[cfg(test)]
@@ -328,27 +283,5 @@ mod tests {
         }
         assert!(RemoteWrite::read(&field(2, &[0xff])).is_err());
         assert!(RemoteWrite::read(&field(3, b"x")).is_err());
-        for broken in [
-            &b""[..],
-            &[0; 4],
-            &[0, 0, 0, 0, 1],
-            &[1, 0, 0, 0, 2, 9, 9],
-            &[0, 255, 255, 255, 255, 0],
-        ] {
-            assert!(unframed(broken).is_err(), "{broken:?}");
-        }
-    }
-
-    #[test]
-    fn snappy_streams_are_bounded() {
-        use std::io::Write;
-        let frame = |content: &[u8]| {
-            let mut stream = snap::write::FrameEncoder::new(Vec::new());
-            stream.write_all(content).unwrap();
-            let stream = stream.into_inner().unwrap();
-            [&[1][..], &(stream.len() as u32).to_be_bytes(), &stream].concat()
-        };
-        assert_eq!(unframed(&frame(b"hello")).unwrap(), b"hello");
-        assert!(unframed(&frame(&vec![0; MESSAGE_BYTES_MAX + 1])).is_err());
     }
 }

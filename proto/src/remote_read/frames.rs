@@ -82,7 +82,8 @@ pub struct FramedSeries {
     pub chunks: Vec<Chunk>,
 }
 
-/// Reads the next frame and moves `rest` behind it; `None` at the end. A frame holds one series.
+/// Reads the next frame and moves `rest` behind it; `None` at the end. A frame with several series is an error: the
+/// schema allows it, but neither Prometheus nor Narthex writes one.
 pub fn read_frame(rest: &mut &[u8], frame_bytes_max: usize) -> Result<Option<FramedSeries>, FrameError> {
     if rest.is_empty() {
         return Ok(None);
@@ -111,10 +112,15 @@ pub fn read_frame(rest: &mut &[u8], frame_bytes_max: usize) -> Result<Option<Fra
 
 fn decode_message(message: &[u8]) -> Result<FramedSeries, Fault> {
     let mut framed = FramedSeries::default();
+    let mut has_series = false;
     let mut reader = Reader::new(message);
     while let Some(tag) = reader.tag()? {
         match tag.field {
-            1 => decode_series(&mut framed, bytes(tag, &mut reader)?)?,
+            1 if has_series => return Err(Fault::TooMany { field: 1, max: 1 }),
+            1 => {
+                has_series = true;
+                decode_series(&mut framed, bytes(tag, &mut reader)?)?;
+            }
             2 => {
                 tag.expect(wire::VARINT)?;
                 framed.query = reader.varint()?;

@@ -180,7 +180,7 @@ impl Query {
                 }
                 4 => {
                     tag.expect(wire::BYTES)?;
-                    query.hints = Some(Hints::read(reader.bytes()?)?);
+                    query.hints.get_or_insert_default().merge(reader.bytes()?)?;
                 }
                 _ => reader.skip(tag)?,
             }
@@ -243,28 +243,27 @@ fn op_number(op: MatchOp) -> u64 {
 }
 
 impl Hints {
-    fn read(bytes: &[u8]) -> Result<Self, Fault> {
-        let mut hints = Self::default();
+    fn merge(&mut self, bytes: &[u8]) -> Result<(), Fault> {
         let mut reader = Reader::new(bytes);
         while let Some(tag) = reader.tag()? {
             match tag.field {
-                1 => hints.step_ms = integer(tag, &mut reader)?,
-                2 => hints.function = text(tag, &mut reader)?,
-                3 => hints.start_ms = integer(tag, &mut reader)?,
-                4 => hints.end_ms = integer(tag, &mut reader)?,
+                1 => self.step_ms = integer(tag, &mut reader)?,
+                2 => self.function = text(tag, &mut reader)?,
+                3 => self.start_ms = integer(tag, &mut reader)?,
+                4 => self.end_ms = integer(tag, &mut reader)?,
                 5 => {
                     let label = text(tag, &mut reader)?;
-                    if hints.grouping.len() == MATCHERS_MAX {
+                    if self.grouping.len() == MATCHERS_MAX {
                         return Err(too_many(tag, MATCHERS_MAX));
                     }
-                    hints.grouping.push(label);
+                    self.grouping.push(label);
                 }
-                6 => hints.by = integer(tag, &mut reader)? != 0,
-                7 => hints.range_ms = integer(tag, &mut reader)?,
+                6 => self.by = integer(tag, &mut reader)? != 0,
+                7 => self.range_ms = integer(tag, &mut reader)?,
                 _ => reader.skip(tag)?,
             }
         }
-        Ok(hints)
+        Ok(())
     }
 
     fn encode(&self) -> Vec<u8> {

@@ -100,7 +100,7 @@ mod tests {
             return false;
         };
         let message = &bytes[2..bytes.len() - behind.len()];
-        let expected = v1::sample(message).unwrap();
+        let expected = v1::sample::<true>(message).unwrap();
         assert_eq!((sample.at, sample.start), (expected.at, expected.start));
         assert_eq!(sample.value.to_bits(), expected.value.to_bits());
         true

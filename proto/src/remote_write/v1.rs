@@ -203,7 +203,7 @@ impl<'a> Points<'a> {
                 .and_then(|()| self.reader.bytes())
                 .map_err(|fault| fault.within(SERIES))?;
             return Ok(Some(match tag.field {
-                2 => Point::Sample(sample(bytes).map_err(|fault| fault.within(SAMPLE))?),
+                2 => Point::Sample(sample::<false>(bytes).map_err(|fault| fault.within(SAMPLE))?),
                 3 => Point::Exemplar(bytes),
                 4 => Point::Histogram(bytes),
                 _ => Point::Label(bytes),
@@ -215,7 +215,7 @@ impl<'a> Points<'a> {
 
 /// A `Sample` message of either version: value, timestamp, and in 2.0 the start timestamp.
 #[inline]
-pub(crate) fn sample(bytes: &[u8]) -> Result<FloatSample, Fault> {
+pub(crate) fn sample<const HAS_START: bool>(bytes: &[u8]) -> Result<FloatSample, Fault> {
     // What every known sender writes: value, then timestamp, and nothing else.
     if let [0x09, tail @ ..] = bytes
         && let Some((value, [0x10, tail @ ..])) = tail.split_first_chunk::<8>()
@@ -227,10 +227,10 @@ pub(crate) fn sample(bytes: &[u8]) -> Result<FloatSample, Fault> {
             start: 0,
         });
     }
-    any_sample(bytes)
+    any_sample::<HAS_START>(bytes)
 }
 
-fn any_sample(bytes: &[u8]) -> Result<FloatSample, Fault> {
+fn any_sample<const HAS_START: bool>(bytes: &[u8]) -> Result<FloatSample, Fault> {
     let mut sample = FloatSample {
         at: 0,
         value: 0.0,
@@ -247,7 +247,7 @@ fn any_sample(bytes: &[u8]) -> Result<FloatSample, Fault> {
                 tag.expect(wire::VARINT)?;
                 sample.at = reader.varint()? as i64;
             }
-            3 => {
+            3 if HAS_START => {
                 tag.expect(wire::VARINT)?;
                 sample.start = reader.varint()? as i64;
             }

@@ -152,6 +152,7 @@ impl<'a> Series<'a> {
     pub fn fields(&self) -> Fields<'a> {
         Fields {
             reader: Reader::new(self.bytes),
+            metadata: MetadataRefs::default(),
         }
     }
 }
@@ -180,7 +181,7 @@ pub enum Field<'a> {
     Histogram(&'a [u8]),
     /// An exemplar, for [`exemplar`].
     Exemplar(&'a [u8]),
-    /// Type, help and unit.
+    /// Type, help and unit, merged with earlier occurrences of the field.
     Metadata(MetadataRefs),
 }
 
@@ -188,6 +189,7 @@ pub enum Field<'a> {
 #[derive(Debug, Clone)]
 pub struct Fields<'a> {
     reader: Reader<'a>,
+    metadata: MetadataRefs,
 }
 
 impl<'a> Fields<'a> {
@@ -210,10 +212,13 @@ impl<'a> Fields<'a> {
             }
             let bytes = message(&mut self.reader, tag, SERIES)?;
             return Ok(Some(match tag.field {
-                2 => Field::Sample(v1::sample(bytes).map_err(|fault| fault.within(SAMPLE))?),
+                2 => Field::Sample(v1::sample::<true>(bytes).map_err(|fault| fault.within(SAMPLE))?),
                 3 => Field::Histogram(bytes),
                 4 => Field::Exemplar(bytes),
-                _ => Field::Metadata(metadata(bytes).map_err(|fault| fault.within(METADATA))?),
+                _ => {
+                    self.metadata = merge_metadata(self.metadata, bytes).map_err(|fault| fault.within(METADATA))?;
+                    Field::Metadata(self.metadata)
+                }
             }));
         }
         Ok(None)
@@ -301,8 +306,7 @@ pub struct MetadataRefs {
 }
 
 #[inline]
-fn metadata(bytes: &[u8]) -> Result<MetadataRefs, Fault> {
-    let mut metadata = MetadataRefs::default();
+fn merge_metadata(mut metadata: MetadataRefs, bytes: &[u8]) -> Result<MetadataRefs, Fault> {
     let mut reader = Reader::new(bytes);
     while let Some(tag) = reader.tag()? {
         match tag.field {

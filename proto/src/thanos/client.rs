@@ -170,6 +170,7 @@ impl StoreClient {
             limit: i64::try_from(request.limit).unwrap_or(i64::MAX),
             hints: block_hints(&request.blocks),
             response_batch_size: BATCH_SERIES,
+            stored_chunks: true,
             ..wire::SeriesRequest::default()
         };
         let frames = self.streaming(tagged(message, tenant)?, "/thanos.Store/Series").await?;
@@ -197,11 +198,8 @@ impl StoreClient {
             limit: i64::try_from(limit).unwrap_or(i64::MAX),
             ..wire::LabelNamesRequest::default()
         };
-        let answer: wire::LabelNamesResponse = self.unary(tagged(request, tenant)?, "/thanos.Store/LabelNames").await?;
-        Ok(LabelList {
-            items: answer.names,
-            warnings: answer.warnings,
-        })
+        let answer = self.unary(tagged(request, tenant)?, "/thanos.Store/LabelNames").await?;
+        Ok(convert::label_list_from_wire(answer))
     }
 
     /// Values of a label of the series that match.
@@ -222,13 +220,10 @@ impl StoreClient {
             limit: i64::try_from(limit).unwrap_or(i64::MAX),
             ..wire::LabelValuesRequest::default()
         };
-        let answer: wire::LabelValuesResponse = self
+        let answer = self
             .unary(tagged(request, tenant)?, "/thanos.Store/LabelValues")
             .await?;
-        Ok(LabelList {
-            items: answer.values,
-            warnings: answer.warnings,
-        })
+        Ok(convert::label_list_from_wire(answer))
     }
 
     /// Exemplars of the series that match any of the selectors.
@@ -414,11 +409,7 @@ impl SeriesStream {
                 }
                 None => continue,
             };
-            let decoded: Result<Vec<WireSeries>, _> = encoded
-                .iter()
-                .map(|bytes| series::decode(bytes, &mut self.builder))
-                .collect();
-            match decoded {
+            match series::decode_frame(&encoded, &mut self.builder, &mut self.warnings) {
                 Ok(series) if series.is_empty() => {}
                 Ok(series) => return Some(Ok(series)),
                 Err(error) => {

@@ -7,7 +7,7 @@ use model::{
     matcher::{MatchOp, Matcher, RegexError},
     metadata::{Metadata, MetricType},
     sample::Exemplar,
-    select::{ExemplarSeries, SelectError},
+    select::{ExemplarSeries, LabelList, SelectError},
     time::{TimeRange, Timestamp},
 };
 use std::fmt::Write as _;
@@ -90,6 +90,16 @@ pub(super) fn labels_to_wire(labels: &Labels) -> wire::LabelSet {
 pub(super) fn labels_from_wire(set: &wire::LabelSet) -> Result<Labels, Status> {
     Labels::new(set.labels.iter().map(|label| (&label.name, &label.value)))
         .map_err(|error| Status::internal(format!("labels: {error}")))
+}
+
+/// Entries that are not valid UTF-8 are skipped with a warning.
+pub(super) fn label_list_from_wire(list: wire::RawLabelList) -> LabelList {
+    let (count, mut warnings) = (list.items.len(), list.warnings);
+    let items: Vec<_> = list.items.into_iter().flat_map(String::from_utf8).collect();
+    if items.len() < count {
+        warnings.push("skipped label names or values that are not valid UTF-8".to_owned());
+    }
+    LabelList { items, warnings }
 }
 
 /// Selectors as one expression: `{a="b"} or {c=~"d"}`, which is how the wire carries them.
@@ -211,6 +221,12 @@ mod tests {
             selectors_to_query(&selectors),
             r#"{__name__="up",job!~"a\"b\\d+"} or {"http.method"!="get\n"}"#
         );
+    }
+
+    #[test]
+    fn an_invalid_label_value_is_skipped_with_a_warning() {
+        let list = label_list_from_wire(prost::Message::decode(&b"\x0a\x01\xff\x0a\x01a"[..]).unwrap());
+        assert_eq!((list.items, list.warnings.len()), (vec!["a".to_owned()], 1));
     }
 
     #[test]

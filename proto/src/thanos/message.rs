@@ -95,6 +95,15 @@ pub(crate) enum PartialResponse {
     Abort = 1,
 }
 
+/// The strategy of a request that also has the deprecated `partial_response_disabled`, which Thanos still honours.
+pub(crate) fn strategy(strategy: i32, disabled: bool) -> i32 {
+    if disabled {
+        PartialResponse::Abort as i32
+    } else {
+        strategy
+    }
+}
+
 /// What the samples of a downsampled chunk stand for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
@@ -187,6 +196,9 @@ pub(crate) struct SeriesRequest {
     pub(crate) limit: i64,
     #[prost(int64, tag = "16")]
     pub(crate) response_batch_size: i64,
+    /// Narthex only: the caller reads every encoding of the block format and merges overlapping chunks.
+    #[prost(bool, tag = "10901")]
+    pub(crate) stored_chunks: bool,
 }
 
 /// Several series in one frame.
@@ -280,6 +292,15 @@ pub(crate) struct LabelValuesResponse {
     pub(crate) warnings: Vec<String>,
     #[prost(message, optional, tag = "3")]
     pub(crate) hints: Option<Any>,
+}
+
+/// Either label response as the client reads it. Thanos does not check that its strings are UTF-8.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct RawLabelList {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub(crate) items: Vec<Vec<u8>>,
+    #[prost(string, repeated, tag = "2")]
+    pub(crate) warnings: Vec<String>,
 }
 
 /// Asks what an endpoint serves.

@@ -75,6 +75,29 @@ fn put_aggregate(out: &mut Vec<u8>, chunk: &Chunk) {
     put_bytes(out, 2, &chunk.data);
 }
 
+/// Reads the series of a frame. Thanos stores labels that are not valid UTF-8; such a series is skipped with a warning,
+/// so that it does not fail the others.
+pub(crate) fn decode_frame(
+    frame: &[Bytes],
+    builder: &mut LabelsBuilder,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<WireSeries>, SeriesError> {
+    const SKIPPED: &str = "skipped series with invalid labels";
+    let mut all = Vec::with_capacity(frame.len());
+    for bytes in frame {
+        match decode(bytes, builder) {
+            Err(SeriesError::Labels(reason)) => {
+                *builder = LabelsBuilder::default();
+                if !warnings.iter().any(|warning| warning.starts_with(SKIPPED)) {
+                    warnings.push(format!("{SKIPPED}: {reason}"));
+                }
+            }
+            series => all.push(series?),
+        }
+    }
+    Ok(all)
+}
+
 /// Reads a series; chunk data share the memory of `bytes`.
 pub(crate) fn decode(bytes: &Bytes, builder: &mut LabelsBuilder) -> Result<WireSeries, SeriesError> {
     let mut reader = Reader::new(bytes);
@@ -135,12 +158,14 @@ fn read_aggregate(bytes: &[u8], whole: &Bytes) -> Result<Chunk, SeriesError> {
             }
             3 => {
                 tag.expect(wire::BYTES).map_err(within)?;
-                raw = Some(reader.bytes().map_err(within)?);
+                raw = Some(merge_chunk(raw.unwrap_or_default(), reader.bytes().map_err(within)?)?);
             }
             _ => reader.skip(tag).map_err(within)?,
         }
     }
-    let (encoding, data) = read_chunk(raw.ok_or(SeriesError::Downsampled(min_time))?)?;
+    let (kind, data) = raw.ok_or(SeriesError::Downsampled(min_time))?;
+    // What is too large for an encoding byte is unknown to the decoder as well, which says so.
+    let encoding = u8::try_from(kind.saturating_add(1)).unwrap_or(u8::MAX);
     Ok(Chunk {
         min_time,
         max_time,
@@ -149,10 +174,10 @@ fn read_aggregate(bytes: &[u8], whole: &Bytes) -> Result<Chunk, SeriesError> {
     })
 }
 
-fn read_chunk(bytes: &[u8]) -> Result<(u8, &[u8]), SeriesError> {
+/// Merges one occurrence of a `Chunk` message into the type and data read so far.
+fn merge_chunk<'a>((mut kind, mut data): (u64, &'a [u8]), bytes: &'a [u8]) -> Result<(u64, &'a [u8]), SeriesError> {
     let within = |fault: Fault| fault.within("thanos.Chunk");
     let mut reader = Reader::new(bytes);
-    let (mut kind, mut data) = (0, &[][..]);
     while let Some(tag) = reader.tag().map_err(within)? {
         match tag.field {
             1 => {
@@ -166,8 +191,7 @@ fn read_chunk(bytes: &[u8]) -> Result<(u8, &[u8]), SeriesError> {
             _ => reader.skip(tag).map_err(within)?,
         }
     }
-    // What is too large for an encoding byte is unknown to the decoder as well, which says so.
-    Ok((u8::try_from(kind.saturating_add(1)).unwrap_or(u8::MAX), data))
+    Ok((kind, data))
 }
 
 #[cfg(test)]
@@ -203,6 +227,22 @@ mod tests {
             decode(&bytes, &mut LabelsBuilder::default()),
             Err(SeriesError::Downsampled(7))
         );
+    }
+
+    #[test]
+    fn a_series_with_invalid_labels_is_skipped_with_a_warning() {
+        let labels = Labels::new([("a", "1")]).unwrap();
+        let invalid = Bytes::from_static(b"\x0a\x06\x0a\x01b\x12\x012\x0a\x06\x0a\x01c\x12\x01\xff");
+        let (frame, mut warnings) = ([invalid.clone(), encode(&labels, &[]), invalid], Vec::new());
+        let read = decode_frame(&frame, &mut LabelsBuilder::default(), &mut warnings).unwrap();
+        assert_eq!(
+            read,
+            [WireSeries {
+                labels,
+                chunks: Vec::new()
+            }]
+        );
+        assert_eq!(warnings, ["skipped series with invalid labels: a label is not UTF-8"]);
     }
 
     proptest! {

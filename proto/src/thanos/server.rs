@@ -5,6 +5,9 @@
 
 mod frames;
 mod places;
+mod portable;
+
+pub use portable::EncodeChunks;
 
 use super::{MESSAGE_BYTES_MAX, convert, message as wire};
 use axum::{Router, body::Body, routing::post};
@@ -50,6 +53,7 @@ pub struct StoreService {
     describe: Arc<dyn Fn() -> Option<Description> + Send + Sync>,
     selectors: ParseSelectors,
     places: Places,
+    encode: Option<EncodeChunks>,
 }
 
 impl StoreService {
@@ -64,7 +68,14 @@ impl StoreService {
             describe: Arc::new(describe),
             selectors,
             places: Places::new(CONCURRENCY_DEFAULT),
+            encode: None,
         }
+    }
+
+    /// Sets the encoder for chunks that Thanos cannot read as stored. Without one, all callers get stored chunks.
+    pub fn with_chunk_encoder(mut self, encode: EncodeChunks) -> Self {
+        self.encode = Some(encode);
+        self
     }
 
     /// The same with another bound on the answers with series that are given at the same time.
@@ -193,7 +204,8 @@ async fn label_names(
         .label_names(matchers, range, limit)
         .await
         .map_err(|error| convert::status_of(&error))?;
-    whole(request.partial_response_strategy, &list.warnings)?;
+    let strategy = wire::strategy(request.partial_response_strategy, request.partial_response_disabled);
+    whole(strategy, &list.warnings)?;
     list.items.retain(|name| !request.without_replica_labels.contains(name));
     Ok(wire::LabelNamesResponse {
         names: list.items,
@@ -220,7 +232,8 @@ async fn label_values(
         .label_values(request.label, matchers, range, limit)
         .await
         .map_err(|error| convert::status_of(&error))?;
-    whole(request.partial_response_strategy, &list.warnings)?;
+    let strategy = wire::strategy(request.partial_response_strategy, request.partial_response_disabled);
+    whole(strategy, &list.warnings)?;
     Ok(wire::LabelValuesResponse {
         values: list.items,
         warnings: list.warnings,
@@ -297,7 +310,7 @@ async fn answer_series(
     let set = open(select, asked, &request.without_replica_labels)
         .await
         .map_err(|error| convert::status_of(&error))?;
-    let frames = Frames::new(set, &request, shard, blocks.is_some(), place);
+    let frames = Frames::new(set, &request, shard, blocks.is_some(), place, service.encode);
     Ok(futures::stream::try_unfold(frames, step).boxed())
 }
 

@@ -264,7 +264,9 @@ impl ThanosPeer {
             };
             match answer {
                 Ok(()) => Ok(Vec::new()),
-                Err(WriteRefusal::Unavailable(reason)) => {
+                // Thanos returns InvalidArgument, and stores nothing, when its replication factor is lower than ours. The
+                // samples are valid, so the sender must retry them.
+                Err(WriteRefusal::Unavailable(reason) | WriteRefusal::Invalid(reason)) => {
                     let until = self.clock.monotonic() + PAUSE;
                     self.paused_until.store(until.as_millis() as u64, Ordering::Relaxed);
                     Err(self.unavailable(reason))

@@ -73,7 +73,7 @@ async fn a_router_of_thanos_forwards_in_both_forms() {
     };
     send(ours.address, old.clone()).await.unwrap();
     let tuple = |tenant: &str, name: &str, at| TenantSeries {
-        timeseries: Some(series(name, at, 2.0)),
+        timeseries: vec![series(name, at, 2.0)],
         tenant: tenant.to_owned(),
     };
     let new = WriteRequest {
@@ -304,4 +304,28 @@ async fn a_conflict_is_found_and_costs_only_its_series() {
     let outcome = fleet.replicator.push(&batch(ids, NOW), NOW).await.unwrap();
     let refused: Vec<(u32, Verdict)> = outcome.exceptions.iter().map(|one| (one.series, one.verdict)).collect();
     assert_eq!(refused, [(50, Verdict::Rejected(Reason::OutOfOrder))]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replication_factor_mismatch_is_retryable() {
+    let fleet = fleet(1, false).await;
+    let ids = [SeriesId::New(labels("bad_replica"))].into_iter();
+    let result = fleet.replicator.push(&batch(ids, NOW), NOW).await;
+    assert!(matches!(result, Err(PushError::Unavailable { .. })), "{result:?}");
+}
+
+#[tokio::test]
+async fn every_series_of_a_tenant_tuple_is_stored() {
+    let ours = ours().await;
+    let tuple = TenantSeries {
+        timeseries: (0..100).map(|index| series(&format!("m{index}"), NOW, 1.0)).collect(),
+        tenant: "one".to_owned(),
+    };
+    let request = WriteRequest {
+        replica: 1,
+        tuples: vec![tuple],
+        ..WriteRequest::default()
+    };
+    send(ours.address, request).await.unwrap();
+    assert_eq!(ours.near.sample_count(), 100);
 }

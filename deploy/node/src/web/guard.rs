@@ -19,7 +19,7 @@ use axum::{
 use base64::{Engine, prelude::BASE64_STANDARD};
 use model::{
     env::Spawn,
-    tenant::{TENANT_HEADERS, Tenant},
+    tenant::{DEFAULT_TENANT, PLACEHOLDER_ORG_ID, TENANT_HEADERS, Tenant},
 };
 use receiver::http::BoundTenant;
 use std::sync::Arc;
@@ -176,9 +176,16 @@ impl Guard {
 
     fn by_headers(&self, headers: &HeaderMap, named: &mut Vec<Named>) -> Result<(), Box<Response>> {
         let known = TENANT_HEADERS.map(HeaderName::from_static);
+        // Thanos's query frontend fills in both headers when its client sent no tenant.
+        let [thanos, org] = &known;
+        let from_frontend = headers.contains_key(thanos) && headers.get(org).is_some_and(|id| id == PLACEHOLDER_ORG_ID);
+        let placeholders = [(thanos, DEFAULT_TENANT), (org, PLACEHOLDER_ORG_ID)];
         for name in self.tenancy.headers.iter().chain(&known) {
             for value in headers.get_all(name) {
                 let id = value.to_str().unwrap_or("not readable");
+                if from_frontend && placeholders.contains(&(name, id)) {
+                    continue;
+                }
                 named.push(valid(&format!("the header {name}"), id, false)?);
             }
         }

@@ -125,6 +125,7 @@ fn questions_are_written_as_described() {
         hints: some_any(),
         query_hints: Some(hints),
         shard_info: Some(shard),
+        stored_chunks: true,
         without_replica_labels: vec!["r".into()],
         limit: 4,
         response_batch_size: 5,

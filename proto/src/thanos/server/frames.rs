@@ -8,6 +8,7 @@ use super::{
     },
     limit_of,
     places::Place,
+    portable::{EncodeChunks, portable},
 };
 use futures::FutureExt as _;
 use model::{
@@ -68,6 +69,8 @@ pub(super) struct Frames {
     parts: VecDeque<(Labels, Vec<Chunk>)>,
     range: TimeRange,
     labels_only: bool,
+    /// `None` sends chunks as stored.
+    encode: Option<EncodeChunks>,
     shard: Option<Shard>,
     /// Series that may still be sent.
     left: usize,
@@ -98,6 +101,7 @@ impl Frames {
         shard: Option<Shard>,
         tells_blocks: bool,
         place: Place,
+        encode: Option<EncodeChunks>,
     ) -> Self {
         let left = match limit_of(request.limit) {
             0 => usize::MAX,
@@ -110,10 +114,11 @@ impl Frames {
             parts: VecDeque::new(),
             range: TimeRange::new(request.min_time, request.max_time),
             labels_only: request.skip_chunks,
+            encode: encode.filter(|_| !request.stored_chunks),
             shard,
             left,
             frame_series: asked.clamp(1, FRAME_SERIES_MAX),
-            strategy: request.partial_response_strategy,
+            strategy: wire::strategy(request.partial_response_strategy, request.partial_response_disabled),
             warnings: Vec::new().into_iter(),
             tells_blocks,
             blocks: None,
@@ -188,7 +193,9 @@ impl Frames {
             self.left -= 1;
             return Ok(());
         }
-        let mut chunks = wanted(&*series.samples, self.range)?.into_iter().peekable();
+        let mut chunks = wanted(&*series.samples, self.range, self.encode)?
+            .into_iter()
+            .peekable();
         // A series without a chunk in the range is none.
         self.left -= usize::from(chunks.peek().is_some());
         while chunks.peek().is_some() {
@@ -205,10 +212,13 @@ impl Frames {
 }
 
 /// The chunks of a series that hold something of the range.
-fn wanted(samples: &dyn Samples, range: TimeRange) -> Result<Vec<Chunk>, Status> {
+fn wanted(samples: &dyn Samples, range: TimeRange, encode: Option<EncodeChunks>) -> Result<Vec<Chunk>, Status> {
     let mut chunks = samples.chunks().map_err(|error| convert::status_of(&error))?;
     chunks.retain(|chunk| range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time)));
-    Ok(chunks)
+    match encode {
+        Some(encode) => portable(chunks, samples, range, encode).map_err(|error| convert::status_of(&error)),
+        None => Ok(chunks),
+    }
 }
 
 /// The frame that ends an answer whose caller gave hints.

@@ -214,3 +214,15 @@ async fn only_labels_that_series_carry_make_an_answer_be_gathered_and_not_withou
     assert_eq!(refusal.code(), tonic::Code::ResourceExhausted);
     assert!(refusal.message().contains("without replica"), "{refusal}");
 }
+
+#[tokio::test]
+async fn the_deprecated_flag_disables_partial_responses() {
+    let service = StoreService::new(Arc::new(TwoBlocks), || None, |_| Ok(Vec::new()));
+    let request = wire::SeriesRequest {
+        matchers: vec![matcher("job", "x")],
+        partial_response_disabled: true,
+        ..wire::SeriesRequest::default()
+    };
+    let mut response = answer_series(service, Request::new(request)).await.unwrap();
+    assert_eq!(response.next().await.unwrap().unwrap_err().code(), tonic::Code::Aborted);
+}

@@ -36,8 +36,8 @@ pub(crate) struct TimeSeries {
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct TenantSeries {
-    #[prost(message, optional, tag = "1")]
-    pub(crate) timeseries: Option<TimeSeries>,
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) timeseries: Vec<TimeSeries>,
     #[prost(string, tag = "2")]
     pub(crate) tenant: String,
 }
@@ -151,6 +151,11 @@ impl Thanos {
     }
 
     fn take(&self, request: WriteRequest) -> Result<WriteResponse, Status> {
+        if request.timeseries.iter().any(|series| series.metric() == "bad_replica") {
+            return Err(Status::invalid_argument(
+                "request replica exceeds receiver replication factor",
+            ));
+        }
         let is_bad = request.timeseries.iter().any(|series| series.metric() == "bad");
         self.0.lock().unwrap().push(request);
         match is_bad {
