@@ -3,7 +3,7 @@
 use super::message::{self as wire, MatcherType};
 use crate::grpc::said;
 use model::{
-    label::{Labels, is_legacy_name},
+    label::{Labels, escape_invalid_utf8, is_legacy_name},
     matcher::{MatchOp, Matcher, RegexError},
     metadata::{Metadata, MetricType},
     sample::Exemplar,
@@ -92,14 +92,13 @@ pub(super) fn labels_from_wire(set: &wire::LabelSet) -> Result<Labels, Status> {
         .map_err(|error| Status::internal(format!("labels: {error}")))
 }
 
-/// Entries that are not valid UTF-8 are skipped with a warning.
+/// Entries that are not valid UTF-8 are escaped.
 pub(super) fn label_list_from_wire(list: wire::RawLabelList) -> LabelList {
-    let (count, mut warnings) = (list.items.len(), list.warnings);
-    let items: Vec<_> = list.items.into_iter().flat_map(String::from_utf8).collect();
-    if items.len() < count {
-        warnings.push("skipped label names or values that are not valid UTF-8".to_owned());
+    let items = list.items.iter().map(|item| escape_invalid_utf8(item).into_owned());
+    LabelList {
+        items: items.collect(),
+        warnings: list.warnings,
     }
-    LabelList { items, warnings }
 }
 
 /// Selectors as one expression: `{a="b"} or {c=~"d"}`, which is how the wire carries them.

@@ -6,7 +6,7 @@
 use crate::protobuf::{Fault, Reader, WireError, put_bytes, put_integer, put_tag, put_varint, wire};
 use bytes::Bytes;
 use model::{
-    label::{Labels, LabelsBuilder},
+    label::{Labels, LabelsBuilder, escape_invalid_utf8},
     select::Chunk,
 };
 
@@ -75,7 +75,7 @@ fn put_aggregate(out: &mut Vec<u8>, chunk: &Chunk) {
     put_bytes(out, 2, &chunk.data);
 }
 
-/// Reads the series of a frame. Thanos stores labels that are not valid UTF-8; such a series is skipped with a warning,
+/// Reads the series of a frame. A series with an empty or repeated label name is skipped with a warning,
 /// so that it does not fail the others.
 pub(crate) fn decode_frame(
     frame: &[Bytes],
@@ -136,8 +136,7 @@ fn read_label(bytes: &[u8], builder: &mut LabelsBuilder) -> Result<(), SeriesErr
             _ => reader.skip(tag).map_err(within)?,
         }
     }
-    let text = |bytes| std::str::from_utf8(bytes).map_err(|_| SeriesError::Labels("a label is not UTF-8".to_owned()));
-    builder.push(text(name)?, text(value)?);
+    builder.push(&escape_invalid_utf8(name), &escape_invalid_utf8(value));
     Ok(())
 }
 
@@ -232,7 +231,7 @@ mod tests {
     #[test]
     fn a_series_with_invalid_labels_is_skipped_with_a_warning() {
         let labels = Labels::new([("a", "1")]).unwrap();
-        let invalid = Bytes::from_static(b"\x0a\x06\x0a\x01b\x12\x012\x0a\x06\x0a\x01c\x12\x01\xff");
+        let invalid = Bytes::from_static(b"\x0a\x06\x0a\x01b\x12\x012\x0a\x06\x0a\x01b\x12\x013");
         let (frame, mut warnings) = ([invalid.clone(), encode(&labels, &[]), invalid], Vec::new());
         let read = decode_frame(&frame, &mut LabelsBuilder::default(), &mut warnings).unwrap();
         assert_eq!(
@@ -242,7 +241,14 @@ mod tests {
                 chunks: Vec::new()
             }]
         );
-        assert_eq!(warnings, ["skipped series with invalid labels: a label is not UTF-8"]);
+        assert_eq!(warnings, ["skipped series with invalid labels: duplicated label b"]);
+    }
+
+    #[test]
+    fn a_value_that_is_not_utf8_is_escaped() {
+        let bytes = Bytes::from_static(b"\x0a\x06\x0a\x01c\x12\x01\xff");
+        let series = decode(&bytes, &mut LabelsBuilder::default()).unwrap();
+        assert_eq!(series.labels.get("c"), Some(&*escape_invalid_utf8(b"\xff")));
     }
 
     proptest! {
