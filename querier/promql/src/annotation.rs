@@ -47,36 +47,42 @@ struct Entry {
     /// The part of the query that it is about; of several, the last.
     span: Span,
     repair: Option<Repair>,
+    occurrences: usize,
 }
 
 impl Annotations {
     /// Adds a note about the part of the query at `span`.
     pub(crate) fn add(&mut self, note: Note<'_>, span: Span) {
-        self.insert(note, span, None);
+        self.insert(note, span, None, 1);
     }
 
     /// Adds the note that classic buckets of `metric` had to be made monotonic.
     pub(crate) fn add_repair(&mut self, metric: &str, span: Span, repair: Repair) {
-        self.insert(Note::ForcedMonotonicity(metric.into()), span, Some(repair));
+        self.insert(Note::ForcedMonotonicity(metric.into()), span, Some(repair), 1);
     }
 
     /// Adds all notes of `other` behind those that are already here.
     pub(crate) fn merge(&mut self, other: Annotations) {
         for (note, entry) in other.in_order() {
-            self.insert(note, entry.span, entry.repair);
+            self.insert(note, entry.span, entry.repair, entry.occurrences);
         }
     }
 
-    fn insert(&mut self, note: Note<'_>, span: Span, repair: Option<Repair>) {
+    fn insert(&mut self, note: Note<'_>, span: Span, repair: Option<Repair>, occurrences: usize) {
         // Shared, the map of notes that live for ever can be asked for one that does not.
         let places: &HashMap<Note<'_>, usize, _> = &self.places;
         let Some(&place) = places.get(&note) else {
             self.places.insert(note.into_owned(), self.entries.len());
-            self.entries.push(Entry { span, repair });
+            self.entries.push(Entry {
+                span,
+                repair,
+                occurrences,
+            });
             return;
         };
         let entry = &mut self.entries[place];
         entry.span = span;
+        entry.occurrences += occurrences;
         match (&mut entry.repair, repair) {
             (Some(known), Some(new)) => known.merge(new),
             (known @ None, new) => *known = new,
@@ -97,6 +103,9 @@ impl Annotations {
             let (line, column) = entry.span.line_col(query);
             let text = match entry.repair {
                 Some(repair) => format!("{note}{repair} ({line}:{column})"),
+                None if entry.occurrences > 1 && matches!(note, Note::StartOverlap(_)) => {
+                    format!("{note} ({} occurrences) ({line}:{column})", entry.occurrences)
+                }
                 None => format!("{note} ({line}:{column})"),
             };
             if note.is_warning() {
@@ -128,6 +137,9 @@ struct TwoDigits(f64);
 
 impl fmt::Display for TwoDigits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.0.is_finite() {
+            return Shortest(self.0).fmt(f);
+        }
         let rounded: f64 = format!("{:.1e}", self.0).parse().unwrap_or(self.0);
         if rounded == 0.0 || (1e-4..100.0).contains(&rounded.abs()) {
             return write!(f, "{rounded}");

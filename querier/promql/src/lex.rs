@@ -5,9 +5,11 @@
 //! the parser looks ahead freely. What cannot be a token becomes [`Kind::Error`], always the last token, so that the
 //! parser meets it exactly when it would have read on.
 
+mod float;
 mod number;
 mod text;
 
+pub(crate) use float::parse_float;
 pub(crate) use number::{parse_duration, parse_number, scan_number_or_duration};
 pub(crate) use text::unquote;
 
@@ -161,8 +163,11 @@ impl Lexer<'_> {
     fn end_of_input(&self) -> Step {
         Err(match self.mood {
             Mood::Braces => "unexpected end of input inside braces",
-            Mood::Brackets { .. } => "unexpected end of input in duration expression",
-            Mood::Plain if self.parens > 0 => "unclosed left parenthesis",
+            Mood::Brackets {
+                seen_duration: false, ..
+            } => "unexpected end of input in duration expression",
+            _ if self.parens > 0 => "unclosed left parenthesis",
+            Mood::Brackets { .. } => "unclosed left bracket",
             Mood::Plain => return Ok(()),
         }
         .to_owned())
@@ -268,7 +273,7 @@ impl Lexer<'_> {
             ':' if !seen_duration => {
                 return Err("unexpected colon before duration in duration expression".to_owned());
             }
-            ':' if seen_colon => return Err("unexpected repeated colon in duration expression".to_owned()),
+            ':' if seen_colon => return Err("unexpected colon ':'".to_owned()),
             ':' => {
                 self.mood = Mood::Brackets {
                     seen_duration,
@@ -284,7 +289,9 @@ impl Lexer<'_> {
                 };
                 return self.number_or_duration();
             }
-            _ if is_alpha(c) => return self.duration_word(c, seen_colon),
+            _ if is_alpha(c) => return self.duration_word(c, seen_duration, seen_colon),
+            // After a duration Prometheus lexes any token, and the parser rejects it.
+            _ if seen_duration => return self.plain(c),
             _ => {
                 return Err(format!(
                     "unexpected character in duration expression: {}",
@@ -296,12 +303,13 @@ impl Lexer<'_> {
     }
 
     /// A word inside brackets: the name of one of the few functions that durations know.
-    fn duration_word(&mut self, first: char, seen_colon: bool) -> Step {
+    fn duration_word(&mut self, first: char, seen_duration: bool, seen_colon: bool) -> Step {
         self.accept_while(is_alphanumeric);
         let kind = match self.text[self.start..self.position].to_ascii_lowercase().as_str() {
             "step" => Kind::Keyword(Keyword::Step),
             "range" => Kind::Keyword(Keyword::Range),
             "min_of" | "max_of" => Kind::Identifier,
+            _ if seen_duration => return Err(format!("unexpected character: {}, expected ':'", quote_char(first))),
             _ => {
                 return Err(format!(
                     "unexpected character in duration expression: {}",
@@ -535,7 +543,7 @@ mod tests {
             ("100..4", "bad number or duration syntax: \"100..\""),
             ("0deadbeef", "bad number or duration syntax: \"0de\""),
             ("foo[5mm]", "bad number or duration syntax: \"5mm\""),
-            ("foo[5m:1m:1m]", "unexpected repeated colon in duration expression"),
+            ("foo[5m:1m:1m]", "unexpected colon ':'"),
             ("\"abc", "unterminated quoted string"),
             ("`abc", "unterminated raw string"),
             ("\"\\q\"", "unknown escape sequence U+0071 'q'"),

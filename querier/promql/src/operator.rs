@@ -146,6 +146,7 @@ impl Evaluator<'_> {
         self.check_steps(grid)?;
         match &node.kind {
             Kind::Instant(instant) => self.instant(instant, node.span, grid),
+            Kind::Plus(inner) => self.vector(inner, grid),
             Kind::Call(call) => self.call(call, node.span, grid),
             Kind::Info(info) => self.info(info, grid),
             Kind::Aggregate(aggregate) => self.aggregate(aggregate, node.span, grid),
@@ -171,6 +172,7 @@ impl Evaluator<'_> {
                 let once = self.once(grid, |evaluator, first| evaluator.scalar(inner, first))?;
                 Ok(Scalars::Constant(once.at(0)))
             }
+            Kind::Plus(inner) => self.scalar(inner, grid),
             Kind::Negate(inner) => Ok(self.scalar(inner, grid)?.map(|value| -value)),
             Kind::Binary(binary) => self.scalar_binary(binary, grid),
             Kind::Call(call) => self.scalar_call(call, grid),

@@ -79,6 +79,8 @@ pub(crate) enum Kind {
     Binary(Box<Binary>),
     /// The operand times -1.
     Negate(Box<Node>),
+    /// `+vector`: the operand unchanged, but with its own position in annotations, and no selector to `absent`.
+    Plus(Box<Node>),
     /// The same at every step: evaluated at the first one.
     Invariant(Box<Node>),
 }
@@ -168,8 +170,6 @@ pub(crate) struct Aggregate {
     pub(crate) op: AggregateOp,
     /// What is aggregated.
     pub(crate) inner: Node,
-    /// Where that stands, parentheses included.
-    pub(crate) inner_span: Span,
     /// The parameter.
     pub(crate) param: Option<Node>,
     /// Labels of the groups.

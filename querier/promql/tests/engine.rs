@@ -479,7 +479,7 @@ fn the_end_of_a_query_is_the_one_asked_for() {
 }
 
 #[test]
-fn a_pairing_without_grouping_is_ambiguous_whatever_the_values_are() {
+fn a_pairing_is_ambiguous_whatever_the_values_are() {
     let mut source = Memory::new();
     for (name, label, value) in [("many", "a", 0.0), ("many", "b", 1.0), ("one", "", 1.0)] {
         let mut samples = SampleBuffer::default();
@@ -504,10 +504,10 @@ fn a_pairing_without_grouping_is_ambiguous_whatever_the_values_are() {
             "{op}"
         );
     }
-    // With grouping it depends on the results: what the comparison filters away is in nobody's way.
-    for (op, results) in [("==", 1), (">", 0), ("<", 1)] {
+    for op in ["==", ">", "<"] {
+        let expected = "multiple matches for labels: grouping labels must ensure unique matches";
         let text = format!("many {op} on(job) group_left(label) one");
-        assert_eq!(outcome(text), Ok(results), "{op}");
+        assert_eq!(outcome(text), Err(expected.to_owned()), "{op}");
     }
     // The side "one" must be unique whatever the values are.
     for op in ["==", ">", "<", "+", "== bool"] {
@@ -543,4 +543,51 @@ fn an_answer_is_charged_until_it_is_dropped() {
         drop((value, held));
         assert_eq!(pool.samples(), 0, "{text}");
     }
+}
+
+/// Scripts cannot cover these: they delay name removal, enable start timestamps and ignore the sign of zero.
+#[test]
+fn edge_cases_under_default_options_match_prometheus() {
+    let mut source = Memory::new();
+    for (name, unit, start) in [("old_total", "bytes", 0), ("new_total", "seconds", 10 * MINUTE)] {
+        let labels = Labels::new([("__name__", name), ("__unit__", unit), ("k", "1")]).unwrap();
+        let mut samples = SampleBuffer::default();
+        (0..2).for_each(|step| samples.push_float(start + step * MINUTE, 1.0));
+        source.load(LoadedSeries { labels, samples }).unwrap();
+    }
+    let engine = Engine::new(EngineOptions {
+        experimental_functions: true,
+        ..EngineOptions::default()
+    });
+    let result = |text| run(&engine, &source, &query(text, Times::Instant(MINUTE)));
+    for (text, expected) in [
+        ("sum without (k) (old_total)", r#"{__unit__="bytes"} Float(1.0)"#),
+        ("sum without (k) (rate(old_total[5m]))", "{} Float(0.0)"),
+        (
+            "vector(1) == bool on () group_left (__name__) old_total",
+            r#"{__name__="old_total"} Float(1.0)"#,
+        ),
+        ("clamp_min(vector(-0), 0)", "{} Float(0.0)"),
+        ("clamp_max(vector(0), -0)", "{} Float(-0.0)"),
+        ("start_timestamp(old_total)", ""),
+    ] {
+        let Value::Vector(vector) = result(text).unwrap().value else {
+            panic!("{text}")
+        };
+        let found: Vec<_> = vector
+            .iter()
+            .map(|sample| format!("{} {:?}", sample.labels, sample.value))
+            .collect();
+        assert_eq!(found.concat(), expected, "{text}");
+    }
+    let warning = r#"PromQL warning: bucket label "le" is missing or has a malformed value of "" (1:25)"#;
+    assert_eq!(
+        result("histogram_quantile(0.5, old_total)").unwrap().warnings,
+        [warning]
+    );
+    let error = result(r#"rate({k="1"}[2m])[20m:1m] offset -15m"#).unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "vector cannot contain metrics with the same labelset"
+    );
 }

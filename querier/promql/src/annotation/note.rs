@@ -199,7 +199,11 @@ impl Note<'_> {
                 )
             }
             Note::FloatsAndHistograms(metric) => {
-                write!(f, "encountered a mix of histograms and floats{}", ForMetric(metric))
+                write!(
+                    f,
+                    "encountered a mix of histograms and floats for metric name {}",
+                    quote(metric)
+                )
             }
             Note::FloatsAndHistogramsAggregated => {
                 f.write_str("encountered a mix of histograms and floats for aggregation")
@@ -218,10 +222,10 @@ impl Note<'_> {
                 write!(f, "this native histogram metric is not a gauge: {}", quote(metric))
             }
             Note::ExponentialAndCustom(metric) => {
-                let metric = ForMetric(metric);
+                let metric = quote(metric);
                 write!(
                     f,
-                    "vector contains a mix of histograms with exponential and custom buckets schemas{metric}"
+                    "vector contains a mix of histograms with exponential and custom buckets schemas for metric name {metric}"
                 )
             }
             Note::IncompatibleLayouts(op) => {
@@ -290,8 +294,8 @@ impl Note<'_> {
             Note::HistogramIgnoredInRange(metric) => {
                 write!(
                     f,
-                    "ignored histograms in a range containing both floats and histograms{}",
-                    ForMetric(metric)
+                    "ignored histograms in a range containing both floats and histograms for metric name {}",
+                    quote(metric)
                 )
             }
             Note::NanQuantile(metric) => fmt_nan_observations(f, "is NaN", metric),

@@ -33,11 +33,12 @@ pub(crate) fn smoothed(window: &Window<'_>, notes: &mut Notes<'_>, flavour: Flav
 }
 
 fn extended(window: &Window<'_>, notes: &mut Notes<'_>, flavour: Flavour, smoothed: bool) -> Option<Point> {
-    let samples = relevant(window, smoothed)?;
-    if samples.is_mixed() {
+    // The lookback around the window counts too.
+    if window.samples.is_mixed() {
         notes.floats_and_histograms();
         return None;
     }
+    let samples = relevant(window, smoothed)?;
     if samples.histograms.is_empty() {
         let change = float_change(&samples, window, flavour.counter, smoothed);
         return Some(Point::Float(if flavour.per_second {
@@ -161,14 +162,15 @@ fn float_change(samples: &Samples<'_>, window: &Window<'_>, counter: bool, smoot
     };
     let mut change = right - left;
     if counter {
-        let mut before = left;
+        let (mut before, mut resets) = (left, 0.0);
         let inner = taken.filter(|&index| times[index] > window.start && times[index] < window.end);
         for value in inner.map(|index| values[index]).chain([right]) {
             if value < before {
-                change += before;
+                resets += before;
             }
             before = value;
         }
+        change += resets;
     }
     change
 }
@@ -176,7 +178,8 @@ fn float_change(samples: &Samples<'_>, window: &Window<'_>, counter: bool, smoot
 /// The value at `at` between two floats.
 pub(crate) fn interpolate(from: (Timestamp, f64), to: (Timestamp, f64), at: Timestamp, counter: bool) -> f64 {
     let begin = if counter && to.1 < from.1 { 0.0 } else { from.1 };
-    begin + (to.1 - begin) * part(from.0, to.0, at)
+    // Multiplying first rounds as Prometheus does.
+    begin + (to.1 - begin) * at.wrapping_sub(from.0) as f64 / to.0.wrapping_sub(from.0) as f64
 }
 
 fn histogram_change(

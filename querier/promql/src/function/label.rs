@@ -1,9 +1,22 @@
 //! The replacement of `label_replace`: a template with references to what a regular expression captured.
 
+use model::matcher::named_groups;
+use std::collections::BTreeMap;
+
+/// The indexes of the capture groups of each name.
+pub(crate) type GroupNames<'a> = BTreeMap<&'a str, Vec<usize>>;
+
+pub(crate) fn group_names(regex: &regex::Regex) -> GroupNames<'_> {
+    let mut names = GroupNames::new();
+    named_groups(regex).for_each(|(name, index)| names.entry(name).or_default().push(index));
+    names
+}
+
 /// Expands `$1`, `${1}`, `$name`, `${name}` and `$$` in `template`. What was not captured is empty; a `$` that begins none of these
 /// stays. The expansion comes in pieces, so that its length can be known before it is made.
 pub(crate) fn expand<'a>(
     template: &'a str,
+    names: &'a GroupNames<'a>,
     captures: &'a regex::Captures<'_>,
 ) -> impl Iterator<Item = &'a str> + Clone {
     let mut rest = template;
@@ -24,7 +37,9 @@ pub(crate) fn expand<'a>(
         rest = behind;
         let captured = match name.parse::<usize>() {
             Ok(number) if name == "0" || !name.starts_with('0') => captures.get(number),
-            _ => captures.name(name),
+            _ => names
+                .get(name)
+                .and_then(|groups| groups.iter().find_map(|&group| captures.get(group))),
         };
         Some(captured.map_or("", |captured| captured.as_str()))
     })
@@ -59,7 +74,11 @@ mod tests {
         let regex = regex::Regex::new("(?P<first>[a-z]+)-([0-9]+)(x)?").unwrap();
         let captures = regex.captures("abc-42").unwrap();
         let check = |template: &str, expected: &str| {
-            assert_eq!(expand(template, &captures).collect::<String>(), expected, "{template}")
+            assert_eq!(
+                expand(template, &group_names(&regex), &captures).collect::<String>(),
+                expected,
+                "{template}"
+            )
         };
         check("$1", "abc");
         check("${1}x", "abcx");

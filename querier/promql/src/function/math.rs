@@ -94,14 +94,14 @@ fn date(seconds: f64) -> Date {
     Date::of(if is_time { seconds as i64 } else { i64::MAX })
 }
 
-/// The lesser of two; NaN when either is NaN, but nothing is less than -Inf.
+/// The lesser of two; NaN when either is NaN, but nothing is less than -Inf. -0 is less than 0.
 pub(crate) fn least(left: f64, right: f64) -> f64 {
     if left == f64::NEG_INFINITY || right == f64::NEG_INFINITY {
         f64::NEG_INFINITY
     } else if left.is_nan() || right.is_nan() {
         f64::NAN
     } else {
-        left.min(right)
+        std::cmp::min_by(left, right, f64::total_cmp)
     }
 }
 
@@ -112,7 +112,7 @@ pub(crate) fn greatest(left: f64, right: f64) -> f64 {
     } else if left.is_nan() || right.is_nan() {
         f64::NAN
     } else {
-        left.max(right)
+        std::cmp::max_by(left, right, f64::total_cmp)
     }
 }
 

@@ -72,7 +72,12 @@ pub(crate) fn smooth(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point
 pub(crate) fn check_smoothing(smoothing: f64, trend: f64) -> Result<(), QueryError> {
     for (name, factor, letters) in [("smoothing", smoothing, "sf"), ("trend", trend, "tf")] {
         if factor <= 0.0 || factor >= 1.0 {
-            let text = format!("invalid {name} factor. Expected: 0 < {letters} < 1, got: {factor:.6}");
+            let factor = if factor.is_finite() {
+                format!("{factor:.6}")
+            } else {
+                crate::format::float_f(factor)
+            };
+            let text = format!("invalid {name} factor. Expected: 0 < {letters} < 1, got: {factor}");
             return Err(QueryError::Execution(text));
         }
     }

@@ -129,8 +129,11 @@ pub(crate) fn parse_duration(text: &str) -> Result<i64, String> {
     while !rest.is_empty() {
         let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
         let (number, tail) = rest.split_at(digits);
-        let letters = tail.bytes().take_while(u8::is_ascii_alphabetic).count();
+        let letters = tail.bytes().take_while(|byte| !byte.is_ascii_digit()).count();
         let (unit, tail) = tail.split_at(letters);
+        if !number.is_empty() && !unit.is_empty() && UNITS.iter().all(|(name, _)| *name != unit) {
+            return Err(format!("unknown unit {} in duration {}", quote(unit), quote(text)));
+        }
         let index = units.iter().position(|(name, _)| *name == unit).ok_or_else(invalid)?;
         if number.is_empty() {
             return Err(invalid());
@@ -170,6 +173,9 @@ fn unsigned_number(text: &str) -> Result<f64, &'static str> {
         "inf" | "infinity" => return Ok(f64::INFINITY),
         "nan" => return Ok(f64::NAN),
         _ => {}
+    }
+    if lower.ends_with('_') {
+        return Err("invalid syntax");
     }
     let bare: String = lower.chars().filter(|&c| c != '_').collect();
     if let Some(hexadecimal) = bare.strip_prefix("0x") {
@@ -254,7 +260,10 @@ mod tests {
         ] {
             assert_eq!(parse_duration(text), Ok(milliseconds), "{text}");
         }
-        for text in ["5m1h", "1m1m", "5", "m", "1hs", "1.5h", "-5m", "5µs"] {
+        for text in ["1hs", "1.5h", "5µs"] {
+            assert!(parse_duration(text).unwrap_err().starts_with("unknown unit"), "{text}");
+        }
+        for text in ["5m1h", "1m1m", "5", "m", "-5m"] {
             assert!(
                 parse_duration(text)
                     .unwrap_err()

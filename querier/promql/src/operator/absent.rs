@@ -7,7 +7,7 @@ use crate::{
         column::{Cells, Column, Matrix},
         range::{Look, check_extension, for_each_window},
     },
-    plan::{Call, Grid, Kind, Node},
+    plan::{Call, Grid, Kind, Node, Yield},
     query::QueryError,
 };
 use model::{
@@ -74,7 +74,7 @@ fn only_arg(call: &Call) -> Result<&Node, QueryError> {
 /// The labels that a selector fixes by equality, each if it is not named again. Anything but a selector fixes none.
 fn labels_asked_for(arg: &Node) -> Labels {
     let matchers: &[Matcher] = match &arg.kind {
-        Kind::Instant(instant) => &instant.matchers,
+        Kind::Instant(instant) if instant.yields == Yield::Value => &instant.matchers,
         Kind::Window(window) => &window.matchers,
         Kind::Invariant(inner) => return labels_asked_for(inner),
         _ => &[],
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
     use crate::{
         ast::Span,
-        plan::{Instant, Shift, Yield},
+        plan::{Instant, Shift},
     };
 
     #[test]

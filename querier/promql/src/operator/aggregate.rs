@@ -7,7 +7,7 @@
 use crate::{
     annotation::{Annotations, Note},
     ast::{AggregateOp, Span},
-    function::math::quantile,
+    function::math::{self, quantile},
     operator::{
         Evaluator, Scratch, Shared,
         accumulate::Accumulator,
@@ -48,6 +48,7 @@ impl Evaluator<'_> {
 
     fn accumulate(&mut self, aggregate: &Aggregate, grid: Grid) -> Result<Matrix, QueryError> {
         self.shared.cancel.check()?;
+        let without_metadata;
         let mut groups = Accumulation::new(self, aggregate, grid)?;
         match &aggregate.inner.kind {
             Kind::Instant(instant) if instant.yields == Yield::Value => {
@@ -76,6 +77,11 @@ impl Evaluator<'_> {
                     let matrix = self.range_columns(&call, grid)?;
                     groups.add_all(&matrix, &mut self.notes)?;
                 } else {
+                    if drops_name && !delayed && aggregate.without {
+                        // The items still have the labels that the function drops.
+                        without_metadata = [&aggregate.grouping[..], &["__type__".into(), "__unit__".into()]].concat();
+                        groups.finder = GroupFinder::new(&without_metadata, true);
+                    }
                     for batch in items.chunks(batch(grid)) {
                         self.add_batch(
                             batch,
@@ -155,7 +161,7 @@ impl Evaluator<'_> {
         self.note_invalid_quantiles(&phi, param.span);
         if matrix.columns.iter().any(|column| column.cells.has_histograms()) {
             self.notes
-                .add(Note::HistogramIgnored(aggregate.op), aggregate.inner_span);
+                .add(Note::HistogramIgnored(aggregate.op), aggregate.inner.span);
         }
         let mut columns = Vec::new();
         for group in groups(&matrix.columns, &aggregate.grouping, aggregate.without) {
@@ -180,12 +186,12 @@ impl Evaluator<'_> {
         if values.iter().any(|phi| phi.is_nan()) {
             note(f64::NAN);
         }
-        let most = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
-        let least = values.iter().copied().fold(f64::INFINITY, f64::min);
-        if most > 1.0 && most >= least {
+        let most = values.iter().copied().fold(f64::NEG_INFINITY, math::greatest);
+        let least = values.iter().copied().fold(f64::INFINITY, math::least);
+        if most > 1.0 {
             note(most);
         }
-        if least < 0.0 && most >= least {
+        if least < 0.0 {
             note(least);
         }
     }
@@ -244,7 +250,7 @@ impl<'a> Accumulation<'a> {
         let blank = Accumulator::new(op, grid.count);
         Ok(Self {
             op,
-            span: aggregate.inner_span,
+            span: aggregate.inner.span,
             steps: grid.count,
             finder: GroupFinder::new(&aggregate.grouping, aggregate.without),
             groups: Vec::new(),

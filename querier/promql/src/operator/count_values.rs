@@ -12,7 +12,7 @@ use crate::{
     query::QueryError,
 };
 use hashbrown::HashMap;
-use model::label::{Labels, METRIC_NAME};
+use model::label::Labels;
 use std::collections::BTreeMap;
 
 impl Evaluator<'_> {
@@ -44,11 +44,8 @@ impl Evaluator<'_> {
                 let (order, text) = (counts.len(), labels.text_len());
                 let counts = counts.entry(labels).or_insert_with(|| Counts {
                     order,
-                    drop_name: false,
                     steps: BTreeMap::new(),
                 });
-                // A name that was made here stays.
-                counts.drop_name |= column.drop_name && target != METRIC_NAME;
                 *counts.steps.entry(step).or_default() += 1.0;
                 // Its first count makes a group new.
                 if counts.order == order {
@@ -68,7 +65,7 @@ impl Evaluator<'_> {
                 .for_each(|(step, count)| cells.push_float(step, count));
             Column {
                 labels,
-                drop_name: counts.drop_name,
+                drop_name: false,
                 cells,
             }
         };
@@ -85,6 +82,5 @@ const GROUP_BYTES: usize = 256;
 struct Counts {
     /// Position among the groups.
     order: usize,
-    drop_name: bool,
     steps: BTreeMap<usize, f64>,
 }

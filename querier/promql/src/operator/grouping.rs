@@ -1,9 +1,12 @@
 //! Which series belong together in an aggregation: those that agree on the labels of `by`, or on all but those of `without`.
 
-use crate::operator::column::{Column, is_metadata};
+use crate::operator::column::Column;
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
-use model::{label::Labels, processor::give_way_at_times};
+use model::{
+    label::{Labels, METRIC_NAME},
+    processor::give_way_at_times,
+};
 use smallvec::SmallVec;
 use std::hash::{BuildHasher, Hasher};
 
@@ -45,7 +48,7 @@ pub(super) fn group_labels(labels: &Labels, grouping: &[String], without: bool) 
 /// Whether series of a group must agree on the label.
 fn names_group(grouping: &[String], without: bool, name: &str) -> bool {
     let named = grouping.iter().any(|label| label == name);
-    if without { !named && !is_metadata(name) } else { named }
+    if without { !named && name != METRIC_NAME } else { named }
 }
 
 /// Numbers groups as series come. Labels of a group are made once, when its first series comes.

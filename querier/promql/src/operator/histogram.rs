@@ -7,6 +7,7 @@ use crate::{
     ast::{Function, Span},
     format::{float_g, quote},
     function::{bucket, bucket::Bucket, window::Notes},
+    lex::parse_float,
     operator::{
         Evaluator, Scratch,
         call::label_name,
@@ -185,8 +186,9 @@ impl Evaluator<'_> {
             .filter(|column| column.cells.floats().next().is_some())
         {
             let bound = column.labels.get(BUCKET_LABEL).unwrap_or("");
-            let Some(upper) = parse_bound(bound) else {
-                let metric = metric_name(&column.labels).into();
+            let Some(upper) = parse_float(bound) else {
+                let delayed = self.shared.settings.delayed_name_removal;
+                let metric = if delayed { metric_name(&column.labels) } else { "" }.into();
                 self.notes.add(
                     Note::BadBucketLabel {
                         metric,
@@ -208,11 +210,6 @@ impl Evaluator<'_> {
         }
         classics
     }
-}
-
-/// A bound as Go reads floats: decimal, hexadecimal excepted.
-fn parse_bound(text: &str) -> Option<f64> {
-    text.parse().ok()
 }
 
 /// Answers by step. With several quantiles that change from step to step, each is a series of its own.
@@ -257,7 +254,7 @@ impl Answers {
 
 /// A quantile as a label value: as OpenMetrics writes floats, always with a point or an exponent.
 fn quantile_text(phi: f64) -> String {
-    let text = float_g(phi);
+    let text = float_g(if phi == 0.0 { 0.0 } else { phi });
     if phi.is_finite() && !text.contains(['.', 'e']) {
         format!("{text}.0")
     } else {
@@ -270,7 +267,7 @@ fn native_answers(question: &Question, column: &Column, rival: Option<&Classic<'
     for (step, cell) in column.cells.iter() {
         let Cell::Histogram(histogram) = cell else { continue };
         if rival.is_some_and(|rival| rival.has_bucket(step)) {
-            notes.add(Note::ClassicAndNative(metric_name(&column.labels).into()));
+            notes.add(Note::ClassicAndNative(notes.metric.into()));
             continue;
         }
         answers
@@ -372,14 +369,5 @@ mod tests {
         ] {
             assert_eq!(quantile_text(phi), text);
         }
-    }
-
-    #[test]
-    fn bounds_are_numbers() {
-        assert_eq!(parse_bound("+Inf"), Some(f64::INFINITY));
-        assert_eq!(parse_bound(".2"), Some(0.2));
-        assert_eq!(parse_bound("1e0"), Some(1.0));
-        assert_eq!(parse_bound(""), None);
-        assert_eq!(parse_bound("Hello World"), None);
     }
 }

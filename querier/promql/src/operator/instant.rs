@@ -24,6 +24,9 @@ use std::sync::Arc;
 
 impl Evaluator<'_> {
     pub(super) fn instant(&mut self, instant: &Instant, span: Span, grid: Grid) -> Result<Matrix, QueryError> {
+        if instant.yields == Yield::Start && !self.shared.settings.use_start_timestamps {
+            return Ok(Matrix::default());
+        }
         let selected = &self.shared.selected[instant.selection];
         let columns = self.each(&selected.series, |shared, series, scratch: &mut Scratch| {
             let cells = series_cells(shared, selected, series, instant, span, grid, scratch)?;

@@ -2,7 +2,7 @@
 
 use crate::{
     ast::StringLiteral,
-    function::label::expand,
+    function::label::{expand, group_names},
     operator::{
         Evaluator,
         budget::Charge,
@@ -19,14 +19,15 @@ impl Evaluator<'_> {
         let [vector, target, replacement, source, pattern] = args else {
             return Err(QueryError::Internal("label_replace() takes five arguments".into()));
         };
-        let target = label_name(target, |name| invalid_target("label_replace", name))?;
         let (replacement, source, pattern) = (text(replacement)?, text(source)?, text(pattern)?);
         let regex = anchored(pattern)
             .map_err(|_| QueryError::Execution(format!("invalid regular expression in label_replace(): {pattern}")))?;
+        let target = label_name(target, |name| invalid_target("label_replace", name))?;
+        let names = group_names(&regex);
         let matrix = self.vector(vector, grid)?;
         self.with_label(matrix, target, |column, charge| {
             let captures = regex.captures(column.labels.get(source).unwrap_or(""));
-            let value = captures.map(|captures| joined(expand(replacement, &captures), charge));
+            let value = captures.map(|captures| joined(expand(replacement, &names, &captures), charge));
             value.transpose()
         })
     }

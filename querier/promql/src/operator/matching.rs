@@ -9,7 +9,7 @@ use crate::{
     operator::{
         Evaluator,
         binary::{drops_name, element},
-        column::{Cell, Cells, Column, Matrix, is_metadata, join_same_labels, without_metadata},
+        column::{Cell, Cells, Column, Matrix, join_same_labels, without_metadata},
         scalar::arithmetic,
     },
     plan::{Binary, Grid},
@@ -61,7 +61,7 @@ fn is_matched(matching: &Matching, name: &str) -> bool {
     if matching.on {
         named
     } else {
-        !named && !is_metadata(name)
+        !named && name != METRIC_NAME
     }
 }
 
@@ -71,9 +71,9 @@ fn matched_labels(matching: &Matching, labels: &Labels) -> Labels {
 }
 
 /// Labels of the result of a pair.
-fn result_labels(binary: &Binary, many: &Labels, one: &Labels) -> Labels {
-    let matching = &binary.matching;
-    let mut labels = if drops_name(binary.op) {
+fn result_labels(sides: &Sides<'_>, many: &Labels, one: &Labels) -> Labels {
+    let matching = &sides.binary.matching;
+    let mut labels = if sides.names_go || drops_name(sides.binary.op) {
         without_metadata(many)
     } else {
         many.clone()
@@ -144,9 +144,7 @@ impl Evaluator<'_> {
         let columns: Vec<Column> = columns
             .into_iter()
             .map(|mut column| {
-                if binary.return_bool {
-                    self.drop_name(&mut column);
-                }
+                column.drop_name |= binary.return_bool && !sides.names_go;
                 column
             })
             .collect();
@@ -172,11 +170,8 @@ impl<'a> Sides<'a> {
         } else {
             (signatures.left, signatures.right)
         };
-        let (fill_many, fill_one) = if swapped {
-            (fill_right, fill_left)
-        } else {
-            (fill_left, fill_right)
-        };
+        // Prometheus 3.14 swaps the operands for `group_right`, but not the fill values.
+        let (fill_many, fill_one) = (fill_left, fill_right);
         many_groups
             .iter()
             .enumerate()
@@ -233,15 +228,13 @@ impl<'a> Sides<'a> {
 
     /// Series of the side "many" that must not meet the same series of the side "one" at the same step.
     ///
-    /// Without grouping, what a comparison filters away counts as well: whether a query is an error must not hang on values. With
-    /// grouping, only results can collide.
+    /// Pairs that a comparison filters out count as well; pairs that the operator cannot combine do not.
     fn ambiguous_matches(&self) -> Option<Ambiguity> {
         let explicit = self.binary.matching.cardinality != Cardinality::OneToOne;
         let mut first: Option<usize> = None;
         for group in self.groups.iter().filter(|group| group.many.len() > 1) {
             let matched = self.matched_steps(group);
-            let is_matched =
-                |many: usize, step: usize| matched[step] && (!explicit || self.gives_value(group, many, step));
+            let is_matched = |many: usize, step: usize| matched[step] && self.gives_value(group, many, step);
             let step = if explicit {
                 self.same_results(group)
                     .filter_map(|same| first_overlap(self.many, &same, is_matched))
@@ -275,7 +268,7 @@ impl<'a> Sides<'a> {
         matched
     }
 
-    /// Whether a series of the side "many" has a result at a step. What a comparison filters away is in nobody's way.
+    /// Whether a series of the side "many" has a result at a step, before a comparison filters it.
     fn gives_value(&self, group: &Group, many: usize, step: usize) -> bool {
         let partners = group.one.iter().map(|&index| self.one[index].cells.at(step));
         let filled = self.fill_one.map(Cell::Float);
@@ -283,7 +276,7 @@ impl<'a> Sides<'a> {
             return false;
         };
         let (left, right) = self.in_order(self.many[many].cells.at(step), one);
-        element(self.binary.op, left, right, &mut |_| {}).is_some_and(|(_, holds)| holds || self.binary.return_bool)
+        element(self.binary.op, left, right, &mut |_| {}).is_some()
     }
 
     /// Cells of the sides "many" and "one" as left and right operand.
@@ -299,10 +292,7 @@ impl<'a> Sides<'a> {
             .map_or_else(Labels::empty, |&index| self.one[index].labels.clone());
         let mut sets: HashMap<Labels, Vec<usize>, foldhash::fast::RandomState> = HashMap::default();
         for &index in &group.many {
-            let mut labels = result_labels(self.binary, &self.many[index].labels, &one);
-            if self.names_go {
-                labels = without_metadata(&labels);
-            }
+            let labels = result_labels(self, &self.many[index].labels, &one);
             sets.entry(labels).or_default().push(index);
         }
         sets.into_values().filter(|set| set.len() > 1)
@@ -318,7 +308,7 @@ impl<'a> Sides<'a> {
                 let one = &self.one[partner];
                 if let Some(cells) = self.floats(&many.cells, &one.cells) {
                     columns.extend((!cells.is_empty()).then(|| Column {
-                        labels: result_labels(self.binary, &many.labels, &one.labels),
+                        labels: result_labels(self, &many.labels, &one.labels),
                         drop_name: self.drops_name(many, one),
                         cells,
                     }));
@@ -329,7 +319,7 @@ impl<'a> Sides<'a> {
                 let pairs = steps.map(|step| (step, many.cells.at(step), one.cells.at(step)));
                 columns.extend(self.column(
                     pairs,
-                    || result_labels(self.binary, &many.labels, &one.labels),
+                    || result_labels(self, &many.labels, &one.labels),
                     self.drops_name(many, one),
                     note,
                 ));
@@ -343,7 +333,7 @@ impl<'a> Sides<'a> {
                 let one = || matched_labels(&self.binary.matching, &many.labels);
                 columns.extend(self.column(
                     pairs,
-                    || result_labels(self.binary, &many.labels, &one()),
+                    || result_labels(self, &many.labels, &one()),
                     many.drop_name,
                     note,
                 ));
@@ -353,18 +343,16 @@ impl<'a> Sides<'a> {
         for (one, &group) in self.one.iter().zip(&self.one_groups) {
             cancel.check()?;
             let partners = &self.groups[group as usize].many;
-            let lonely = one
-                .cells
-                .iter()
-                .filter(|(step, _)| !self.is_present(self.many, partners, *step));
+            // A partner that the operator cannot combine it with counts as missing.
+            let is_paired = |step| {
+                partners
+                    .iter()
+                    .any(|&many| self.gives_value(&self.groups[group as usize], many, step))
+            };
+            let lonely = one.cells.iter().filter(|(step, _)| !is_paired(*step));
             let pairs = lonely.map(|(step, cell)| (step, Cell::Float(fill), cell));
             let many = || matched_labels(&self.binary.matching, &one.labels);
-            columns.extend(self.column(
-                pairs,
-                || result_labels(self.binary, &many(), &one.labels),
-                one.drop_name,
-                note,
-            ));
+            columns.extend(self.column(pairs, || result_labels(self, &many(), &one.labels), one.drop_name, note));
         }
         Ok(columns)
     }

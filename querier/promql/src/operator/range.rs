@@ -9,7 +9,7 @@ use crate::{
     },
     operator::{
         Evaluator, Scratch, Selected, Shared,
-        column::{Cell, Cells, Column, Matrix, histogram_samples},
+        column::{Cell, Cells, Column, Matrix, histogram_samples, same_labelset},
         forget_stale, metric_name,
         scalar::Scalars,
         sweep::{self, Ask, Fold, Sweep},
@@ -324,10 +324,15 @@ impl<'a> Evaluator<'a> {
         })?;
         let columns = uncharged(columns);
         if call.keeps_name() {
-            self.matrix(columns)
-        } else {
-            self.without_names(columns)
+            return self.matrix(columns);
         }
+        // Unlike other functions, these fail on equal label sets even if the series share no step.
+        let count = columns.len();
+        let matrix = self.without_names(columns)?;
+        if matrix.columns.len() < count {
+            return Err(same_labelset());
+        }
+        Ok(matrix)
     }
 }
 
@@ -362,7 +367,7 @@ impl RangeCall<'_> {
             Some(sweep) => self.sweep(shared, grid, sweep, scratch)?,
             None => self.window_by_window(shared, grid, metric_name(item.labels()), scratch)?,
         };
-        let expects_counter = matches!(self.function, Function::Rate | Function::Increase | Function::Irate);
+        let expects_counter = matches!(self.function, Function::Rate | Function::Increase);
         if expects_counter && cells.floats().next().is_some() {
             note_doubtful_counter(shared, &mut scratch.notes, item.labels(), self.frame.span);
         }

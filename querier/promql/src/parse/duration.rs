@@ -38,7 +38,8 @@ impl Parser<'_> {
         Ok(duration)
     }
 
-    /// An offset: one term, so that `x offset 1m + 2` adds to `x`.
+    /// An offset: one term, so that `x offset 1m + 2` adds to `x`. As in Prometheus, one that begins with a parenthesis
+    /// extends over the operators that follow: `x offset (1m) * 2` is two minutes back.
     pub(super) fn offset_duration(&mut self) -> Parsed<DurationExpr> {
         let parsed = self.offset_term();
         let duration = self.settle(parsed, "offset", "number, duration, step(), or range()")?;
@@ -75,6 +76,12 @@ impl Parser<'_> {
         let negative = match self.kind() {
             Kind::Op(BinaryOp::Sub) => Some(true),
             Kind::Op(BinaryOp::Add) => Some(false),
+            Kind::LeftParen => {
+                let mut duration = self.duration(0, &mut operators)?;
+                // Printed without parentheses, it would parse differently.
+                duration.parens |= matches!(duration.kind, DurationKind::Binary(..));
+                return Ok(duration);
+            }
             _ => None,
         };
         let Some(negative) = negative else {
@@ -212,11 +219,11 @@ impl Parser<'_> {
     }
 }
 
-/// A sign folds into a literal, and vanishes when it is `+`.
+/// A sign folds into a literal.
 fn signed(negative: bool, operand: DurationExpr, sign: Span) -> DurationExpr {
     let span = sign.to(operand.span);
     match operand.kind {
-        DurationKind::Number(number) if !operand.parens => {
+        DurationKind::Number(number) => {
             let value = if negative { -number.value } else { number.value };
             DurationExpr::number(Number { span, value, ..number })
         }

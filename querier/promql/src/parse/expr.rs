@@ -287,7 +287,7 @@ impl Parser<'_> {
             Kind::String => {
                 let name = self.utf8_string(token)?;
                 if name.is_empty() {
-                    return Err(self.error(token.span, format!("invalid label name {}", quote(&name))));
+                    return Err(self.error(token.span, format!("invalid label name for grouping: {}", quote(&name))));
                 }
                 self.advance();
                 Ok(name)

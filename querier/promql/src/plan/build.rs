@@ -139,16 +139,12 @@ impl Builder {
             Expr::String(text) => (Kind::Text(text.clone()), true),
             Expr::Paren(paren) => return self.build(&paren.expr, context),
             Expr::Unary(unary) => {
-                let mut inner = self.build(&unary.expr, context)?;
-                if !unary.negative {
-                    // To `absent` a selector with a sign is none that tells labels.
-                    if let Kind::Instant(instant) = &mut inner.node.kind {
-                        instant.matchers.clear();
-                    }
-                    inner.node.span = span;
-                    return Ok(inner);
-                }
+                let inner = self.build(&unary.expr, context)?;
                 match inner.node.kind {
+                    _ if !unary.negative && expr.value_type() == ValueType::Vector => {
+                        (Kind::Plus(Box::new(inner.node)), inner.invariant)
+                    }
+                    kind if !unary.negative => (kind, inner.invariant),
                     Kind::Number(value) => (Kind::Number(-value), true),
                     _ => (Kind::Negate(Box::new(inner.node)), inner.invariant),
                 }
@@ -337,6 +333,7 @@ impl Builder {
             Function::Pi => Kind::Number(std::f64::consts::PI),
             _ => Kind::Call(Call { function, args }),
         };
+        let invariant = invariant || matches!(kind, Kind::Number(_));
         Ok((kind, invariant))
     }
 
@@ -444,7 +441,6 @@ impl Builder {
         let kind = Kind::Aggregate(Box::new(Aggregate {
             op: aggregate.op,
             inner: inner.settled(invariant),
-            inner_span: aggregate.expr.span(),
             param: param.map(|param| param.settled(invariant)),
             grouping: aggregate.grouping.clone(),
             without: aggregate.without,

@@ -1,6 +1,6 @@
 //! The tree as JSON, in the shape of `/api/v1/parse_query`. Tools that draw or explain queries read it.
 
-use crate::ast::{At, Binary, BinaryOp, Call, DurationExpr, Expr, Extension, Shift, VectorSelector};
+use crate::ast::{At, Binary, BinaryOp, Call, DurationExpr, DurationKind, Expr, Extension, Shift, VectorSelector};
 use crate::format::float_f;
 use serde_json::{Value, json};
 
@@ -20,6 +20,7 @@ pub fn json(expr: &Expr) -> Value {
         Expr::Matrix(node) => {
             let mut value = selector("matrixSelector", &node.selector);
             value["range"] = milliseconds(Some(&node.range));
+            value["rangeExpr"] = duration_expr(Some(&node.range));
             value
         }
         Expr::Subquery(node) => {
@@ -28,6 +29,8 @@ pub fn json(expr: &Expr) -> Value {
                 "expr": json(&node.expr),
                 "range": milliseconds(Some(&node.range)),
                 "step": milliseconds(node.step.as_ref()),
+                "rangeExpr": duration_expr(Some(&node.range)),
+                "stepExpr": duration_expr(node.step.as_ref()),
             });
             shift(&node.shift, &mut value);
             value
@@ -108,6 +111,7 @@ fn selector(kind: &str, node: &VectorSelector) -> Value {
 
 fn shift(shift: &Shift, value: &mut Value) {
     value["offset"] = milliseconds(shift.offset.as_ref());
+    value["offsetExpr"] = duration_expr(shift.offset.as_ref());
     let (timestamp, start_or_end) = match shift.at {
         None => (Value::Null, Value::Null),
         Some(At::Time(at)) => (json!(at), Value::Null),
@@ -121,4 +125,33 @@ fn shift(shift: &Shift, value: &mut Value) {
 /// 0 for what is absent or only known at evaluation, as in Prometheus.
 fn milliseconds(duration: Option<&DurationExpr>) -> Value {
     json!(duration.and_then(DurationExpr::literal_ms).unwrap_or(0))
+}
+
+/// The tree of a duration; null if it is absent or a literal.
+fn duration_expr(duration: Option<&DurationExpr>) -> Value {
+    duration
+        .filter(|duration| duration.literal_ms().is_none())
+        .map_or(Value::Null, duration_tree)
+}
+
+fn duration_tree(duration: &DurationExpr) -> Value {
+    let (op, left, right) = match &duration.kind {
+        DurationKind::Number(number) => {
+            return json!({ "type": "numberLiteral", "val": float_f(number.value), "duration": number.duration });
+        }
+        DurationKind::Sign(false, operand) => return duration_tree(operand),
+        DurationKind::Sign(true, operand) => ("-", None, Some(operand)),
+        DurationKind::Binary(op, left, right) => (op.as_str(), Some(left), Some(right)),
+        DurationKind::Step => ("step", None, None),
+        DurationKind::Range => ("range", None, None),
+        DurationKind::MinOf(left, right) => ("min_of", Some(left), Some(right)),
+        DurationKind::MaxOf(left, right) => ("max_of", Some(left), Some(right)),
+    };
+    json!({
+        "type": "durationExpr",
+        "op": op,
+        "lhs": left.map(|left| duration_tree(left)),
+        "rhs": right.map(|right| duration_tree(right)),
+        "wrapped": duration.parens,
+    })
 }

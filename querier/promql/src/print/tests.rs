@@ -115,6 +115,7 @@ fn trees_are_described_as_json() {
         "args": [{
             "type": "matrixSelector", "name": "x", "matchers": matchers, "range": 300_000, "offset": 60_000,
             "timestamp": null, "startOrEnd": null, "anchored": false, "smoothed": false,
+            "rangeExpr": null, "offsetExpr": null,
         }],
     });
     let expected = json!({
@@ -125,4 +126,17 @@ fn trees_are_described_as_json() {
         "rhs": {"type": "numberLiteral", "val": "1.5"},
     });
     assert_eq!(describe(&expr), expected);
+}
+
+#[test]
+fn duration_expressions_are_described_as_json() {
+    let tree = describe(&parse("up[(5m * 2):step()] offset 1m", ParserOptions::ALL).unwrap());
+    let range = json!({
+        "type": "durationExpr", "op": "*", "wrapped": true,
+        "lhs": {"type": "numberLiteral", "val": "300", "duration": true},
+        "rhs": {"type": "numberLiteral", "val": "2", "duration": false},
+    });
+    assert_eq!(tree["rangeExpr"], range);
+    assert_eq!(tree["stepExpr"]["op"], "step");
+    assert_eq!(tree.get("offsetExpr"), Some(&json!(null)));
 }

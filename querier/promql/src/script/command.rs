@@ -333,9 +333,10 @@ impl<'a> Words<'a> {
         let end = time(self.next()?)?;
         self.expect("step")?;
         let step_ms = time(self.next()?)?;
-        if step_ms <= 0 || end < start {
+        if step_ms < 0 || end < start || (step_ms == 0 && end > start) {
             return Err("the range has no steps".to_owned());
         }
-        Ok((start, end, step_ms))
+        // The step of a single point does not matter.
+        Ok((start, end, step_ms.max(1)))
     }
 }

@@ -259,6 +259,7 @@ fn annotations_of(kind: &str, expected: &Annotations, found: &[String], rewritte
     }
     let meets = |condition: &TextMatch, text: &String| match condition {
         TextMatch::Any => true,
+        _ if text_matches(condition, without_details(text)) => true,
         TextMatch::Exact(message) if rewritten => without_position(message) == without_position(text),
         TextMatch::Regex(_) if rewritten => true,
         TextMatch::Exact(_) | TextMatch::Regex(_) => text_matches(condition, text),
@@ -307,6 +308,17 @@ fn condition_text(condition: &TextMatch) -> String {
         TextMatch::Exact(message) => format!("{message:?}"),
         TextMatch::Regex(regex) => format!("that matches {:?}", regex.as_str()),
     }
+}
+
+/// An annotation as the script runner of Prometheus 3.14 sees it: without position and statistics.
+fn without_details(text: &str) -> &str {
+    let text = without_position(text);
+    let details = if text.ends_with(" occurrences)") {
+        " ("
+    } else {
+        ", from buckets "
+    };
+    text.rsplit_once(details).map_or(text, |(message, _)| message)
 }
 
 /// A text without ` (line:col)` at its end.

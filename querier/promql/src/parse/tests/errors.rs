@@ -41,7 +41,7 @@ fn syntax_errors_say_what_stands_where() {
             "sum by (1) (foo)",
             "1:9 unexpected number \"1\" in grouping opts, expected label",
         ),
-        ("sum by (\"\") (foo)", "1:9 invalid label name \"\""),
+        ("sum by (\"\") (foo)", "1:9 invalid label name for grouping: \"\""),
         (
             "foo and on(,) bar",
             "1:12 unexpected \",\" in grouping opts, expected label",
@@ -87,10 +87,10 @@ fn syntax_errors_say_what_stands_where() {
             "foo[5m:+]",
             "1:9 unexpected \"]\" in subquery selector, expected number, duration, step(), range(), or \"]\"",
         ),
-        ("foo[5m", "1:7 unexpected end of input in duration expression"),
+        ("foo[5m", "1:7 unclosed left bracket"),
         ("foo[\"5m\"]", "1:5 unexpected character in duration expression: '\"'"),
-        ("foo[5y1hs]", "1:5 not a valid duration string: \"5y1hs\""),
-        ("foo[1.5h]", "1:5 not a valid duration string: \"1.5h\""),
+        ("foo[5y1hs]", "1:5 unknown unit \"hs\" in duration \"5y1hs\""),
+        ("foo[1.5h]", "1:5 unknown unit \".\" in duration \"1.5h\""),
         (
             "foo offset",
             "1:11 unexpected end of input in offset, expected number, duration, step(), or range()",
