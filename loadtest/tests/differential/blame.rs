@@ -67,7 +67,7 @@ impl Sides {
     }
 
     /// Whether the peer does not insist on its answer: it gives another one when it is asked again, or agrees when it has been started
-    /// anew. 3.5 takes buckets of native histograms for its own that other queries have left behind, and counts resets by them.
+    /// anew.
     pub(crate) fn peer_gives_in(&mut self, case: &Case) -> anyhow::Result<bool> {
         for again in 0..=ASKED_AGAIN {
             if again == ASKED_AGAIN {

@@ -1,12 +1,12 @@
-//! Differences that are right: where an older Prometheus answers otherwise than the one whose language this is, and where the
+//! Differences that are right: where an older Prometheus differs from 3.14, where 3.14 has a bug, and where the
 //! language leaves the answer open. A row looks at the smallest part of a query that shows the difference and at how the answers
 //! differ there, not at words of the query. What is not in this table fails the test.
 
 use crate::{
-    ask::Point,
+    ask::{Outcome, Point},
     blame::Case,
     compare::Aspect,
-    shape::{adds_up, is_scaled_down, outer_operators},
+    shape::outer_operators,
 };
 
 /// A reason why answers may differ.
@@ -20,7 +20,7 @@ pub(crate) struct Known {
 /// Name of Debian's peer in the table.
 pub(crate) const OLD: &str = "2.42";
 /// Name of the peer of the third generation.
-pub(crate) const NEW: &str = "3.5";
+pub(crate) const NEW: &str = "3.14";
 
 /// The reason of a difference, if it is a known one.
 pub(crate) fn reason(peer: &str, case: &Case) -> Option<&'static str> {
@@ -58,84 +58,49 @@ const KNOWN: &[Known] = &[
         applies: |case| case.aspect() == Aspect::Value && case.within_last_bits(),
     },
     Known {
-        reason: "older versions see many-to-one matches only if the comparison lets two of them pass",
-        peer: None,
+        reason: "2.42 sees ambiguous matches only if the comparison lets two of them pass",
+        peer: Some(OLD),
         applies: |case| {
             let failures = [Aspect::Refusal, Aspect::ErrorClass, Aspect::ErrorText];
-            failures.contains(&case.aspect()) && case.detail().contains("many-to-one matching must be explicit")
+            failures.contains(&case.aspect()) && case.detail().contains("multiple matches for labels")
         },
     },
     Known {
-        reason: "3.5 does not say that sorting a range query has no effect",
-        peer: Some(NEW),
-        applies: |case| case.only_ours("PromQL warning: sort is ineffective"),
-    },
-    Known {
-        reason: "3.5 does not compare hints about counter resets",
-        peer: Some(NEW),
-        applies: |case| case.only_ours("PromQL warning: conflicting counter resets"),
-    },
-    Known {
-        reason: "3.5 does not look at the names of what irate is taken of",
-        peer: Some(NEW),
-        applies: |case| case.is_call("irate") && case.only_ours("PromQL info: metric might not be"),
-    },
-    Known {
-        reason: "3.5 drops histograms with other custom buckets than the first, which 3.14 reconciles",
+        reason: "3.14 miscounts the samples that it fixed for monotonicity: the count doubles at each step",
         peer: Some(NEW),
         applies: |case| {
-            case.only_ours("PromQL info: mismatched custom buckets were reconciled")
-                || case.only_theirs("PromQL warning: vector contains histograms with incompatible custom buckets")
-                || case.we_note("mismatched custom buckets were reconciled") && case.theirs_are_some_of_ours()
+            case.same_annotation(|note| {
+                let (before, rest) = note.split_once(", over ")?;
+                Some([before, rest.split_once(" samples ")?.1].concat())
+            })
         },
     },
     Known {
-        reason: "3.5 extrapolates rates of histograms below zero",
+        reason: "3.14 does not notice that negation gives a float and a histogram the same labels",
         peer: Some(NEW),
         applies: |case| {
-            (case.is_call("rate") || case.is_call("increase"))
-                && case.points_differ_by(|ours, theirs| {
-                    matches!(ours, Point::Histogram { .. }) && is_scaled_down(ours, theirs)
-                })
+            let mixes_types = ["native_", "custom_", "mixed"]
+                .iter()
+                .any(|name| case.part.contains(name));
+            let we_refuse = matches!(&case.ours, Outcome::Failure { text, .. } if text.ends_with("the same labelset"));
+            case.part.starts_with('-') && case.part.contains("|up") && mixes_types && we_refuse
         },
     },
     Known {
-        reason: "3.5 says with other words that buckets are not monotonic",
+        reason: "3.14 selects info series at the time of @ or offset, but evaluates them at the time of the step",
         peer: Some(NEW),
         applies: |case| {
-            let words = "input to histogram_quantile needed to be fixed for monotonicity";
-            case.we_note(words) && case.they_note(words) && case.detail().contains(words)
+            let is_shifted = case.part.contains(" @ ") || case.part.contains(" offset ");
+            case.is_call("info") && is_shifted && case.aspect() == Aspect::Value && case.same_values()
         },
     },
     Known {
-        reason: "3.5 drops NaN from mad_over_time, which it makes NaN in 3.14",
+        reason: "3.14 returns nothing for predict_linear of a subquery with @",
         peer: Some(NEW),
         applies: |case| {
-            case.is_call("mad_over_time")
-                && case.points_differ_by(|ours, _| matches!(ours, Point::Float(value) if value.is_nan()))
+            let is_empty = matches!(&case.theirs, Outcome::Success { series, .. } if series.is_empty());
+            case.is_call("predict_linear") && case.part.contains(':') && case.part.contains(" @ ") && is_empty
         },
-    },
-    Known {
-        reason: "3.5 numbers the token @ in syntax errors instead of naming it",
-        peer: Some(NEW),
-        applies: |case| case.aspect() == Aspect::ErrorText && case.detail().contains("\"<Item "),
-    },
-    Known {
-        reason: "3.5 finds other words for what is wrong inside of brackets",
-        peer: Some(NEW),
-        applies: |case| {
-            let texts = [
-                "in duration expression | ",
-                "unexpected character in duration expression: ",
-                "expected number, duration, step(), or range() | ",
-            ];
-            case.aspect() == Aspect::ErrorText && texts.iter().any(|text| case.detail().contains(text))
-        },
-    },
-    Known {
-        reason: "3.5 shows what is wrong with a regular expression without its anchors",
-        peer: Some(NEW),
-        applies: |case| case.aspect() == Aspect::ErrorText && case.detail().contains("error parsing regexp"),
     },
     Known {
         reason: "2.42 reads no numbers with underscores",
@@ -179,6 +144,7 @@ const KNOWN: &[Known] = &[
         applies: |case| {
             // In parentheses it is still a selector, as long as nothing is called or added in there.
             let is_selector = |text: &str| {
+                let text = text.replace("@ start()", "@ 0").replace("@ end()", "@ 0");
                 let bare = text.trim_matches(['(', ')']);
                 !bare.starts_with(['-', '+']) && !bare.contains('(') && outer_operators(bare).is_empty()
             };
@@ -187,39 +153,9 @@ const KNOWN: &[Known] = &[
         },
     },
     Known {
-        reason: "3.5 cannot write down histograms with custom buckets whose counts are no numbers",
-        peer: Some(NEW),
-        applies: |case| case.is_call("count_values") && case.detail().contains("custom buckets have no zero bucket"),
-    },
-    Known {
         reason: "count_values tells the last bits, which depend on the order of addition",
         peer: None,
         applies: |case| case.is_call("count_values") && case.rough && case.same_totals(),
-    },
-    Known {
-        reason: "3.5 names a metric in its notes even if it has no name",
-        peer: Some(NEW),
-        applies: |case| {
-            const NAMELESS: &str = " for metric name \"\"";
-            let (words, _) = case.detail().rsplit_once(" (").unwrap_or_default();
-            let note = words
-                .trim_start_matches("only ours: ")
-                .trim_start_matches("only theirs: ");
-            match note.strip_suffix(NAMELESS) {
-                Some(words) => case.we_note(words),
-                None => case.they_note(&format!("{note}{NAMELESS}")),
-            }
-        },
-    },
-    Known {
-        reason: "3.5 confuses series in info() where some are absent, and finds no info where @ and offsets point",
-        peer: Some(NEW),
-        applies: |case| case.is_call("info") && case.their_values_are_ours(),
-    },
-    Known {
-        reason: "3.5 answers with histograms whose buckets do not add up to their count",
-        peer: Some(NEW),
-        applies: |case| case.points_differ_by(|ours, theirs| adds_up(ours) && !adds_up(theirs)),
     },
     Known {
         reason: "atan2 kept the name in 2.42, so that more series were distinct",

@@ -21,7 +21,7 @@ use blame::{Sides, same_bits};
 use compare::{Aspect, differences};
 use dialect::{AGGREGATIONS, Dialect, FUNCTIONS};
 use generate::Generator;
-use loadtest::process::{Launch, PROMETHEUS, Server, installed, newer_peer};
+use loadtest::process::{Launch, PROMETHEUS, Server, installed};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
@@ -82,22 +82,20 @@ fn prometheus_3_agrees_at_length() -> anyhow::Result<()> {
 }
 
 /// What is off by default in the peer and has a counterpart here.
-const NEW_FEATURES: &[&str] =
-    &["--enable-feature=promql-experimental-functions,promql-duration-expr,native-histograms"];
+const NEW_FEATURES: &[&str] = &["--enable-feature=promql-experimental-functions"];
 
 fn number(name: &str, default: u64) -> u64 {
     let value = std::env::var(format!("NARTHEX_DIFFERENTIAL_{name}")).ok();
     value.and_then(|value| value.parse().ok()).unwrap_or(default)
 }
 
-/// A Prometheus of the third generation below the folder that `NARTHEX_PEERS` names: `prometheus*/usr/bin/prometheus`.
+/// `prometheus-3.14` in the directory that `NARTHEX_PEERS` names. Other 3.x versions differ in results and annotations.
 fn prometheus_3() -> Option<PathBuf> {
-    let found = newer_peer("prometheus");
+    let name = format!("prometheus-{}", known::NEW);
+    let found = std::env::var_os("NARTHEX_PEERS").map(|peers| Path::new(&peers).join(&name));
+    let found = found.filter(|binary| binary.is_file());
     if found.is_none() {
-        eprintln!(
-            "\n*** SKIPPED: generated queries beside Prometheus 3: no prometheus*/usr/bin/prometheus below the folder that \
-             NARTHEX_PEERS names ***\n"
-        );
+        eprintln!("\n*** SKIPPED: generated queries beside Prometheus 3: no {name} in NARTHEX_PEERS ***\n");
     }
     found
 }

@@ -40,33 +40,6 @@ fn without_name(labels: &str) -> String {
     format!("{before}{}", rest.trim_start_matches(", "))
 }
 
-fn has_note(outcome: &Outcome, words: &str) -> bool {
-    match outcome {
-        Outcome::Success { warnings, infos, .. } => warnings.iter().chain(infos).any(|note| note.contains(words)),
-        Outcome::Failure { .. } => false,
-    }
-}
-
-/// Whether all numbers of ours are those of theirs times the same factor, which is below one.
-pub(crate) fn is_scaled_down(ours: &Point, theirs: &Point) -> bool {
-    let (ours, theirs) = (numbers(ours), numbers(theirs));
-    let factor = ours[0] / theirs[0];
-    factor < 1.0
-        && ours.len() == theirs.len()
-        && ours
-            .iter()
-            .zip(&theirs)
-            .all(|(ours, theirs)| close(*ours, factor * theirs))
-}
-
-/// Whether the buckets of a histogram hold its count.
-pub(crate) fn adds_up(point: &Point) -> bool {
-    match point {
-        Point::Float(_) => true,
-        Point::Histogram { count, buckets, .. } => close(*count, buckets.iter().map(|bucket| bucket[3]).sum()),
-    }
-}
-
 pub(crate) fn outer_operators(part: &str) -> Vec<&str> {
     const OPERATORS: [&str; 16] = [
         "+", "-", "*", "/", "%", "^", "==", "!=", "<", "<=", ">", ">=", "and", "or", "unless", "atan2",
@@ -114,26 +87,14 @@ impl Case {
         &self.difference.detail
     }
 
-    /// Whether the difference is a note of ours that begins so.
-    pub(crate) fn only_ours(&self, note: &str) -> bool {
-        let found = self.detail().strip_prefix("only ours: ");
-        found.is_some_and(|found| found.starts_with(note))
-    }
-
-    /// Whether the difference is a note of theirs that begins so.
-    pub(crate) fn only_theirs(&self, note: &str) -> bool {
-        let found = self.detail().strip_prefix("only theirs: ");
-        found.is_some_and(|found| found.starts_with(note))
-    }
-
-    /// Whether our answer comes with a note that says so.
-    pub(crate) fn we_note(&self, words: &str) -> bool {
-        has_note(&self.ours, words)
-    }
-
-    /// Whether theirs does.
-    pub(crate) fn they_note(&self, words: &str) -> bool {
-        has_note(&self.theirs, words)
+    /// Whether the difference is an annotation that both sides have, apart from what `normalize` removes.
+    pub(crate) fn same_annotation(&self, normalize: fn(&str) -> Option<String>) -> bool {
+        let note = self.detail().split_once(": ").and_then(|(_, note)| normalize(note));
+        let has_note = |outcome: &Outcome| match outcome {
+            Outcome::Success { warnings, infos, .. } => warnings.iter().chain(infos).any(|own| normalize(own) == note),
+            Outcome::Failure { .. } => false,
+        };
+        note.is_some() && has_note(&self.ours) && has_note(&self.theirs)
     }
 
     /// The operators of the part that stand outside of all brackets and texts, one after the other.
@@ -172,18 +133,6 @@ impl Case {
             };
             theirs.iter().all(has)
         })
-    }
-
-    /// Whether each value of theirs is one that we have at the same step, be it in another series.
-    pub(crate) fn their_values_are_ours(&self) -> bool {
-        let ours = by_step(&self.ours);
-        let has = |(at, theirs): (i64, Vec<Vec<f64>>)| {
-            let ours = ours.get(&at).map_or(&[][..], Vec::as_slice);
-            theirs
-                .iter()
-                .all(|theirs| ours.iter().any(|ours| same_numbers(ours, theirs)))
-        };
-        by_step(&self.theirs).into_iter().all(has)
     }
 
     /// Whether the values of all series together are the same at each step.
@@ -274,18 +223,5 @@ mod tests {
         ] {
             assert_eq!(outer_operators(part), expected, "{part}");
         }
-    }
-
-    #[test]
-    fn scaled_histograms_are_known_by_one_factor() {
-        let histogram = |count, sum, bucket| Point::Histogram {
-            count,
-            sum,
-            buckets: vec![[0.0, 1.0, 2.0, bucket]],
-        };
-        assert!(is_scaled_down(&histogram(1.0, 2.0, 1.0), &histogram(2.0, 4.0, 2.0)));
-        assert!(!is_scaled_down(&histogram(1.0, 2.0, 1.0), &histogram(2.0, 3.0, 2.0)));
-        assert!(!is_scaled_down(&histogram(2.0, 4.0, 2.0), &histogram(1.0, 2.0, 1.0)));
-        assert!(adds_up(&histogram(1.0, 2.0, 1.0)) && !adds_up(&histogram(1.0, 2.0, 3.0)));
     }
 }
