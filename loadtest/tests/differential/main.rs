@@ -82,7 +82,7 @@ fn prometheus_3_agrees_at_length() -> anyhow::Result<()> {
 }
 
 /// What is off by default in the peer and has a counterpart here.
-const NEW_FEATURES: &[&str] = &["--enable-feature=promql-experimental-functions"];
+const NEW_FEATURES: &[&str] = &["--enable-feature=promql-experimental-functions,use-start-timestamps"];
 
 fn number(name: &str, default: u64) -> u64 {
     let value = std::env::var(format!("NARTHEX_DIFFERENTIAL_{name}")).ok();
@@ -260,7 +260,10 @@ impl Findings {
 
 fn start_narthex(dir: &Path) -> anyhow::Result<Server> {
     std::fs::create_dir(dir)?;
-    Launch::narthex(dir)?.with("--query.experimental-functions").start()
+    Launch::narthex(dir)?
+        .with("--query.experimental-functions")
+        .with("--enable-feature=use-start-timestamps")
+        .start()
 }
 
 fn start_peer(dir: &Path, binary: &Path, features: &[&str]) -> anyhow::Result<Server> {
