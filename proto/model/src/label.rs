@@ -164,6 +164,25 @@ impl Labels {
         builder.build_sorted()
     }
 
+    /// The union with `external`, whose values replace those of the same name.
+    pub fn overridden_by(&self, external: &Labels) -> Self {
+        let mut builder =
+            LabelsBuilder::with_capacity(self.text_len() + external.text_len(), self.len() + external.len());
+        let mut added = external.iter().peekable();
+        for (name, value) in self.iter() {
+            while let Some((external_name, external_value)) = added.next_if(|(external_name, _)| *external_name < name)
+            {
+                builder.push(external_name, external_value);
+            }
+            match added.next_if(|(external_name, _)| *external_name == name) {
+                Some((_, external_value)) => builder.push(name, external_value),
+                None => builder.push(name, value),
+            }
+        }
+        added.for_each(|(name, value)| builder.push(name, value));
+        builder.build_sorted()
+    }
+
     /// A stable 64-bit hash: xxh64, seed 0, over every name and value each followed by the byte 0xff.
     ///
     /// It is the layout of `labels.Labels.Hash` in Prometheus's slice-labels build, which Thanos uses for its rings, and is safe to send

@@ -1,5 +1,11 @@
 //! The read seam: ask for series by matchers and time, get their samples.
 
+mod regroup;
+mod window;
+
+pub use regroup::Regroup;
+pub use window::{WindowReader, WindowUse, WindowedSamples};
+
 use crate::{
     identity::Identity,
     label::Labels,
@@ -117,6 +123,11 @@ pub trait Samples: Send + Sync {
     /// The one sample that there is, if it is a float and needs no decoding: a question that looks at nothing else of very many series
     /// is spared a buffer for each. `None` says nothing.
     fn lone_float(&self) -> Option<(Timestamp, f64)> {
+        None
+    }
+
+    /// `Some` if the samples depend on the evaluation window; [`Self::read`] then treats its range as one window.
+    fn windowed(&self) -> Option<&dyn WindowedSamples> {
         None
     }
 

@@ -1,0 +1,243 @@
+//! Adds or removes labels in a stream of series, restoring order and joining series that become equal.
+//!
+//! Labels whose names sort before the first changed name (the pivot) form a prefix. Series can only become equal if
+//! their prefixes are, and sorted input leaves a prefix behind for good. So only the groups of the prefixes that the
+//! input is still inside are buffered. Buffered series are charged to the query's memory account.
+
+use super::{Account, Samples, SelectError, SelectRequest, Series, SeriesSet};
+use crate::label::Labels;
+use futures::future::BoxFuture;
+use std::{collections::VecDeque, sync::Arc};
+
+/// Bytes that may be buffered for a request without a memory account.
+const UNACCOUNTED_BYTES_MAX: usize = 256 << 20;
+
+/// Series per output batch.
+const BATCH_SERIES: usize = 512;
+
+/// Estimated size of a buffered series, excluding label text and chunks.
+const SERIES_BYTES: usize = 96;
+
+type Parts = Vec<Box<dyn Samples>>;
+type Join = Box<dyn Fn(Parts) -> Box<dyn Samples> + Send>;
+
+/// A label change to apply to a [`SeriesSet`].
+pub struct Regroup {
+    relabel: Box<dyn Fn(Labels) -> Labels + Send>,
+    /// Empty if all series form one group.
+    pivot: String,
+    /// Whether series of one group stay distinct and keep their order.
+    keeps_order: bool,
+    join: Option<Join>,
+    /// Describes the change in errors.
+    description: String,
+}
+
+impl Regroup {
+    /// Removes labels from sorted input. With `sorted` the output is sorted too, which buffers all series: the last
+    /// input series may be the first of the output.
+    pub fn without(names: &[String], sorted: bool) -> Self {
+        let names = names.to_vec();
+        Self {
+            pivot: names.iter().min().filter(|_| !sorted).cloned().unwrap_or_default(),
+            keeps_order: false,
+            join: None,
+            description: format!("without {}", names.join(", ")),
+            relabel: Box::new(move |labels| {
+                let is_removed = |name: &str| names.iter().any(|removed| removed == name);
+                match labels.iter().any(|(name, _)| is_removed(name)) {
+                    true => labels.without(is_removed),
+                    false => labels,
+                }
+            }),
+        }
+    }
+
+    /// Adds labels whose names no input series has. With `sorted` the input is sorted, and so is the output.
+    pub fn adding(added: Labels, sorted: bool) -> Self {
+        let last = added.iter().next_back().filter(|_| sorted);
+        Self {
+            keeps_order: true,
+            ..Self::overriding(added.clone(), last.map_or("", |(name, _)| name))
+        }
+    }
+
+    /// Adds labels to sorted input, replacing those of the same name; no name before `first_replaced` may be
+    /// replaced. The output is sorted.
+    pub fn overriding(added: Labels, first_replaced: &str) -> Self {
+        Self {
+            pivot: first_replaced.to_owned(),
+            keeps_order: false,
+            join: None,
+            description: format!("with {added}"),
+            relabel: Box::new(move |labels| labels.overridden_by(&added)),
+        }
+    }
+
+    /// Calls `join` for each output series with the samples of its input series, in input order. Without it, equal
+    /// series are returned next to each other.
+    pub fn joining(mut self, join: impl Fn(Parts) -> Box<dyn Samples> + Send + 'static) -> Self {
+        self.join = Some(Box::new(join));
+        self
+    }
+
+    /// Applies the change to `input`, within the series limit and the memory account of `request`.
+    pub fn apply(self, input: Box<dyn SeriesSet>, request: &SelectRequest) -> Box<dyn SeriesSet> {
+        Box::new(Regrouped {
+            change: self,
+            input,
+            input_ended: false,
+            open: Vec::new(),
+            ready: VecDeque::new(),
+            left: if request.limit == 0 { usize::MAX } else { request.limit },
+            account: request.account.clone(),
+            held: 0,
+        })
+    }
+}
+
+/// A relabelled series and the bytes charged for it.
+type Charged = (Series, usize);
+
+/// Series with the same prefix.
+struct Group {
+    /// Input labels of the first member; the prefix is the first `prefix_len` of them.
+    first: Labels,
+    prefix_len: usize,
+    members: Vec<Charged>,
+}
+
+struct Regrouped {
+    change: Regroup,
+    input: Box<dyn SeriesSet>,
+    input_ended: bool,
+    /// Groups that may still grow. The prefix of each starts that of the next.
+    open: Vec<Group>,
+    ready: VecDeque<Charged>,
+    /// Series that may still be returned.
+    left: usize,
+    account: Option<Arc<dyn Account>>,
+    held: usize,
+}
+
+fn bytes_of(series: &Series) -> usize {
+    SERIES_BYTES + series.labels.text_len() + series.samples.held_bytes()
+}
+
+impl Regrouped {
+    async fn fill(&mut self) -> Result<(), SelectError> {
+        while self.ready.is_empty() && !self.input_ended {
+            match self.input.next().await.transpose()? {
+                Some(batch) => {
+                    self.hold(batch.iter().map(bytes_of).sum())?;
+                    batch.into_iter().for_each(|series| self.push(series));
+                }
+                None => {
+                    self.input_ended = true;
+                    self.close_while(|_| true);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn push(&mut self, mut series: Series) {
+        let (own, bytes) = (series.labels.clone(), bytes_of(&series));
+        series.labels = (self.change.relabel)(series.labels);
+        if self.change.keeps_order && self.change.pivot.is_empty() {
+            return self.ready.push_back((series, bytes));
+        }
+        let prefix_len = own.iter().take_while(|(name, _)| **name < *self.change.pivot).count();
+        self.close_while(|group| {
+            !own.iter()
+                .take(group.prefix_len)
+                .eq(group.first.iter().take(group.prefix_len))
+        });
+        // A series that is all prefix precedes longer prefixes in the input, but follows them in the output.
+        let is_final = self.change.keeps_order && prefix_len < own.len();
+        match self.open.last_mut() {
+            Some(group) if group.prefix_len == prefix_len => group.members.push((series, bytes)),
+            _ => self.open.push(Group {
+                first: own,
+                prefix_len,
+                members: vec![(series, bytes)],
+            }),
+        }
+        if is_final {
+            self.close_while(|group| group.prefix_len == prefix_len);
+        }
+    }
+
+    fn close_while(&mut self, is_complete: impl Fn(&Group) -> bool) {
+        while let Some(Group { mut members, .. }) = self.open.pop_if(|group| is_complete(group)) {
+            // Stable, so that the parts of a series keep their input order.
+            members.sort_by(|a, b| a.0.labels.cmp(&b.0.labels));
+            let mut members = members.into_iter().peekable();
+            while let Some((mut series, mut bytes)) = members.next() {
+                if let Some(join) = &self.change.join {
+                    let mut parts = vec![series.samples];
+                    while let Some((same, more)) = members.next_if(|next| next.0.labels == series.labels) {
+                        parts.push(same.samples);
+                        bytes += more;
+                    }
+                    series.samples = join(parts);
+                }
+                self.ready.push_back((series, bytes));
+            }
+        }
+    }
+
+    fn hold(&mut self, bytes: usize) -> Result<(), SelectError> {
+        self.held += bytes;
+        match &self.account {
+            Some(account) => account.hold(bytes),
+            None if self.held > UNACCOUNTED_BYTES_MAX => Err(SelectError::Limit(format!(
+                "sorting the series {} needs more than {UNACCOUNTED_BYTES_MAX} bytes; select fewer series",
+                self.change.description
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    fn release(&mut self, bytes: usize) {
+        self.held -= bytes;
+        if let Some(account) = &self.account {
+            account.release(bytes);
+        }
+    }
+}
+
+impl Drop for Regrouped {
+    fn drop(&mut self) {
+        self.release(self.held);
+    }
+}
+
+impl SeriesSet for Regrouped {
+    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
+        Box::pin(async move {
+            if self.left == 0 {
+                return None;
+            }
+            if let Err(error) = self.fill().await {
+                self.left = 0;
+                return Some(Err(error));
+            }
+            let count = self.ready.len().min(self.left).min(BATCH_SERIES);
+            self.left -= count;
+            self.release(self.ready.iter().take(count).map(|(_, bytes)| bytes).sum());
+            (count > 0).then(|| Ok(self.ready.drain(..count).map(|(series, _)| series).collect()))
+        })
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.input.warnings()
+    }
+
+    fn blocks(&self) -> Vec<String> {
+        self.input.blocks()
+    }
+}
+
+#[cfg(test)]
+mod tests;
