@@ -8,7 +8,7 @@ use futures::future::{Either, select};
 use hashbrown::HashMap;
 use model::{
     env::Env,
-    select::{Select, SelectError},
+    select::{Account, Select, SelectError},
     tenant::Tenant,
 };
 use parking_lot::Mutex;
@@ -68,6 +68,25 @@ impl Pools {
     }
 }
 
+/// A claim and its current size in bytes.
+#[derive(Debug)]
+struct ClaimAccount(Mutex<(Claim, usize)>);
+
+impl Account for ClaimAccount {
+    fn hold(&self, bytes: usize) -> Result<(), SelectError> {
+        let (claim, held) = &mut *self.0.lock();
+        *held += bytes;
+        claim.set(*held).map_err(|error| SelectError::Limit(error.to_string()))
+    }
+
+    fn release(&self, bytes: usize) {
+        let (claim, held) = &mut *self.0.lock();
+        *held -= bytes;
+        // Shrinking takes effect even if other requests keep the pool over its limit.
+        let _ = claim.set(*held);
+    }
+}
+
 /// An answer and where the time went.
 pub(crate) struct Evaluated {
     pub(crate) result: QueryResult,
@@ -112,6 +131,11 @@ impl Evaluator {
     /// What an answer to `tenant` that is no query's takes of the memory for queries: nothing yet.
     pub(crate) fn claim(&self, tenant: &Tenant) -> Claim {
         Claim::new(vec![self.pools.all.clone(), self.pools.of(tenant)])
+    }
+
+    /// Charges what sources buffer for a request other than PromQL to the memory for queries.
+    pub(crate) fn account(&self, tenant: &Tenant) -> Arc<dyn Account> {
+        Arc::new(ClaimAccount(Mutex::new((self.claim(tenant), 0))))
     }
 
     /// Evaluates `query` over what `source` gives, all within `timeout`. Who met a damaged chunk while reading knows of it from then on and

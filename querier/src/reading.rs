@@ -5,9 +5,7 @@ use futures::future::BoxFuture;
 use model::{
     matcher::Matcher,
     metadata::Metadata,
-    select::{
-        ExemplarSeries, Hints, LabelList, Listed, ReadySet, Select, SelectError, SelectRequest, Series, SeriesSet,
-    },
+    select::{ExemplarSeries, LabelList, Listed, Regroup, Select, SelectError, SelectRequest, Series, SeriesSet},
     time::TimeRange,
 };
 use std::sync::Arc;
@@ -46,46 +44,34 @@ struct Read {
 
 impl Read {
     async fn series(&self, request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
-        if self.replica_labels.is_empty() {
-            return self.checked_set(request).await;
-        }
-        let limit = request.limit;
-        let hints = Hints {
-            newest_only: false,
-            ..request.hints
+        let set = match self.replica_labels.is_empty() {
+            true => self.inner.select(request).await?,
+            false => self.deduplicated(request).await?,
         };
-        let mut range = request.range;
-        if self.dedup == Dedup::Penalty {
-            // What it chooses depends on where it begins, and Thanos begins where Prometheus does.
-            range.min = range.min.saturating_sub(hints.lead_ms);
-        }
-        let (function, lead_ms) = (hints.function.clone(), hints.lead_ms);
-        // A limit counts series as they come out, and sorting decides which replica speaks first.
-        let request = SelectRequest {
-            limit: 0,
-            sorted: true,
-            range,
-            hints,
-            ..request
-        };
-        let mut set = self.checked_set(request).await?;
-        let mut all = Vec::new();
-        while let Some(batch) = set.next().await {
-            all.extend(batch?);
-        }
-        let mut series = join_replicas(all, &self.replica_labels, self.dedup, (&function, lead_ms));
-        if limit > 0 {
-            series.truncate(limit);
-        }
-        Ok(Box::new(ReadySet::remade(series, &*set)))
-    }
-
-    async fn checked_set(&self, request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
-        let set = self.inner.select(request).await?;
         Ok(match self.is_whole {
             true => Box::new(WholeSet { set }),
             false => set,
         })
+    }
+
+    async fn deduplicated(&self, request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
+        // A limit counts deduplicated series, and the sort order decides which replica is preferred.
+        let mut replicas = SelectRequest {
+            limit: 0,
+            sorted: true,
+            ..request.clone()
+        };
+        replicas.hints.newest_only = false;
+        if self.dedup == Dedup::Penalty {
+            // Its choice depends on where it starts, and Thanos starts where Prometheus does.
+            replicas.range.min = request.range.min.saturating_sub(request.hints.lead_ms);
+        }
+        let (dedup, hints) = (self.dedup, request.hints.clone());
+        let set = self.inner.select(replicas).await?;
+        let change = Regroup::without(&self.replica_labels, request.sorted);
+        Ok(change
+            .joining(move |parts| join_replicas(parts, dedup, &hints))
+            .apply(set, &request))
     }
 
     /// The list that `answer` gives; an error when it lacks something and must not.

@@ -26,6 +26,7 @@ mod scalar;
 mod set;
 mod sort;
 mod sweep;
+mod windowed;
 
 use crate::{
     annotation::Annotations,
@@ -318,22 +319,28 @@ impl Shared<'_> {
             next.samples.prefetch();
         }
         series.samples.read(selected.range, buffer)?;
-        let any_nan = on_this(
-            #[inline(always)]
-            || any_nan(&buffer.values),
-        );
-        if any_nan {
-            for value in &mut buffer.values {
-                if value.is_nan() && value.to_bits() != STALE_NAN_BITS {
-                    *value = quieted(*value);
-                }
+        Ok(clean(selected, buffer))
+    }
+}
+
+/// Prepares decoded samples for evaluation. Returns whether there may be stale markers among them.
+#[inline]
+fn clean(selected: &Selected, buffer: &mut SampleBuffer) -> bool {
+    let any_nan = on_this(
+        #[inline(always)]
+        || any_nan(&buffer.values),
+    );
+    if any_nan {
+        for value in &mut buffer.values {
+            if value.is_nan() && value.to_bits() != STALE_NAN_BITS {
+                *value = quieted(*value);
             }
         }
-        if selected.stats_only {
-            forget_buckets(buffer);
-        }
-        Ok(any_nan || !buffer.histograms.is_empty())
     }
+    if selected.stats_only {
+        forget_buckets(buffer);
+    }
+    any_nan || !buffer.histograms.is_empty()
 }
 
 /// Keeps count and sum of histograms, and what their buckets have to say about resets. Gauges stay whole: no hint says what a function

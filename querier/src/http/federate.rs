@@ -38,8 +38,12 @@ pub(super) async fn federate(State(querier): State<Arc<Querier>>, asked: Asked) 
     let reading = asked.whole_reading(&querier.settings).map_err(plain)?;
     let select = querier.select_of(&asked.tenant, &reading);
     let items_max = querier.settings.items_max;
+    let account = querier.evaluator.account(&asked.tenant);
     let work = async move {
-        let requests = sets.into_iter().map(|matchers| SelectRequest::new(matchers, range));
+        let requests = sets.into_iter().map(|matchers| SelectRequest {
+            account: Some(account.clone()),
+            ..SelectRequest::new(matchers, range)
+        });
         let mut merged = select_any(&*select, requests).await?;
         let mut all: Vec<Series> = Vec::new();
         while let Some(batch) = merged.next().await {

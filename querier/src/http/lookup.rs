@@ -22,7 +22,7 @@ use futures::future::try_join_all;
 use model::{
     matcher::Matcher,
     metadata::Metadata,
-    select::{LabelList, Listed, Select, SelectError, SelectRequest, SeriesSet},
+    select::{Account, LabelList, Listed, Select, SelectError, SelectRequest, SeriesSet},
     time::TimeRange,
 };
 use promql::{
@@ -199,8 +199,9 @@ pub(super) async fn series(State(querier): State<Arc<Querier>>, asked: Asked) ->
     let permit = querier.enter_lookup(&asked.tenant).await?;
     let mut json = Answer::new().json;
     json.raw("[");
+    let account = querier.evaluator.account(&asked.tenant);
     let first = async {
-        let mut writer = SeriesWriter::open(&*select, sets, range, bound).await?;
+        let mut writer = SeriesWriter::open(&*select, sets, range, bound, account).await?;
         let state = writer.write(&mut json).await?;
         Ok::<_, SelectError>((writer, state))
     };
@@ -249,9 +250,11 @@ impl SeriesWriter {
         sets: Vec<Vec<Matcher>>,
         range: TimeRange,
         bound: Bound,
+        account: Arc<dyn Account>,
     ) -> Result<Self, SelectError> {
         let request = |matchers| SelectRequest {
             labels_only: true,
+            account: Some(account.clone()),
             limit: bound.asked(),
             ..SelectRequest::new(matchers, range)
         };

@@ -19,7 +19,7 @@ use axum::{
 use model::{
     matcher::{Matcher, RegexError},
     sample::SampleBuffer,
-    select::{Chunk, Select, SelectError, SelectRequest, Series, SeriesSet},
+    select::{Account, Chunk, Select, SelectError, SelectRequest, Series, SeriesSet},
     time::TimeRange,
 };
 use promql::engine::{Claim, QueryError};
@@ -64,7 +64,7 @@ async fn answer(querier: &Arc<Querier>, request: Request) -> Result<Response, Ap
     let requests = request
         .queries
         .iter()
-        .map(select_request)
+        .map(|query| select_request(query, querier.evaluator.account(&asked.tenant)))
         .collect::<Result<Vec<_>, _>>()?;
     let select = querier.select_of(&asked.tenant, &reading);
     match form {
@@ -115,7 +115,7 @@ fn unreadable(what: impl Display) -> ApiError {
 }
 
 /// What a query asks of a source. Hints may narrow the time; the rest of them helps nobody who returns every sample.
-fn select_request(query: &Query) -> Result<SelectRequest, ApiError> {
+fn select_request(query: &Query, account: Arc<dyn Account>) -> Result<SelectRequest, ApiError> {
     let compile = |matcher: &proto::remote_read::LabelMatcher| {
         Matcher::new(matcher.op, &matcher.name, &matcher.value).map_err(|error| {
             let kind = match error {
@@ -134,7 +134,10 @@ fn select_request(query: &Query) -> Result<SelectRequest, ApiError> {
         Some(needed) if needed != TimeRange::new(0, 0) && !needed.is_empty() => query.range.intersect(needed),
         _ => query.range,
     };
-    Ok(SelectRequest::new(matchers, range))
+    Ok(SelectRequest {
+        account: Some(account),
+        ..SelectRequest::new(matchers, range)
+    })
 }
 
 // --- Samples ----------------------------------------------------------------------------------------------------------

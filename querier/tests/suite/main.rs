@@ -9,6 +9,7 @@ mod golden;
 mod lookups;
 mod openapi;
 mod pairs;
+mod dedup_properties;
 mod processes;
 mod queries;
 mod remote_read;

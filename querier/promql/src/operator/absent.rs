@@ -13,6 +13,7 @@ use crate::{
 use model::{
     label::{Labels, METRIC_NAME},
     matcher::{MatchOp, Matcher},
+    select::WindowUse,
 };
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -31,14 +32,22 @@ impl Evaluator<'_> {
         }
         let items = source.items();
         let presence = self.each(&items, |shared, item, scratch: &mut Scratch| {
-            item.read(shared, &mut scratch.buffer)?;
             let mut present = vec![false; grid.count];
-            let (samples, mut look) = (Samples::of(&scratch.buffer), Look::default());
-            for_each_window(samples, frame, grid, shared.settings.lookback_ms, |step, window| {
-                present[step] = !window.samples.is_empty();
-                look.at(step, &window.samples, shared).map(drop)
-            })?;
-            look.end(scratch);
+            item.for_each_run(
+                shared,
+                (&frame, WindowUse::All),
+                grid,
+                scratch,
+                |first, grid, scratch| {
+                    let (samples, mut look) = (Samples::of(&scratch.buffer), Look::default());
+                    for_each_window(samples, frame, grid, shared.settings.lookback_ms, |step, window| {
+                        present[first + step] = !window.samples.is_empty();
+                        look.at(first + step, &window.samples, shared).map(drop)
+                    })?;
+                    look.end(scratch);
+                    Ok(())
+                },
+            )?;
             Ok(present)
         })?;
         let mut present = vec![false; grid.count];

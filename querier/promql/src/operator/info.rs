@@ -5,6 +5,7 @@ use crate::{
         Evaluator, Scratch,
         column::{Cells, Column, Matrix, join_same_labels},
         metric_name,
+        windowed::Reach,
     },
     plan::{Grid, Info, Shift},
     query::QueryError,
@@ -14,6 +15,7 @@ use model::{
     label::{Labels, METRIC_NAME},
     matcher::Matcher,
     sample::is_stale,
+    select::WindowUse,
     time::Timestamp,
 };
 use std::collections::BTreeMap;
@@ -85,8 +87,24 @@ impl Evaluator<'_> {
             if !is_wanted(&series.labels) {
                 return Ok(None);
             }
-            shared.read(selected, series, &mut scratch.buffer)?;
-            let times = valid_times(&scratch.buffer, shifts, grid, shared.settings.lookback_ms)?;
+            let lookback_ms = shared.settings.lookback_ms;
+            let mut times = vec![None; grid.count];
+            let mut evaluate = |first: usize, grid: Grid, scratch: &mut Scratch| {
+                times[first..][..grid.count].copy_from_slice(&valid_times(&scratch.buffer, shifts, grid, lookback_ms)?);
+                Ok(())
+            };
+            if let Some(samples) = series.samples.windowed() {
+                let reach = Reach {
+                    shifts,
+                    before: lookback_ms,
+                    after: 0,
+                    usage: WindowUse::Newest,
+                };
+                shared.for_each_run((selected, samples), &reach, grid, scratch, evaluate)?;
+            } else {
+                shared.read(selected, series, &mut scratch.buffer)?;
+                evaluate(0, grid, scratch)?;
+            }
             let valid = times.iter().any(Option::is_some);
             Ok(valid.then(|| InfoSeries {
                 labels: series.labels.clone(),

@@ -10,6 +10,7 @@ use crate::{
         forget_stale, metric_name,
         sweep::{self, Ask, Sweep},
         uncharged,
+        windowed::{Reach, append_run},
     },
     plan::{Grid, Instant, Yield},
     query::QueryError,
@@ -18,7 +19,7 @@ use crate::{
 use model::{
     histogram::ResetHint,
     sample::{SampleBuffer, is_stale},
-    select::Series,
+    select::{Series, WindowUse},
 };
 use std::sync::Arc;
 
@@ -75,9 +76,56 @@ pub(super) fn series_cells(
     grid: Grid,
     scratch: &mut Scratch,
 ) -> Result<Cells, QueryError> {
-    let may_end = shared.read(selected, series, &mut scratch.buffer)?;
+    let mut cells = Cells::default();
+    if let Some(samples) = series.samples.windowed() {
+        let before = shared.settings.lookback_ms;
+        let (after, usage) = if instant.smoothed {
+            (before, WindowUse::All)
+        } else {
+            (0, WindowUse::Newest)
+        };
+        let reach = Reach {
+            shifts: &[instant.shift],
+            before,
+            after,
+            usage,
+        };
+        shared.for_each_run((selected, samples), &reach, grid, scratch, |first, grid, scratch| {
+            let only_floats = scratch.buffer.histograms.is_empty();
+            append_run(
+                &mut cells,
+                first,
+                buffered_cells(shared, series, instant, span, grid, only_floats, scratch),
+            );
+            Ok(())
+        })?;
+    } else {
+        let only_floats = !shared.read(selected, series, &mut scratch.buffer)?;
+        cells = buffered_cells(shared, series, instant, span, grid, only_floats, scratch);
+    }
+    let samples = cells.samples() as u64;
+    scratch.count(samples, samples);
+    if shared.counts.by_step() {
+        for (step, cell) in cells.iter() {
+            let samples = cell_samples(cell) as u64;
+            shared.counts.add_at(step, samples, samples);
+        }
+    }
+    Ok(cells)
+}
+
+/// The cells of the samples in the scratch buffer. `only_floats` promises that it has no histogram or stale marker.
+fn buffered_cells(
+    shared: &Shared<'_>,
+    series: &Series,
+    instant: &Instant,
+    span: Span,
+    grid: Grid,
+    only_floats: bool,
+    scratch: &mut Scratch,
+) -> Cells {
     let lookback_ms = shared.settings.lookback_ms;
-    let cells = if instant.smoothed {
+    if instant.smoothed {
         forget_stale(&mut scratch.buffer);
         let Scratch { buffer, notes, .. } = scratch;
         let mut note = |mix| {
@@ -89,7 +137,7 @@ pub(super) fn series_cells(
             notes.add(note, span);
         };
         smoothed_cells(buffer, instant, grid, lookback_ms, &mut note)
-    } else if instant.yields == Yield::Value && grid.count > 1 && !may_end {
+    } else if instant.yields == Yield::Value && grid.count > 1 && only_floats {
         let Scratch { buffer, pace, .. } = scratch;
         let series = sweep::Series {
             times: &buffer.timestamps,
@@ -104,16 +152,7 @@ pub(super) fn series_cells(
         pace.sweep(series, ask).0
     } else {
         plain_cells(&scratch.buffer, instant, grid, lookback_ms)
-    };
-    let samples = cells.samples() as u64;
-    scratch.count(samples, samples);
-    if shared.counts.by_step() {
-        for (step, cell) in cells.iter() {
-            let samples = cell_samples(cell) as u64;
-            shared.counts.add_at(step, samples, samples);
-        }
     }
-    Ok(cells)
 }
 
 /// Puts what [`series_cells`] gives for a single step into `cells`, for a series with a sample that needs no buffer; `false`, and nothing

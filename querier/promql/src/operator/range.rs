@@ -14,6 +14,7 @@ use crate::{
         scalar::Scalars,
         sweep::{self, Ask, Fold, Sweep},
         uncharged,
+        windowed::{Reach, append_run, usage_of},
     },
     plan::{self, Call, Grid, Kind, Node, Shift, Subquery},
     query::QueryError,
@@ -23,7 +24,7 @@ use model::{
     histogram::{Histogram, ResetHint},
     label::Labels,
     sample::{HistogramSample, SampleBuffer},
-    select::Series,
+    select::{Series, WindowUse},
     time::Timestamp,
 };
 use std::sync::Arc;
@@ -52,6 +53,17 @@ pub(super) struct Frame {
     pub(super) span: Span,
 }
 
+impl Frame {
+    /// How far an extended window reaches before its start and after its end.
+    fn margins(&self, lookback_ms: i64) -> (i64, i64) {
+        match self.extension {
+            None => (0, 0),
+            Some(Extension::Anchored) => (lookback_ms, 0),
+            Some(Extension::Smoothed) => (lookback_ms, lookback_ms),
+        }
+    }
+}
+
 /// A series of a source.
 pub(super) enum Item<'a> {
     Selected(&'a Selected, &'a Series),
@@ -71,6 +83,34 @@ impl Item<'_> {
             Item::Selected(..) => false,
             Item::Evaluated(column, _) => column.drop_name,
         }
+    }
+
+    /// Calls `evaluate` as [`Shared::for_each_run`] does. An ordinary series is a single run.
+    pub(super) fn for_each_run(
+        &self,
+        shared: &Shared<'_>,
+        (frame, usage): (&Frame, WindowUse),
+        grid: Grid,
+        scratch: &mut Scratch,
+        mut evaluate: impl FnMut(usize, Grid, &mut Scratch) -> Result<(), QueryError>,
+    ) -> Result<(), QueryError> {
+        if let Item::Selected(selected, series) = self
+            && let Some(samples) = series.samples.windowed()
+        {
+            let (before, after) = frame.margins(shared.settings.lookback_ms);
+            let reach = Reach {
+                shifts: &[frame.shift],
+                before: frame.range_ms.saturating_add(before),
+                after,
+                usage,
+            };
+            return shared.for_each_run((selected, samples), &reach, grid, scratch, evaluate);
+        }
+        self.read(shared, &mut scratch.buffer)?;
+        if scratch.buffer.is_empty() {
+            return Ok(());
+        }
+        evaluate(0, grid, scratch)
     }
 
     /// Fills the buffer with the samples, without stale markers.
@@ -139,11 +179,7 @@ pub(super) fn for_each_window(
     lookback_ms: i64,
     mut visit: impl FnMut(usize, Window<'_>) -> Result<(), QueryError>,
 ) -> Result<(), QueryError> {
-    let (before, after) = match frame.extension {
-        None => (0, 0),
-        Some(Extension::Anchored) => (lookback_ms, 0),
-        Some(Extension::Smoothed) => (lookback_ms, lookback_ms),
-    };
+    let (before, after) = frame.margins(lookback_ms);
     let (mut floats, mut histograms) = (0..0, 0..0);
     for step in 0..grid.count {
         let at = grid.at(step);
@@ -359,14 +395,16 @@ impl RangeCall<'_> {
         grid: Grid,
         scratch: &mut Scratch,
     ) -> Result<Cells, QueryError> {
-        item.read(shared, &mut scratch.buffer)?;
-        if scratch.buffer.is_empty() {
-            return Ok(Cells::default());
-        }
-        let cells = match self.swept(shared, grid, &scratch.buffer) {
-            Some(sweep) => self.sweep(shared, grid, sweep, scratch)?,
-            None => self.window_by_window(shared, grid, metric_name(item.labels()), scratch)?,
-        };
+        let mut cells = Cells::default();
+        let windows = (&self.frame, usage_of(self.function));
+        item.for_each_run(shared, windows, grid, scratch, |first, grid, scratch| {
+            let run = match self.swept(shared, grid, &scratch.buffer) {
+                Some(sweep) => self.sweep(shared, grid, sweep, scratch)?,
+                None => self.window_by_window(shared, first, grid, metric_name(item.labels()), scratch)?,
+            };
+            append_run(&mut cells, first, run);
+            Ok(())
+        })?;
         let expects_counter = matches!(self.function, Function::Rate | Function::Increase);
         if expects_counter && cells.floats().next().is_some() {
             note_doubtful_counter(shared, &mut scratch.notes, item.labels(), self.frame.span);
@@ -425,10 +463,11 @@ impl RangeCall<'_> {
         Ok(cells)
     }
 
-    /// The cells of any series.
+    /// The cells of any series, for a `grid` that starts at step `first` of the query.
     fn window_by_window(
         &self,
         shared: &Shared<'_>,
+        first: usize,
         grid: Grid,
         metric: &str,
         scratch: &mut Scratch,
@@ -452,14 +491,14 @@ impl RangeCall<'_> {
                 if window.samples.is_empty() {
                     return Ok(());
                 }
-                unchecked += look.at(step, &window.samples, shared)?;
+                unchecked += look.at(first + step, &window.samples, shared)?;
                 if unchecked > UNCHECKED_SAMPLES_MAX {
                     unchecked = 0;
                     shared.cancel.check()?;
                 }
                 window.trust_starts = trust_starts;
                 for (param, scalars) in window.params.iter_mut().zip(&self.params) {
-                    *param = scalars.at(step);
+                    *param = scalars.at(first + step);
                 }
                 if self.function == Function::DoubleExponentialSmoothing {
                     let [smoothing, trend] = window.params;

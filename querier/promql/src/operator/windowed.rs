@@ -1,0 +1,97 @@
+//! Evaluates series whose samples are chosen per window, such as deduplicated HA replicas.
+//!
+//! The steps are split into runs that share their samples, and each run goes through the ordinary operator.
+
+use crate::{
+    ast::Function,
+    operator::{Scratch, Selected, Shared, clean, column::Cells},
+    plan::{Grid, Shift},
+    query::QueryError,
+};
+use model::{
+    select::{WindowUse, WindowedSamples},
+    time::TimeRange,
+};
+
+/// Samples to evaluate between two checks for cancellation.
+const UNCHECKED_SAMPLES_MAX: usize = 1 << 16;
+
+/// The samples that a step can see.
+pub(super) struct Reach<'a> {
+    /// Applied to the step's time, in order.
+    pub(super) shifts: &'a [Shift],
+    /// Milliseconds before that time, exclusive.
+    pub(super) before: i64,
+    /// Milliseconds after it, inclusive.
+    pub(super) after: i64,
+    pub(super) usage: WindowUse,
+}
+
+/// How a range function uses its window.
+pub(super) fn usage_of(function: Function) -> WindowUse {
+    match function {
+        Function::Rate | Function::Increase | Function::Resets => WindowUse::Counter,
+        Function::Irate | Function::Idelta => WindowUse::NewestTwo,
+        Function::Delta | Function::Deriv | Function::PredictLinear | Function::DoubleExponentialSmoothing => {
+            WindowUse::Trend
+        }
+        _ => WindowUse::All,
+    }
+}
+
+impl Shared<'_> {
+    /// Calls `evaluate` for each run of steps that has samples, with the index of its first step and its grid. The
+    /// samples are in the scratch buffer.
+    pub(super) fn for_each_run(
+        &self,
+        (selected, samples): (&Selected, &dyn WindowedSamples),
+        reach: &Reach<'_>,
+        grid: Grid,
+        scratch: &mut Scratch,
+        mut evaluate: impl FnMut(usize, Grid, &mut Scratch) -> Result<(), QueryError>,
+    ) -> Result<(), QueryError> {
+        let reader = samples.open(selected.range)?;
+        let window = |step: usize| {
+            let at = reach.shifts.iter().fold(grid.at(step), |at, shift| shift.apply(at));
+            TimeRange::new(
+                at.saturating_sub(reach.before).saturating_add(1),
+                at.saturating_add(reach.after),
+            )
+        };
+        let (mut first, mut unchecked) = (0, 0);
+        while first < grid.count {
+            scratch.buffer.clear();
+            let current = window(first);
+            let until = reader.read(current, reach.usage, &mut scratch.buffer);
+            let run = Grid {
+                start: grid.at(first),
+                count: (grid.count - first).min(grid.within(until.saturating_sub(current.max))),
+                ..grid
+            };
+            if !scratch.buffer.is_empty() {
+                clean(selected, &mut scratch.buffer);
+                evaluate(first, run, scratch)?;
+            }
+            first += run.count;
+            unchecked += 1 + scratch.buffer.len();
+            if unchecked > UNCHECKED_SAMPLES_MAX {
+                unchecked = 0;
+                self.cancel.check()?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Appends the cells of a run that starts at step `first`.
+pub(super) fn append_run(cells: &mut Cells, first: usize, run: Cells) {
+    if first == 0 {
+        *cells = run;
+        return;
+    }
+    for (step, cell) in run.iter() {
+        if let Some(point) = cell.to_point() {
+            cells.push(first + step, point);
+        }
+    }
+}

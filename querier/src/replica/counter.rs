@@ -1,0 +1,174 @@
+//! Fills the gaps of a counter without inventing resets or increases.
+//!
+//! Timestamps come from the scrapers' clocks and precede the target's response, so values of two replicas can be out
+//! of order. Self-scrapes and recording rules even count from different bases. A fill is therefore accepted only if
+//! the result has no more resets and no larger increase than one replica saw by itself around that time.
+
+use super::{
+    gaps::{find_fills, scrape_interval, splice},
+    point::{Decoded, Point},
+};
+use model::time::{TimeRange, Timestamp};
+
+/// How far scrape latency and clock skew are expected to displace a value, in scrape intervals.
+const SKEW_INTERVALS: i64 = 2;
+
+/// Resets that two replicas saw this close together may be one restart of the target, and count once.
+const SAME_RESET_MS: i64 = 300_000;
+
+/// Merges two replicas of a counter inside `window`.
+pub(super) fn merge(decoded: &Decoded, primary: &[Point], other: &[Point], window: TimeRange) -> Vec<Point> {
+    let fills = find_fills(primary, other, window);
+    if fills.is_empty() {
+        return primary.to_vec();
+    }
+    // The more complete replica needs fewer switches, usually none.
+    if other.len() > primary.len() {
+        return merge(decoded, other, primary, window);
+    }
+    let skew = scrape_interval(primary, other).saturating_mul(SKEW_INTERVALS);
+    splice(primary, &fills, |merged, fill, after| {
+        let gap = Gap {
+            decoded,
+            before: merged,
+            after,
+            other,
+            skew,
+        };
+        match [fill, gap.trim(fill)].into_iter().find(|fill| gap.accepts(fill)) {
+            Some(fill) => merged.extend_from_slice(fill),
+            None => {
+                let rebased = gap.rebase(fill);
+                merged.extend(rebased);
+            }
+        }
+    })
+}
+
+/// The points between `min` and `max`, and the nearest one at or beyond each.
+fn enclosing(points: &[Point], min: Timestamp, max: Timestamp) -> &[Point] {
+    let start = points.partition_point(|point| point.at <= min).saturating_sub(1);
+    &points[start..points.len().min(points.partition_point(|point| point.at < max) + 1)]
+}
+
+/// A gap in the primary replica.
+struct Gap<'a> {
+    decoded: &'a Decoded,
+    /// The merged samples before the gap.
+    before: &'a [Point],
+    /// The primary's samples after it.
+    after: &'a [Point],
+    /// All samples of the replica that fills it.
+    other: &'a [Point],
+    skew: i64,
+}
+
+/// What `resets` and `increase` see in a sequence of samples.
+#[derive(Default)]
+struct Growth {
+    resets: usize,
+    increase: f64,
+}
+
+impl Gap<'_> {
+    fn growth(&self, parts: &[&[Point]]) -> Growth {
+        let points = parts.iter().copied().flatten();
+        let mut growth = Growth::default();
+        for (before, after) in points.clone().zip(points.skip(1)) {
+            let is_reset = self.decoded.is_reset(before, after);
+            growth.resets += usize::from(is_reset);
+            growth.increase += after.value - if is_reset { 0.0 } else { before.value };
+        }
+        growth
+    }
+
+    /// The samples before the gap, after it, and of the other replica, reaching at least `margin` beyond the gap.
+    fn surroundings(&self, margin: i64) -> [&[Point]; 3] {
+        let min = self
+            .before
+            .last()
+            .map_or(Timestamp::MIN, |last| last.at.saturating_sub(margin));
+        let max = self
+            .after
+            .first()
+            .map_or(Timestamp::MAX, |next| next.at.saturating_add(margin));
+        let other = enclosing(self.other, min, max);
+        // If the other replica has a gap at either end, the primary must be compared over all of it.
+        let min = other
+            .first()
+            .map_or(min, |first| first.at.min(min).saturating_sub(margin));
+        let max = other.last().map_or(max, |last| last.at.max(max).saturating_add(margin));
+        [enclosing(self.before, min, max), enclosing(self.after, min, max), other]
+    }
+
+    fn accepts(&self, fill: &[Point]) -> bool {
+        if fill.is_empty() {
+            return false;
+        }
+        let (last, next) = (self.before.last(), self.after.first());
+        let [before, after, other] = self.surroundings(SAME_RESET_MS.max(self.skew));
+        let seen = self.growth(&[before, after]).resets.max(self.growth(&[other]).resets);
+        if self.growth(&[before, fill, after]).resets > seen {
+            return false;
+        }
+        // If one replica starts after the other ends, neither saw the increase in between.
+        let is_handover = match (last, next) {
+            (Some(last), None) => self.other.iter().all(|point| point.at > last.at),
+            (None, Some(next)) => self.other.iter().all(|point| point.at < next.at),
+            _ => false,
+        };
+        let filled = self.growth(&[last.copied().as_slice(), fill, next.copied().as_slice()]);
+        let [before, after, other] = self.surroundings(self.skew);
+        is_handover
+            || filled.increase
+                <= self
+                    .growth(&[before, after])
+                    .increase
+                    .max(self.growth(&[other]).increase)
+    }
+
+    /// Drops samples at the ends of `fill` that latency or skew put out of order with the primary's.
+    fn trim<'f>(&self, mut fill: &'f [Point]) -> &'f [Point] {
+        let is_inverted = |a: &Point, b: &Point| b.since(a) <= self.skew && self.decoded.is_reset(a, b);
+        while let (Some(last), [first, rest @ ..]) = (self.before.last(), fill)
+            && is_inverted(last, first)
+        {
+            fill = rest;
+        }
+        while let ([rest @ .., last], Some(next)) = (fill, self.after.first())
+            && is_inverted(last, next)
+        {
+            fill = rest;
+        }
+        fill
+    }
+
+    /// Continues the primary by the increases of a rejected float fill at the edge of the window. Inside the window
+    /// nothing is needed: the primary's next sample includes the increase.
+    fn rebase(&self, fill: &[Point]) -> Vec<Point> {
+        let (anchor, mut points) = match (self.before.last(), self.after.first()) {
+            (Some(last), None) => (last, fill.to_vec()),
+            (None, Some(next)) => (next, fill.iter().rev().copied().collect()),
+            _ => return Vec::new(),
+        };
+        // The step between the replicas is estimated from the average rate.
+        let rate = [self.other, self.before, self.after]
+            .into_iter()
+            .find_map(|points| match points {
+                [first, .., last] => Some(self.growth(&[points]).increase / last.since(first) as f64),
+                _ => None,
+            });
+        let (mut value, mut previous) = (anchor.value, None);
+        for point in &mut points {
+            value += match previous.replace(*point) {
+                None => rate.unwrap_or(f64::NAN) * point.since(anchor) as f64,
+                Some(earlier) if earlier.at < point.at => self.growth(&[&[earlier, *point]]).increase,
+                Some(later) => -self.growth(&[&[*point, later]]).increase,
+            };
+            point.value = value;
+        }
+        points.retain(|point| point.value.is_finite() && !point.is_histogram && !anchor.is_histogram);
+        points.sort_by_key(|point| point.at);
+        points
+    }
+}

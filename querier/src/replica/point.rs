@@ -1,0 +1,122 @@
+//! A uniform view of the float and histogram samples of decoded replicas.
+
+use model::{
+    sample::{HistogramSample, SampleBuffer, is_stale},
+    time::{TimeRange, Timestamp},
+};
+
+/// A reference to one sample in [`Decoded`].
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Point {
+    pub(super) at: Timestamp,
+    /// The float, or the count of the histogram.
+    pub(super) value: f64,
+    pub(super) is_histogram: bool,
+    replica: u32,
+    /// Position among the floats or the histograms of its replica.
+    index: usize,
+}
+
+impl Point {
+    /// Milliseconds since `earlier`.
+    pub(super) fn since(&self, earlier: &Point) -> i64 {
+        self.at.saturating_sub(earlier.at)
+    }
+}
+
+/// The points inside `range`.
+pub(super) fn within(points: &[Point], range: TimeRange) -> &[Point] {
+    let points = &points[points.partition_point(|point| point.at < range.min)..];
+    &points[..points.partition_point(|point| point.at <= range.max)]
+}
+
+/// The time between each point and the next.
+pub(super) fn distances(points: &[Point]) -> impl DoubleEndedIterator<Item = i64> + '_ {
+    points.windows(2).map(|pair| pair[1].since(&pair[0]))
+}
+
+/// The number of timestamps that both have.
+pub(super) fn shared_times(a: &[Point], b: &[Point]) -> usize {
+    let (mut left, mut right, mut shared) = (0, 0, 0);
+    while let (Some(one), Some(other)) = (a.get(left), b.get(right)) {
+        shared += usize::from(one.at == other.at);
+        left += usize::from(one.at <= other.at);
+        right += usize::from(other.at <= one.at);
+    }
+    shared
+}
+
+/// The samples of one replica, ascending by time.
+pub(super) struct Replica {
+    pub(super) values: Vec<Point>,
+    pub(super) stale_markers: Vec<Point>,
+}
+
+impl Replica {
+    /// The values in `window`, unless there are none or a stale marker follows the newest.
+    pub(super) fn live(&self, window: TimeRange) -> Option<&[Point]> {
+        let values = within(&self.values, window);
+        let after = TimeRange::new(values.last()?.at, window.max);
+        within(&self.stale_markers, after).is_empty().then_some(values)
+    }
+}
+
+/// Owns the samples that points refer to.
+#[derive(Default)]
+pub(super) struct Decoded(Vec<SampleBuffer>);
+
+impl Decoded {
+    /// Takes the samples of the next replica.
+    pub(super) fn add(&mut self, samples: SampleBuffer) -> Replica {
+        let (mut values, mut stale_markers) = (Vec::with_capacity(samples.len()), Vec::new());
+        let replica = self.0.len() as u32;
+        let mut add = |index, at, value, is_histogram, stale: bool| {
+            let points = if stale { &mut stale_markers } else { &mut values };
+            points.push(Point {
+                at,
+                value,
+                is_histogram,
+                replica,
+                index,
+            });
+        };
+        for (index, (&at, &value)) in samples.timestamps.iter().zip(&samples.values).enumerate() {
+            add(index, at, value, false, is_stale(value));
+        }
+        for (index, HistogramSample { at, histogram, .. }) in samples.histograms.iter().enumerate() {
+            add(index, *at, histogram.count, true, is_stale(histogram.sum));
+        }
+        if !samples.histograms.is_empty() {
+            values.sort_by_key(|point| point.at);
+            stale_markers.sort_by_key(|point| point.at);
+        }
+        self.0.push(samples);
+        Replica { values, stale_markers }
+    }
+
+    /// Appends the samples of `points` to `buffer`.
+    pub(super) fn write(&self, points: &[Point], buffer: &mut SampleBuffer) {
+        for point in points {
+            let samples = &self.0[point.replica as usize];
+            if point.is_histogram {
+                buffer.push_histogram_of(&samples.histograms, point.index);
+            } else {
+                let start = samples.starts.get(point.index).copied().unwrap_or(0);
+                buffer.push_float_started(point.at, point.value, start);
+            }
+        }
+    }
+
+    /// Whether PromQL sees a counter reset when `after` follows `before`.
+    pub(super) fn is_reset(&self, before: &Point, after: &Point) -> bool {
+        if !(before.is_histogram && after.is_histogram) {
+            return after.value < before.value;
+        }
+        let sample = |point: &Point| &self.0[point.replica as usize].histograms[point.index];
+        let mut later = sample(after).clone();
+        if (before.replica, before.index + 1) != (after.replica, after.index) {
+            later.forget_reset();
+        }
+        later.histogram.is_reset_since(&sample(before).histogram)
+    }
+}

@@ -1,0 +1,154 @@
+//! Chooses the samples of one evaluation window from all replicas.
+
+use super::{
+    counter,
+    gaps::{DEFAULT_INTERVAL_MS, find_fills, splice, with_jitter},
+    point::{Decoded, Point, Replica, distances, shared_times, within},
+};
+use model::{
+    sample::SampleBuffer,
+    select::{Samples, SelectError, WindowReader, WindowUse},
+    time::{TimeRange, Timestamp},
+};
+
+/// In a raw read, how long a value overrides another replica's stale marker: Prometheus's default lookback.
+const LOOKBACK_MS: i64 = 300_000;
+
+/// The decoded replicas of one series, in order of preference.
+pub(super) struct Replicas {
+    decoded: Decoded,
+    replicas: Vec<Replica>,
+    /// A distance between samples that is a gap in no window. `None` if the replicas are incomplete copies, where any
+    /// missing sample is filled.
+    steady_distance: Option<i64>,
+}
+
+impl Replicas {
+    pub(super) fn decode(parts: &[Box<dyn Samples>], range: TimeRange) -> Result<Self, SelectError> {
+        let (mut decoded, mut replicas) = (Decoded::default(), Vec::with_capacity(parts.len()));
+        for part in parts {
+            let mut samples = SampleBuffer::default();
+            part.read(range, &mut samples)?;
+            replicas.push(decoded.add(samples));
+        }
+        let extends_earlier = |(index, later): (usize, &Replica)| {
+            let mut shared = replicas[..index]
+                .iter()
+                .map(|earlier| shared_times(&earlier.values, &later.values));
+            shared.any(|shared| (1..later.values.len()).contains(&shared))
+        };
+        let shortest = replicas
+            .iter()
+            .filter_map(|replica| distances(&replica.values).min())
+            .min();
+        let are_incomplete_copies = replicas.iter().enumerate().any(extends_earlier);
+        Ok(Self {
+            steady_distance: shortest.filter(|_| !are_incomplete_copies).map(with_jitter),
+            decoded,
+            replicas,
+        })
+    }
+
+    /// Appends the samples of `range` as one window, with a stale marker wherever the last live replica ends.
+    pub(super) fn read_with_markers(&self, range: TimeRange, usage: WindowUse, buffer: &mut SampleBuffer) {
+        let is_end = |marker: &&Point| {
+            let lookback = TimeRange::new(marker.at.saturating_sub(LOOKBACK_MS), marker.at);
+            self.replicas.iter().all(|replica| replica.live(lookback).is_none())
+        };
+        let mut points = self.choose(range, usage);
+        points.extend(
+            self.replicas
+                .iter()
+                .flat_map(|replica| &replica.stale_markers)
+                .filter(is_end),
+        );
+        points.sort_by_key(|point| point.at);
+        points.dedup_by_key(|point| point.at);
+        self.decoded.write(&points, buffer);
+    }
+
+    /// The values to evaluate. Depends only on samples inside `window`.
+    fn choose(&self, window: TimeRange, usage: WindowUse) -> Vec<Point> {
+        let values = self.replicas.iter().map(|replica| within(&replica.values, window));
+        let mut with_two = values.clone().filter(|values| values.len() >= 2);
+        let merge = |merged: Vec<Point>, other: &[Point]| match usage {
+            _ if merged.is_empty() => other.to_vec(),
+            WindowUse::Counter => counter::merge(&self.decoded, &merged, other, window),
+            _ => splice(&merged, &find_fills(&merged, other, window), |out, fill, _| {
+                out.extend(fill)
+            }),
+        };
+        match usage {
+            WindowUse::Newest => freshest(self.replicas.iter().filter_map(|replica| replica.live(window)), 1),
+            // Samples of two replicas can be arbitrarily close, and their difference would be noise.
+            WindowUse::NewestTwo => freshest(with_two, 2),
+            WindowUse::All => values.fold(Vec::new(), merge),
+            _ => match (values.fold(Vec::new(), merge), with_two.next()) {
+                (merged, Some(alone)) if merged.len() < 2 => alone.to_vec(),
+                (merged, _) => merged,
+            },
+        }
+    }
+
+    /// Fast path: the samples of a replica that [`Self::choose`] uses alone from `window` on, and the time until which
+    /// it does. Healthy replicas are read in one such stretch.
+    fn steady(&self, window: TimeRange) -> Option<(&[Point], Timestamp)> {
+        let mut stretch = TimeRange::new(window.min, Timestamp::MAX);
+        for replica in &self.replicas {
+            let values = within(&replica.values, stretch);
+            let Some(first) = values.first() else { continue };
+            if first.at > window.max {
+                stretch.max = first.at - 1;
+                continue;
+            }
+            let limit = self.steady_distance?;
+            if first.at.saturating_sub(window.min) > limit || window.max.saturating_sub(window.min) / 2 < limit {
+                return None;
+            }
+            if let Some(marker) = within(&replica.stale_markers, stretch).first() {
+                stretch.max = marker.at.saturating_sub(1);
+            }
+            let values = within(values, stretch);
+            let last = values.get(distances(values).take_while(|distance| *distance <= limit).count())?;
+            stretch.max = stretch.max.min(last.at.saturating_add(limit));
+            return (stretch.max >= window.max).then(|| (within(values, stretch), stretch.max));
+        }
+        Some((&[], stretch.max))
+    }
+}
+
+impl WindowReader for Replicas {
+    fn read(&self, window: TimeRange, usage: WindowUse, buffer: &mut SampleBuffer) -> Timestamp {
+        if let Some((points, until)) = self.steady(window) {
+            self.decoded.write(points, buffer);
+            return until;
+        }
+        self.decoded.write(&self.choose(window, usage), buffer);
+        window.max
+    }
+}
+
+/// The newest `count` values of the first candidate that has not fallen behind another. Each has at least that many.
+fn freshest<'a>(candidates: impl Iterator<Item = &'a [Point]>, count: usize) -> Vec<Point> {
+    let chosen = candidates.reduce(|chosen, other| if is_behind(chosen, other) { other } else { chosen });
+    chosen.map_or_else(Vec::new, |values| values[values.len() - count..].to_vec())
+}
+
+fn is_behind(ours: &[Point], theirs: &[Point]) -> bool {
+    let ([earlier @ .., our], [.., their]) = (ours, theirs) else {
+        return false;
+    };
+    let recent = [ours, theirs]
+        .into_iter()
+        .flat_map(|values| distances(values).rev().take(2));
+    let limit = with_jitter(recent.min().unwrap_or(DEFAULT_INTERVAL_MS));
+    let is_longer_copy = their.at > our.at && theirs.binary_search_by_key(&our.at, |point| point.at).is_ok();
+    // The first sample after a gap can be lower than the other replica's last, which a subquery would see as a reset.
+    let would_step_back = earlier.last().is_some_and(|previous| {
+        our.since(previous) > limit
+            && our.since(their) <= limit
+            && (previous.value..their.value).contains(&our.value)
+            && theirs.is_sorted_by(|a, b| a.value <= b.value)
+    });
+    their.since(our) > limit || is_longer_copy || would_step_back
+}

@@ -1,0 +1,233 @@
+//! Guarantees of HA deduplication, checked through PromQL on seeded scrape histories with jitter, slow and failed
+//! scrapes, outages, clock skew, and unequal or changing intervals.
+
+use crate::common::{
+    Memory, NOW,
+    api::{Api, encoded},
+};
+use model::{
+    histogram::Histogram,
+    sample::{HistogramSample, STALE_NAN},
+};
+use proptest::{prelude::*, sample::select, test_runner::RngSeed};
+use querier::QuerierSettings;
+use std::collections::BTreeMap;
+
+/// Times below are seconds since this moment.
+const EPOCH: i64 = NOW / 1000 - 4000;
+const END: i64 = 1800;
+
+type History = Vec<(i64, f64)>;
+
+/// Scrapes of a counter that grows by 1 per second, and starts again from 0 at second `restart`.
+fn history(restart: i64) -> impl Strategy<Value = History> {
+    let interval = || select(vec![15_000_i64, 15_000, 15_000, 10_000, 30_000, 60_000]);
+    let schedule = (interval(), prop::option::weighted(0.3, (0..END, interval())), 0..15_i64);
+    let noise = (
+        select(vec![1, 20, 2000]),
+        select(vec![0, 0, 4000, -20_000, 70_000]),
+        select(vec![0, 3, 25]),
+    );
+    let outages = prop::collection::vec((-200..END, 20..700_i64), 0..3);
+    let scrapes = prop::collection::vec((0..2000_i64, 0..100, -30_000..7500_i64), 180);
+    (schedule, noise, outages, scrapes).prop_map(move |(schedule, (jitter, skew, failures), outages, scrapes)| {
+        let (interval, change, phase) = schedule;
+        let (mut due, mut samples) = (phase * 1000, History::new());
+        for (late, luck, latency) in scrapes {
+            due += change
+                .filter(|(from, _)| due > from * 1000)
+                .map_or(interval, |(_, to)| to);
+            let at = due + late % jitter;
+            if outages
+                .iter()
+                .any(|(from, length)| (*from..from + length).contains(&(at / 1000)))
+            {
+                continue;
+            }
+            let responded = (at + skew + latency.max(0)) / 1000;
+            let value = responded + if responded < restart { 1_000_000 } else { -restart };
+            samples.push((
+                EPOCH * 1000 + at,
+                if luck < failures { STALE_NAN } else { value as f64 },
+            ));
+        }
+        samples
+    })
+}
+
+/// Two or three replicas of one target.
+fn replicas(restart: i64) -> impl Strategy<Value = Vec<History>> {
+    prop::collection::vec(history(restart), 2..4)
+}
+
+/// Serves each history as the float series `c` and the histogram series `h`.
+fn serve(replicas: &[History]) -> Api {
+    let histogram = |&(at, count): &(i64, f64)| HistogramSample {
+        at,
+        start: 0,
+        histogram: Histogram {
+            count,
+            zero_count: count,
+            sum: count,
+            ..Histogram::default()
+        }
+        .into(),
+    };
+    let mut memory = Memory::new();
+    for (samples, replica) in replicas.iter().zip(["a", "b", "c"]) {
+        let labels = |name| [("__name__", name), ("replica", replica)];
+        memory = memory
+            .floats(&labels("c"), samples)
+            .histograms(&labels("h"), samples.iter().map(histogram).collect());
+    }
+    let settings = QuerierSettings {
+        replica_labels: vec!["replica".into()],
+        ..QuerierSettings::default()
+    };
+    Api::with(memory.shared(), settings)
+}
+
+/// The points of a query that returns at most one series.
+async fn graph(api: &Api, query: &str, (start, end, step): (i64, i64, i64), dedup: bool) -> BTreeMap<i64, f64> {
+    let (query, start, end) = (encoded(query), EPOCH + start, EPOCH + end);
+    let uri = format!("/api/v1/query_range?query={query}&start={start}&end={end}&step={step}&dedup={dedup}");
+    let data = api.get(&uri).await.data();
+    assert!(data["result"][1].is_null(), "{data}");
+    let points = data["result"][0]["values"].as_array().into_iter().flatten();
+    points
+        .map(|point| {
+            (
+                point[0].as_i64().unwrap() - EPOCH,
+                point[1].as_str().unwrap().parse().unwrap(),
+            )
+        })
+        .collect()
+}
+
+fn run(test: impl Future<Output = ()>) {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(test);
+}
+
+const WHOLE: (i64, i64, i64) = (0, END, 13);
+
+const QUERIES: [&str; 10] = [
+    "c",
+    "timestamp(c offset 20s)",
+    "rate(c[20s])",
+    "rate(c[2m])",
+    "irate(c[1m])",
+    "deriv(c[40s])",
+    "count_over_time(c[5s])",
+    "sum_over_time(c[10m])",
+    "predict_linear(c[3m], time() % 100)",
+    "histogram_count(increase(h[2m]))",
+];
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: std::env::var("NARTHEX_SEEDS").map_or(100, |cases| cases.parse().unwrap()),
+        rng_seed: RngSeed::Fixed(7),
+        max_shrink_iters: 0,
+        failure_persistence: None,
+        ..Default::default()
+    })]
+
+    #[test]
+    fn no_reset_appears_that_no_replica_saw(
+        mut replicas in prop_oneof![replicas(i64::MAX), replicas(900)],
+        base in select(vec![0.0, 0.0, 5000.0]),
+        raised in 0..2_usize,
+    ) {
+        replicas[raised].iter_mut().filter(|sample| !sample.1.is_nan()).for_each(|sample| sample.1 += base);
+        run(async {
+            let api = serve(&replicas);
+            for query in ["max(resets(c[1m]))", "max(resets(c[10m]))", "max(resets(h[4m]))"] {
+                let alone = graph(&api, query, WHOLE, false).await;
+                for (at, resets) in graph(&api, query, WHOLE, true).await {
+                    assert!(resets <= alone[&at], "{query} at {at}: {resets}");
+                }
+            }
+        });
+    }
+
+    #[test]
+    fn a_point_does_not_depend_on_the_range(replicas in replicas(900), steps in prop::collection::vec(0..END / 13, 3)) {
+        run(async {
+            let api = serve(&replicas);
+            for query in QUERIES.into_iter().chain(["absent_over_time(c[20s])", "rate(c[2m:10s])"]) {
+                let whole = graph(&api, query, WHOLE, true).await;
+                for (step, length) in steps.iter().zip([0, 130, 600]) {
+                    let (start, end) = (step * 13, END.min(step * 13 + length));
+                    let part = graph(&api, query, (start, end, 13), true).await;
+                    assert!(part.iter().eq(whole.range(start..=end)), "{query} from {start}: {part:?} in {whole:?}");
+                }
+            }
+        });
+    }
+
+    #[test]
+    fn replicas_yield_a_point_wherever_one_alone_does(replicas in replicas(900)) {
+        run(async {
+            let api = serve(&replicas);
+            for query in QUERIES {
+                let together = graph(&api, query, WHOLE, true).await;
+                for at in graph(&api, &format!("count({query})"), WHOLE, false).await.keys() {
+                    assert!(together.contains_key(at), "{query} has no point at {at}");
+                }
+            }
+        });
+    }
+}
+
+fn scrapes(seconds: impl Iterator<Item = i64>, value: impl Fn(i64) -> f64) -> History {
+    seconds.map(|at| ((EPOCH + at) * 1000, value(at))).collect()
+}
+
+#[tokio::test]
+async fn a_slow_scrape_that_fills_a_gap_is_no_reset() {
+    let a = scrapes((0..900).step_by(15), |at| {
+        if at == 600 { STALE_NAN } else { 1e6 + at as f64 }
+    });
+    let b = scrapes((7..900).step_by(15), |at| {
+        1e6 + at as f64 + if at == 607 { 9.5 } else { 0.0 }
+    });
+    let api = serve(&[a, b]);
+    for query in ["rate(c[2m])", "rate(c[2m:5s])"] {
+        let rates = graph(&api, query, (300, 840, 5), true).await;
+        assert_eq!(
+            rates.values().filter(|rate| rate.round() == 1.0).count(),
+            109,
+            "{query}: {rates:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn counters_with_different_bases_keep_their_rate_through_a_handover() {
+    for (base, overlap) in [(9000.0, 60), (11_000.0, 60), (0.0, 0)] {
+        let a = scrapes((0..900 + overlap).step_by(15), |at| 10_000.0 + at as f64);
+        let b = scrapes((907..END).step_by(15), |at| base + at as f64);
+        let rates = graph(&serve(&[a, b]), "rate(c[5m])", (600, 1500, 10), true).await;
+        assert_eq!(
+            rates.values().filter(|rate| (**rate - 1.0).abs() < 0.08).count(),
+            91,
+            "{base}: {rates:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_longer_scrape_interval_is_no_gap() {
+    let a = scrapes((5..1200).step_by(15).chain((1205..3000).step_by(60)), |_| 1.0);
+    let b = scrapes((12..1200).step_by(15).chain((1235..3000).step_by(60)), |_| 1.0);
+    let api = serve(&[a, b]);
+    let sums = graph(&api, "sum_over_time(c[10m])", (600, 3000, 60), true).await;
+    assert_eq!(
+        [sums[&1200], sums[&1440], sums[&1500], sums[&3000]],
+        [40.0, 28.0, 25.0, 10.0]
+    );
+}
