@@ -9,6 +9,7 @@ pub(crate) use readers::Pin;
 use crate::lock::Mutex;
 use model::{
     env::Fs,
+    external::TENANT_LABEL,
     label::Labels,
     matcher::Matcher,
     sample::SampleBuffer,
@@ -34,9 +35,6 @@ use storage::{
     index::Scan,
 };
 use ulid::Ulid;
-
-/// The external label that says whose block it is, as in Thanos.
-pub(crate) const TENANT_LABEL: &str = "tenant_id";
 
 const SHIPPED_FILE: &str = "shipped.json";
 const QUARANTINE_DIR: &str = "quarantine";
@@ -75,8 +73,6 @@ pub(crate) struct BlockState {
     pub(crate) reason: Option<String>,
     /// No upload is tried before this moment of the monotonic clock.
     pub(crate) not_before: std::time::Duration,
-    /// Whether its external labels are not those that this process has now.
-    pub(crate) relabelled: bool,
     /// Whether it is read from the bucket alone.
     pub(crate) elsewhere: bool,
     /// Whether every byte was compared since the start, or written since.
@@ -116,10 +112,11 @@ impl LocalBlock {
 
     /// Leaves a block that was in the bucket `before` some moment to the readers of the bucket, if it has other labels there than here, since
     /// its samples would count twice, or if the copy here is damaged.
-    pub(crate) fn leave_to_bucket(&self, before: Timestamp) {
+    pub(crate) fn leave_to_bucket(&self, labels: &BTreeMap<String, String>, before: Timestamp) {
         let mut state = self.state.lock();
         let was = state.elsewhere;
-        let is_wanted = state.relabelled || self.block.is_damaged();
+        let relabelled = self.block.meta().thanos.as_ref().map(|thanos| &thanos.labels) != Some(labels);
+        let is_wanted = relabelled || self.block.is_damaged();
         state.elsewhere = is_wanted && state.shipped.is_some_and(|at| was || at <= before);
     }
 

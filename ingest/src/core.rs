@@ -1,7 +1,7 @@
 //! What the parts of an ingester share: head, WAL, local blocks, and the state that the commit lock guards.
 
 use crate::{
-    blocks::{LocalBlocks, TENANT_LABEL},
+    blocks::LocalBlocks,
     ends::Ends,
     head::{
         Head,
@@ -11,11 +11,12 @@ use crate::{
     },
     lock::Mutex,
     metrics::Metrics,
-    settings::IngestSettings,
+    settings::{IngestSettings, TenantLabels},
     wal::Wal,
 };
 use model::{
     env::Env,
+    external::{COPY_LABEL, TENANT_LABEL},
     label::Labels,
     push::SeriesRef,
     tenant::Tenant,
@@ -47,6 +48,7 @@ pub(crate) struct Core {
     pub(crate) settings: IngestSettings,
     /// What the blocks of this node are told apart by.
     pub(crate) replica: String,
+    pub(crate) tenant_labels: Mutex<TenantLabels>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) head: Head,
     pub(crate) extras: Mutex<Extras>,
@@ -246,8 +248,14 @@ impl Core {
 
     /// The external labels that blocks of a tenant get.
     pub(crate) fn external_labels(&self, tenant: &Tenant) -> BTreeMap<String, String> {
-        let mut labels: BTreeMap<String, String> = self.settings.external_labels.iter().cloned().collect();
-        labels.insert("replica".into(), self.replica.clone());
+        let mut labels = self
+            .tenant_labels
+            .lock()
+            .get(tenant.as_str())
+            .cloned()
+            .unwrap_or_default();
+        labels.extend(self.settings.external_labels.iter().cloned());
+        labels.insert(COPY_LABEL.into(), self.replica.clone());
         labels.insert(TENANT_LABEL.into(), tenant.as_str().to_owned());
         labels
     }

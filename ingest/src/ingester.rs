@@ -12,7 +12,7 @@ use crate::{
     replay::replay,
     replica,
     select::AllTenants,
-    settings::{IngestSettings, SyncPolicy},
+    settings::{IngestSettings, SyncPolicy, TenantLabels},
     snapshot::remove_unfinished,
     spill,
     stats::{self, HeadStats},
@@ -22,6 +22,7 @@ use futures::{executor::block_on, future::BoxFuture};
 use model::{
     admin::{AdminError, Administer, Deleted},
     env::Env,
+    external::is_hidden,
     histogram::Histogram,
     label::Labels,
     matcher::Matcher,
@@ -103,6 +104,17 @@ impl Ingester {
         bucket: Arc<dyn ObjectStore>,
         registry: &mut Registry,
     ) -> Result<Arc<Self>, OpenError> {
+        Self::open_with_labels(env, settings, TenantLabels::new(), bucket, registry)
+    }
+
+    /// Like [`Self::open`], with external labels for individual tenants.
+    pub fn open_with_labels(
+        env: Env,
+        settings: IngestSettings,
+        tenant_labels: TenantLabels,
+        bucket: Arc<dyn ObjectStore>,
+        registry: &mut Registry,
+    ) -> Result<Arc<Self>, OpenError> {
         let dir = settings.dir.clone();
         let io = |error| OpenError::Io {
             dir: dir.clone(),
@@ -137,6 +149,7 @@ impl Ingester {
             metrics: Arc::new(Metrics::new(registry)),
             blocks,
             replica,
+            tenant_labels: Mutex::new(tenant_labels),
             settings,
             env,
         });
@@ -154,6 +167,18 @@ impl Ingester {
             lock: Mutex::new(Some(lock)),
             tenants,
         }))
+    }
+
+    /// Replaces the external labels of individual tenants. Blocks that are already in the bucket keep theirs.
+    pub fn set_tenant_labels(&self, labels: TenantLabels) {
+        *self.core.tenant_labels.lock() = labels;
+    }
+
+    /// The external labels that queries show on the series of `tenant`.
+    pub fn visible_labels(&self, tenant: &Tenant) -> Labels {
+        let all = self.core.external_labels(tenant);
+        let visible = all.iter().filter(|(name, _)| !is_hidden(name));
+        visible.fold(Labels::empty(), |labels, (name, value)| labels.with(name, value))
     }
 
     /// How far the replay is.

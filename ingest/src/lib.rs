@@ -44,6 +44,7 @@ mod retire;
 mod maintain;
 mod stats;
 mod ingester;
+mod labelled;
 #[cfg(test)]
 mod any_bytes;
 #[cfg(test)]
@@ -52,6 +53,7 @@ mod bench;
 pub use cut::CutBlock;
 pub use head::HeadMemory;
 pub use ingester::{Ingester, OpenError, ReplayProgress};
+pub use labelled::Labelled;
 pub use maintain::CutError;
-pub use settings::{IngestSettings, OutOfOrderWindows, SeriesLimits, SyncPolicy};
+pub use settings::{IngestSettings, OutOfOrderWindows, SeriesLimits, SyncPolicy, TenantLabels};
 pub use stats::{Cardinality, HeadStats};

@@ -393,7 +393,10 @@ impl Maintenance {
                 .filter(|local| core.blocks.is_known_to_readers(local) || waited_enough(local))
                 .collect();
             for local in core.blocks.all() {
-                local.leave_to_bucket(now.saturating_sub(millis(FOUND_WITHIN)));
+                local.leave_to_bucket(
+                    &core.external_labels(&local.tenant),
+                    now.saturating_sub(millis(FOUND_WITHIN)),
+                );
             }
             cut::forget(&core, &safe);
             idle::drop_idle_series(&core, is_first || !safe.is_empty());

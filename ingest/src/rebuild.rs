@@ -116,11 +116,8 @@ impl<'a> Rebuild<'a> {
         let absorbed: HashSet<Ulid> = summary.absorbed.iter().copied().collect();
         let mut is_one_missing = false;
         for local in self.core.blocks.all() {
-            let labels = local.block.meta().thanos.as_ref().map(|thanos| &thanos.labels);
-            let is_other = labels != Some(&self.core.external_labels(&local.tenant));
-            local.change(|state| state.relabelled = is_other);
             // Readers of the bucket look at it when they start.
-            local.leave_to_bucket(self.now);
+            local.leave_to_bucket(&self.core.external_labels(&local.tenant), self.now);
             if is_absorbed(local.block.meta(), &absorbed) {
                 local.change(|state| state.absorbed = true);
             } else if let Err(reason) = local.verify().and_then(|()| self.learn_cuts(&local, &spans)) {

@@ -1,7 +1,7 @@
 //! What an operator may choose about the ingester, with the defaults and what each choice costs.
 
 use model::tenant::Tenant;
-use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
 /// When accepted samples are forced to the disk, and so what a crash can lose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -95,6 +95,9 @@ impl fmt::Debug for SeriesLimits {
             .finish()
     }
 }
+
+/// External labels of individual tenants, by tenant id. Labels of the process take precedence.
+pub type TenantLabels = BTreeMap<String, BTreeMap<String, String>>;
 
 /// Settings of an [`crate::Ingester`].
 #[derive(Debug, Clone)]

@@ -19,6 +19,13 @@ pub use server::{Description, EncodeChunks, ParseSelectors, StoreService, routes
 /// The metadata key under which the tenant travels, as Thanos writes it.
 const TENANT_KEY: &str = "thanos-tenant";
 
+/// Metadata key that marks a call from a Narthex process.
+const NATIVE_KEY: &str = "narthex-client";
+
+/// Announced in place of an empty label set. Thanos discards empty sets, and would then skip a store whose other sets
+/// do not match a query, although the unlabelled data may.
+const PLACEHOLDER_LABEL: (&str, &str) = ("__store__", "narthex");
+
 /// Largest message that is taken. Thanos's store gateway puts all chunks of a series into one message, which may be large; ours are
 /// about a megabyte.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;

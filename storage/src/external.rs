@@ -3,49 +3,27 @@
 //! [`WithExternalLabels`] wraps any [`Select`], such as the head; the gateway does the same for the blocks of a bucket. An external
 //! label takes the place of a series' own label of that name, as in Thanos.
 
-use crate::chunk::read_joined;
+use crate::chunk::elect;
 use futures::future::BoxFuture;
 use model::{
-    label::{Labels, LabelsBuilder},
+    external::rewrite_selectors,
+    label::Labels,
     matcher::Matcher,
     metadata::Metadata,
     sample::SampleBuffer,
     select::{
-        Chunk, ExemplarSeries, LabelList, Listed, ReadySet, Samples, Select, SelectError, SelectRequest, Series,
+        Chunk, ExemplarSeries, LabelList, Listed, ReadySet, Regroup, Samples, Select, SelectError, SelectRequest,
         SeriesSet,
     },
     time::TimeRange,
 };
 use std::sync::Arc;
 
-/// The matchers that are left for the series' own labels; `None` when an external label refuses already.
-pub fn rewrite_matchers(matchers: &[Matcher], external: &Labels) -> Option<Vec<Matcher>> {
-    let mut own = Vec::with_capacity(matchers.len());
-    for matcher in matchers {
-        match external.get(&matcher.name) {
-            Some(value) if matcher.matches(value) => {}
-            Some(_) => return None,
-            None => own.push(matcher.clone()),
-        }
-    }
-    Some(own)
-}
+pub use model::external::rewrite_matchers;
 
 /// A series' labels with the external ones, which win.
 pub fn with_external(labels: &Labels, external: &Labels) -> Labels {
-    let mut builder = LabelsBuilder::default();
-    let mut added = external.iter().peekable();
-    for (name, value) in labels.iter() {
-        while let Some((external_name, external_value)) = added.next_if(|(external_name, _)| *external_name < name) {
-            builder.push(external_name, external_value);
-        }
-        match added.next_if(|(external_name, _)| *external_name == name) {
-            Some((_, external_value)) => builder.push(name, external_value),
-            None => builder.push(name, value),
-        }
-    }
-    added.for_each(|(name, value)| builder.push(name, value));
-    builder.build_sorted()
+    labels.overridden_by(external)
 }
 
 /// Another source whose series carry external labels as well.
@@ -68,23 +46,38 @@ impl WithExternalLabels {
             return Ok(Box::new(ReadySet::new(Vec::new(), Vec::new())));
         };
         request.matchers = own;
-        // The order changes with the labels, and two series may become one, so all are gathered. Their samples stay where they are.
-        // What becomes one is told by all labels, however few the question looks at.
-        request.sorted = false;
-        request.hints.labels = None;
-        let mut set = self.inner.select(request).await?;
-        let mut gathered = Vec::new();
-        while let Some(batch) = set.next().await {
-            let relabelled = batch?.into_iter().map(|series| {
-                let labels = with_external(&series.labels, &self.external);
-                Series {
-                    labels,
-                    samples: series.samples,
-                }
-            });
-            gathered.extend(relabelled);
+        let mut unlimited = SelectRequest {
+            limit: 0,
+            ..request.clone()
+        };
+        let set = self.inner.select(unlimited.clone()).await?;
+        // Checked after the select, so that the check covers every series in `set`.
+        if !self.may_collide(&request).await? {
+            return Ok(Regroup::adding(self.external.clone(), request.sorted).apply(set, &request));
         }
-        Ok(Box::new(ReadySet::remade(unite(gathered), &*set)))
+        // Series may become equal, which only sorted input with all labels reveals.
+        let set = if request.sorted {
+            set
+        } else {
+            drop(set);
+            unlimited.sorted = true;
+            self.inner.select(unlimited).await?
+        };
+        let change = Regroup::overriding(self.external.clone(), self.external.pair(0).0);
+        Ok(change.joining(unite).apply(set, &request))
+    }
+
+    /// Whether a selected series may have its own label with the name of an external one.
+    async fn may_collide(&self, request: &SelectRequest) -> Result<bool, SelectError> {
+        for (name, _) in self.external.iter() {
+            let values = |matchers| self.inner.label_values(name.to_owned(), matchers, request.range, 1);
+            // Usually no series at all has the label, which the index knows without evaluating matchers.
+            let none = LabelList::default();
+            if values(Vec::new()).await? != none && values(request.matchers.clone()).await? != none {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn label_names_inner(
@@ -134,10 +127,7 @@ impl WithExternalLabels {
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> Result<Listed<ExemplarSeries>, SelectError> {
-        let own: Vec<_> = selectors
-            .iter()
-            .filter_map(|matchers| rewrite_matchers(matchers, &self.external))
-            .collect();
+        let own = rewrite_selectors(&selectors, &self.external);
         if own.is_empty() {
             return Ok(Listed::default());
         }
@@ -186,31 +176,24 @@ impl Select for WithExternalLabels {
     }
 }
 
-/// Sorts series by labels and makes those with the same labels one.
-fn unite(mut series: Vec<Series>) -> Vec<Series> {
-    series.sort_by(|a, b| a.labels.cmp(&b.labels));
-    let mut united: Vec<Series> = Vec::with_capacity(series.len());
-    let mut series = series.into_iter().peekable();
-    while let Some(Series { labels, samples }) = series.next() {
-        let mut parts = vec![samples];
-        while let Some(same) = series.next_if(|next| next.labels == labels) {
-            parts.push(same.samples);
-        }
-        let samples = match <[Box<dyn Samples>; 1]>::try_from(parts) {
-            Ok([only]) => only,
-            Err(parts) => Box::new(United(parts)),
-        };
-        united.push(Series { labels, samples });
+fn unite(mut parts: Vec<Box<dyn Samples>>) -> Box<dyn Samples> {
+    match parts.len() {
+        1 => parts.remove(0),
+        _ => Box::new(United(parts)),
     }
-    united
 }
 
-/// The samples of series that have become one; of samples with the same timestamp the first is kept.
+/// The samples of series that became one. Conflicts are resolved as in the bucket, so a cut changes no result.
 struct United(Vec<Box<dyn Samples>>);
 
 impl Samples for United {
     fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
-        read_joined(&self.0, range, buffer)
+        let mut parts = vec![SampleBuffer::default(); self.0.len()];
+        for (part, samples) in self.0.iter().zip(&mut parts) {
+            part.read(range, samples)?;
+        }
+        elect(&parts, (buffer.timestamps.len(), buffer.histograms.len()), buffer);
+        Ok(())
     }
 
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
@@ -232,7 +215,7 @@ mod tests {
     use super::*;
     use crate::chunk::{ChunkSamples, encode_floats};
     use futures::executor::block_on;
-    use model::matcher::MatchOp;
+    use model::{matcher::MatchOp, select::Series};
     use proptest::prelude::*;
 
     fn labels(pairs: &[(&str, &str)]) -> Labels {
@@ -310,6 +293,12 @@ mod tests {
         }
     }
 
+    fn drain(set: &mut dyn SeriesSet) -> Vec<Series> {
+        std::iter::from_fn(|| block_on(set.next()))
+            .flat_map(Result::unwrap)
+            .collect()
+    }
+
     fn wrapped() -> WithExternalLabels {
         let inner = Fixed(vec![
             (labels(&[("a", "1")]), 10),
@@ -323,7 +312,7 @@ mod tests {
     fn series_are_sorted_by_their_new_labels_and_colliding_ones_united() {
         let select = wrapped();
         let mut set = block_on(select.select(SelectRequest::new(vec![], TimeRange::ALL))).unwrap();
-        let series = block_on(set.next()).unwrap().unwrap();
+        let series = drain(&mut *set);
         assert_eq!(set.warnings(), ["warned"]);
         let shown: Vec<String> = series.iter().map(|series| series.labels.to_string()).collect();
         assert_eq!(
@@ -341,7 +330,7 @@ mod tests {
         let mut request = SelectRequest::new(vec![], TimeRange::ALL);
         (request.sorted, request.hints.labels) = (false, Some([].into()));
         let mut set = block_on(wrapped().select(request)).unwrap();
-        assert_eq!(block_on(set.next()).unwrap().unwrap().len(), 2);
+        assert_eq!(drain(&mut *set).len(), 2);
     }
 
     #[test]
@@ -349,7 +338,7 @@ mod tests {
         let select = wrapped();
         let count = |matcher: Matcher| {
             let mut set = block_on(select.select(SelectRequest::new(vec![matcher], TimeRange::ALL))).unwrap();
-            block_on(set.next()).map_or(0, |batch| batch.unwrap().len())
+            drain(&mut *set).len()
         };
         assert_eq!(count(Matcher::equal("c", "x")), 2);
         assert_eq!(count(Matcher::equal("c", "own")), 0);

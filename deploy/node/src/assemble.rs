@@ -4,6 +4,7 @@
 
 mod aside;
 mod background;
+mod labels;
 mod translate;
 
 use crate::{
@@ -27,13 +28,9 @@ use anyhow::{Context, anyhow};
 use axum::{Router, middleware};
 use background::IsReady;
 use cluster::{follow::Follower, peers::MESSAGE_BYTES_MAX};
-use ingest::Ingester;
+use ingest::{Ingester, Labelled};
 use model::{
-    admin::Administer,
-    env::Env,
-    label::Labels,
-    select::{Select, SelectTenants},
-    tenant::Tenant,
+    admin::Administer, env::Env, external::TENANT_LABEL, label::Labels, select::SelectTenants, tenant::Tenant,
     time::TimeRange,
 };
 use prometheus_client::registry::Registry;
@@ -44,7 +41,7 @@ use proto::{
 use querier::{EndpointSet, EndpointSettings, Fanout, Policy, Querier, Source};
 use receiver::{Receiver, reach::GrpcPeers};
 use std::{collections::BTreeSet, net::SocketAddr, path::Path, sync::Arc};
-use storage::{bucket::MeteredBucket, external::WithExternalLabels, gateway::Gateway};
+use storage::{bucket::MeteredBucket, gateway::Gateway};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -118,6 +115,7 @@ pub async fn assemble(
     let security = between::security(settings.tenancy.grpc_config_file.as_ref(), &files)?;
     let mut build = Build {
         role,
+        default_tenant: settings.tenancy.default_tenant()?,
         security,
         settings,
         addresses,
@@ -168,6 +166,7 @@ fn whose_folder(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
 struct Build<'a> {
     role: Role,
     settings: &'a Settings,
+    default_tenant: Tenant,
     addresses: Addresses,
     env: Env,
     stop: CancellationToken,
@@ -267,6 +266,10 @@ impl Build<'_> {
                 "nothing to read from is named, so answers will be empty: give --endpoint HOST:PORT, or --cluster.join for a ring"
             );
         }
+        if let Some(ingester) = &local.ingester {
+            let own = (ingester.clone(), local.external.clone());
+            labels::watch_members(own, reading.members.clone(), settings, env, self.stop.clone());
+        }
         if let Some(ring) = self.ring(membership) {
             let (set, fanout) = (reading.members.clone(), reading.fanout.clone());
             let asked = members::follow(ring, set, fanout, interval, env, self.stop.clone());
@@ -304,7 +307,14 @@ impl Build<'_> {
             Role::All | Role::Receive | Role::Store => Vec::new(),
         };
         let describe = describe(self.role, local, passed_on, is_ready);
+        let view = labels::ThanosView {
+            inner: shared.clone(),
+            show_tenant: self.settings.store.store_show_tenant_label,
+            members: reading.members.clone(),
+        };
         StoreService::new(shared, describe, querier::endpoint::selectors_of)
+            .with_thanos_view(Arc::new(view))
+            .with_default_tenant(self.default_tenant.clone())
             .with_concurrency(self.settings.store.store_concurrency)
             .with_chunk_encoder(storage::chunk::encode_samples)
     }
@@ -321,7 +331,8 @@ impl Build<'_> {
 
     /// What changes data here and at the other members, if the operator has switched it on.
     fn administer(&self, local: &Local, membership: Option<&Arc<Membership>>) -> Option<Arc<dyn Administer>> {
-        let own: Arc<dyn Administer> = local.ingester.clone().filter(|_| self.settings.web_enable_admin_api)?;
+        let ingester = local.ingester.clone().filter(|_| self.settings.web_enable_admin_api)?;
+        let own = local.gateway.as_ref()?.report_undeleted(Arc::new(Labelled(ingester)));
         let Some(membership) = membership else { return Some(own) };
         let ring = Ring::Own(membership.clone());
         Some(Arc::new(Everywhere {
@@ -402,7 +413,7 @@ impl Build<'_> {
             ingester: None,
             gateway: None,
             bucket_shown: String::new(),
-            external: shown_labels(settings)?,
+            external: labels::visible(settings)?,
         };
         let configured = settings.objstore_config.is_some() || settings.objstore_config_file.is_some();
         if !self.role.reads_bucket(configured) {
@@ -417,10 +428,14 @@ impl Build<'_> {
         // Else every block would be set aside, and answers be empty.
         try_folder(env, &gateway_settings.cache_dir)?;
         let gateway = Gateway::new(env.clone(), store.clone(), gateway_settings, registry);
-        local.gateway = Some(Arc::new(gateway));
+        local.gateway = Some(Arc::new(gateway.with_ha_labels(settings.query_replica_labels.clone())));
         local.bucket_shown = bucket.shown;
         if self.role.ingests() {
-            let ingester = Ingester::open(env.clone(), translate::ingest(settings, &self.book), store, registry)?;
+            let (ingest, labels) = (
+                translate::ingest(settings, &self.book),
+                crate::ring::tenant_labels(settings, env),
+            );
+            let ingester = Ingester::open_with_labels(env.clone(), ingest, labels, store, registry)?;
             registry.register_collector(Box::new(SeriesMetrics {
                 book: self.book.clone(),
                 ingester: ingester.clone(),
@@ -436,11 +451,7 @@ impl Local {
     fn sources(&self) -> Vec<Source> {
         let mut sources = Vec::new();
         if let Some(ingester) = &self.ingester {
-            let head = HeadWithLabels {
-                ingester: ingester.clone(),
-                external: self.external.clone(),
-            };
-            sources.push(Source::replica("head", Arc::new(head)));
+            sources.push(Source::replica("head", Arc::new(Labelled(ingester.clone()))));
         }
         if let Some(gateway) = &self.gateway {
             sources.push(Source::sole("bucket", gateway.clone()));
@@ -481,7 +492,7 @@ fn describe(
         if !is_ready() {
             return None;
         }
-        let mut sets: BTreeSet<Labels> = head.iter().cloned().collect();
+        let mut sets = BTreeSet::new();
         // What is in the head cannot be told without looking at every series.
         let mut range = head.as_ref().map_or(NOTHING, |_| TimeRange::ALL);
         if let Some((labels, blocks)) = gateway.as_ref().map(|gateway| gateway.holds()) {
@@ -492,15 +503,17 @@ fn describe(
         for (labels, held) in passed_on.iter().map(|endpoints| endpoints.holds()) {
             range = TimeRange::new(range.min.min(held.min), range.max.max(held.max));
             anything |= labels.is_empty() && held != NOTHING;
-            sets.extend(labels);
+            sets.extend(labels.iter().map(|set| set.without(|name| name == TENANT_LABEL)));
         }
-        // No label sets mean that anything may be there, which must not be narrowed.
+        // An empty set matches every query.
         if anything {
-            sets.clear();
+            sets = BTreeSet::from([Labels::empty()]);
         }
+        // The head comes first: ring members compare its labels with their own.
+        sets.retain(|set| Some(set) != head.as_ref());
         Some(Description {
             component: role.component(),
-            label_sets: sets.into_iter().collect(),
+            label_sets: head.iter().cloned().chain(sets).collect(),
             range,
         })
     }
@@ -522,35 +535,5 @@ fn try_folder(env: &Env, folder: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// The labels given by `--label` that series of this process have in answers.
-fn shown_labels(settings: &Settings) -> anyhow::Result<Labels> {
-    let shown = settings
-        .labels
-        .iter()
-        .filter(|(name, _)| name != translate::REPLICA_LABEL);
-    Labels::new(shown.map(|(name, value)| (name, value))).context("the labels given by --label")
-}
-
 /// The span that holds nothing.
 const NOTHING: TimeRange = TimeRange::new(i64::MAX, i64::MIN);
-
-/// The head under the external labels of this process, so that a series has the same labels before and after its block is cut.
-struct HeadWithLabels {
-    ingester: Arc<Ingester>,
-    external: Labels,
-}
-
-impl SelectTenants for HeadWithLabels {
-    fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select> {
-        let head = self.ingester.tenant(tenant);
-        if self.external.is_empty() {
-            head
-        } else {
-            Arc::new(WithExternalLabels::new(head, self.external.clone()))
-        }
-    }
-
-    fn tenants(&self) -> Vec<Tenant> {
-        self.ingester.tenants()
-    }
-}

@@ -243,6 +243,7 @@ pub fn endpoint_settings(settings: &Settings, fs: &dyn Fs) -> anyhow::Result<End
     Ok(EndpointSettings {
         timeout: settings.endpoint_timeout,
         tls: settings.endpoint_tls.then_some(tls),
+        default_tenant: settings.tenancy.default_tenant()?,
         ..EndpointSettings::default()
     })
 }

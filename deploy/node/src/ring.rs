@@ -14,6 +14,8 @@ pub mod http;
 mod life;
 mod usage;
 
+pub(crate) use file::tenant_labels;
+
 use crate::{role::Role, settings::Settings, watch::SettingsFiles};
 use anyhow::{Context, bail};
 use bucket::OwnBucket;
@@ -25,7 +27,7 @@ use cluster::{
     peers::MESSAGE_BYTES_MAX,
 };
 use futures::future::BoxFuture;
-use ingest::Ingester;
+use ingest::{Ingester, Labelled};
 use model::{
     env::{Clock, Env},
     push::{Push, PushError, WriteBatch, WriteOutcome},
@@ -166,7 +168,7 @@ impl Membership {
             true => None,
             false => Some(open_group(settings, security, env, registry).await?),
         };
-        let deleter = deletion::answerer(ingester.clone(), settings.web_enable_admin_api);
+        let deleter = deletion::answerer(Arc::new(Labelled(ingester.clone())), settings.web_enable_admin_api);
         let own_bucket = |group| OwnBucket::new(group, &ingester, security, settings, env);
         let membership = Arc::new(Self {
             replicator,

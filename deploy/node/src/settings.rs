@@ -81,8 +81,8 @@ pub struct Settings {
     )]
     pub grpc_address: SocketAddr,
 
-    /// External label of the blocks of this process, NAME=VALUE (repeatable). `replica` tells nodes of a ring apart and is not shown in
-    /// answers; a node without it makes up a name for itself
+    /// External label, NAME=VALUE (repeatable); queries show it on every series of this process. `replica` and
+    /// `receive_replica` only tell ring members apart and are hidden; a node without `replica` generates one
     #[arg(long = "label", env = "NARTHEX_LABEL", value_name = "NAME=VALUE", value_parser = label, value_delimiter = ',', help_heading = "General")]
     pub labels: Vec<(String, String)>,
 

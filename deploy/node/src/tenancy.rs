@@ -7,7 +7,7 @@ use crate::{
 };
 use anyhow::{Context, ensure};
 use axum::{Router, extract::Request, middleware};
-use model::{env::Env, tenant::DEFAULT_TENANT, tenant::Tenant};
+use model::{env::Env, tenant::DEFAULT_TENANT};
 use receiver::{
     Receiver,
     relabel::{Relabel, RelabelRule},
@@ -44,7 +44,7 @@ pub fn guard(router: Router, settings: &TenancySettings, web: &Arc<Web>, env: &E
     });
     let tenancy = Tenancy {
         headers: headers.collect::<anyhow::Result<_>>()?,
-        default: Tenant::new(&settings.default).context("--tenant.default")?,
+        default: settings.default_tenant()?,
         basic_auth: settings.basic_auth,
         certificate_field: settings.certificate_field.as_deref().and_then(Field::named),
     };

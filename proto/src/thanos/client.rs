@@ -4,7 +4,7 @@
 //! reader slows the other side down; dropping a stream cancels it over there.
 
 use super::{
-    MESSAGE_BYTES_MAX, TENANT_KEY, convert,
+    MESSAGE_BYTES_MAX, NATIVE_KEY, PLACEHOLDER_LABEL, TENANT_KEY, convert,
     message::{self as wire, SeriesResult},
     series::{self, WireSeries},
 };
@@ -124,6 +124,7 @@ impl StoreClient {
         let info: wire::InfoResponse = self.unary(request, "/thanos.info.Info/Info").await?;
         let label_sets = info.label_sets.iter().map(convert::labels_from_wire);
         let label_sets = label_sets
+            .map(|set| set.map(|set| set.without(|name| name == PLACEHOLDER_LABEL.0)))
             .collect::<Result<Vec<Labels>, _>>()
             .map_err(|status| convert::error_of(&status))?;
         let store = info.store.as_ref();
@@ -367,6 +368,9 @@ fn tagged<Q>(message: Q, tenant: &Tenant) -> Result<Request<Q>, SelectError> {
     let id = MetadataValue::try_from(tenant.as_str())
         .map_err(|_| SelectError::Unavailable(format!("tenant {tenant} cannot be named in a call")))?;
     request.metadata_mut().insert(TENANT_KEY, id);
+    request
+        .metadata_mut()
+        .insert(NATIVE_KEY, MetadataValue::from_static("1"));
     Ok(request)
 }
 

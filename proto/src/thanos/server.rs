@@ -3,21 +3,23 @@
 //! Answers are streamed: the next batch is taken from the source when the caller has room for it, and a caller that goes away
 //! takes its answer along. What one call may keep in memory is a batch of the source and a frame.
 
+mod caller;
 mod frames;
 mod places;
 mod portable;
 
 pub use portable::EncodeChunks;
 
-use super::{MESSAGE_BYTES_MAX, convert, message as wire};
+use super::{MESSAGE_BYTES_MAX, PLACEHOLDER_LABEL, convert, message as wire};
 use axum::{Router, body::Body, routing::post};
+use caller::Caller;
 use frames::{Frames, Shard, panicked, step, whole};
 use futures::{FutureExt as _, Stream, StreamExt as _, future::BoxFuture};
 use model::{
     label::Labels,
     matcher::Matcher,
-    select::{ExemplarSeries, Hints, ReadySet, Select, SelectError, SelectRequest, SelectTenants, Series, SeriesSet},
-    tenant::{Tenant, tenant_of},
+    select::{ExemplarSeries, Hints, Regroup, Select, SelectError, SelectRequest, SelectTenants, Series, SeriesSet},
+    tenant::Tenant,
     time::TimeRange,
 };
 use places::Places;
@@ -28,9 +30,6 @@ use tonic_prost::ProstCodec;
 
 /// Answers with series that are given at the same time unless something else is set. Thanos's number.
 const CONCURRENCY_DEFAULT: usize = 20;
-
-/// Bytes of an answer that must be put in order in memory, at most.
-const GATHERED_BYTES_MAX: usize = 256 << 20;
 
 /// Reads the selectors out of an expression, for exemplars, of which the wire has only the expression.
 pub type ParseSelectors = fn(&str) -> Result<Vec<Vec<Matcher>>, String>;
@@ -54,6 +53,9 @@ pub struct StoreService {
     selectors: ParseSelectors,
     places: Places,
     encode: Option<EncodeChunks>,
+    default_tenant: Tenant,
+    /// Serves callers other than Narthex, if they get different labels.
+    thanos_view: Option<Arc<dyn SelectTenants>>,
 }
 
 impl StoreService {
@@ -69,6 +71,8 @@ impl StoreService {
             selectors,
             places: Places::new(CONCURRENCY_DEFAULT),
             encode: None,
+            default_tenant: Tenant::default(),
+            thanos_view: None,
         }
     }
 
@@ -76,6 +80,26 @@ impl StoreService {
     pub fn with_chunk_encoder(mut self, encode: EncodeChunks) -> Self {
         self.encode = Some(encode);
         self
+    }
+
+    /// Sets the tenant of calls that name none.
+    pub fn with_default_tenant(mut self, tenant: Tenant) -> Self {
+        self.default_tenant = tenant;
+        self
+    }
+
+    /// Serves `view` to callers other than Narthex.
+    pub fn with_thanos_view(mut self, view: Arc<dyn SelectTenants>) -> Self {
+        self.thanos_view = Some(view);
+        self
+    }
+
+    /// The caller of a request and the series that it may read.
+    fn resolve<Q>(&self, request: &Request<Q>) -> Result<(Caller, Arc<dyn Select>), Status> {
+        let caller = Caller::of(request.metadata(), &self.default_tenant)?;
+        let view = self.thanos_view.as_ref().filter(|_| !caller.is_native);
+        let select = view.unwrap_or(&self.select).tenant(&caller.tenant);
+        Ok((caller, select))
     }
 
     /// The same with another bound on the answers with series that are given at the same time.
@@ -159,18 +183,14 @@ where
     router.route(path, post(serve))
 }
 
-fn tenant<Q>(request: &Request<Q>) -> Result<Tenant, Status> {
-    let metadata = request.metadata();
-    tenant_of(|name| metadata.get(name).and_then(|value| value.to_str().ok()))
-        .map_err(|error| Status::invalid_argument(error.to_string()))
-}
-
 async fn info(service: StoreService, _request: Request<wire::InfoRequest>) -> Result<wire::InfoResponse, Status> {
     let Some(description) = (service.describe)() else {
         return Err(Status::unavailable("the process is starting"));
     };
     let (min_time, max_time) = (description.range.min, description.range.max);
-    let label_sets: Vec<_> = description.label_sets.iter().map(convert::labels_to_wire).collect();
+    let placeholder = Labels::empty().with(PLACEHOLDER_LABEL.0, PLACEHOLDER_LABEL.1);
+    let announce = |set: &Labels| convert::labels_to_wire(if set.is_empty() { &placeholder } else { set });
+    let label_sets: Vec<_> = description.label_sets.iter().map(announce).collect();
     let tsdb_infos = label_sets.iter().map(|labels| wire::TsdbInfo {
         labels: Some(labels.clone()),
         min_time,
@@ -196,9 +216,9 @@ async fn label_names(
     service: StoreService,
     request: Request<wire::LabelNamesRequest>,
 ) -> Result<wire::LabelNamesResponse, Status> {
-    let select = service.select.tenant(&tenant(&request)?);
+    let (caller, select) = service.resolve(&request)?;
     let request = request.into_inner();
-    let matchers = convert::matchers_from_wire(&request.matchers)?;
+    let matchers = caller.series_matchers(convert::matchers_from_wire(&request.matchers)?);
     let (range, limit) = (TimeRange::new(request.start, request.end), limit_of(request.limit));
     let mut list = select
         .label_names(matchers, range, limit)
@@ -218,7 +238,7 @@ async fn label_values(
     service: StoreService,
     request: Request<wire::LabelValuesRequest>,
 ) -> Result<wire::LabelValuesResponse, Status> {
-    let select = service.select.tenant(&tenant(&request)?);
+    let (caller, select) = service.resolve(&request)?;
     let request = request.into_inner();
     if request.label.is_empty() {
         return Err(Status::invalid_argument("label name is empty"));
@@ -226,7 +246,7 @@ async fn label_values(
     if request.without_replica_labels.contains(&request.label) {
         return Ok(wire::LabelValuesResponse::default());
     }
-    let matchers = convert::matchers_from_wire(&request.matchers)?;
+    let matchers = caller.series_matchers(convert::matchers_from_wire(&request.matchers)?);
     let (range, limit) = (TimeRange::new(request.start, request.end), limit_of(request.limit));
     let list = select
         .label_values(request.label, matchers, range, limit)
@@ -250,9 +270,13 @@ async fn exemplars(
     service: StoreService,
     request: Request<wire::ExemplarsRequest>,
 ) -> Result<Answer<wire::ExemplarsResponse>, Status> {
-    let select = service.select.tenant(&tenant(&request)?);
+    let (caller, select) = service.resolve(&request)?;
     let request = request.into_inner();
     let selectors = (service.selectors)(&request.query).map_err(Status::invalid_argument)?;
+    let selectors = selectors
+        .into_iter()
+        .map(|matchers| caller.series_matchers(matchers))
+        .collect();
     let found = select
         .exemplars(selectors, TimeRange::new(request.start, request.end))
         .await
@@ -269,7 +293,7 @@ async fn metadata(
     service: StoreService,
     request: Request<wire::MetadataRequest>,
 ) -> Result<Answer<wire::MetadataResponse>, Status> {
-    let select = service.select.tenant(&tenant(&request)?);
+    let (_, select) = service.resolve(&request)?;
     let request = request.into_inner();
     let family = Some(request.metric).filter(|metric| !metric.is_empty());
     let found = select
@@ -288,14 +312,14 @@ async fn answer_series(
     service: StoreService,
     request: Request<wire::SeriesRequest>,
 ) -> Result<Answer<wire::SeriesResponse>, Status> {
-    let select = service.select.tenant(&tenant(&request)?);
+    let (caller, select) = service.resolve(&request)?;
     let request = request.into_inner();
     if request.matchers.is_empty() {
         return Err(Status::invalid_argument(
             "no matchers specified (excluding external labels)",
         ));
     }
-    let matchers = convert::matchers_from_wire(&request.matchers)?;
+    let matchers = caller.series_matchers(convert::matchers_from_wire(&request.matchers)?);
     let blocks = block_hints(request.hints.as_ref())?;
     let place = service.places.enter().await?;
     let shard = Shard::new(request.shard_info.as_ref())?;
@@ -355,25 +379,11 @@ async fn open(
         // A list that lacks something may lack one of them.
         reorders = !names.warnings.is_empty() || names.items.iter().any(|name| is_dropped(name));
     }
-    let mut set = select.select(request).await?;
-    if !reorders {
-        return Ok(Box::new(Holding { set, _select: select }));
+    let mut set = select.select(request.clone()).await?;
+    if reorders {
+        set = Regroup::without(without, true).apply(set, &request);
     }
-    let (mut all, mut bytes) = (Vec::new(), 0);
-    while let Some(batch) = set.next().await {
-        for Series { labels, samples } in batch? {
-            let labels = labels.without(is_dropped);
-            bytes += size_of::<Series>() + labels.text_len() + samples.held_bytes();
-            all.push(Series { labels, samples });
-        }
-        if bytes > GATHERED_BYTES_MAX {
-            let text = format!("the answer has more than {GATHERED_BYTES_MAX} bytes");
-            let why = format!("without {} it is put in order in memory", without.join(", "));
-            return Err(SelectError::Limit(format!("{text}, and {why}; narrow it down")));
-        }
-    }
-    all.sort_by(|a, b| a.labels.cmp(&b.labels));
-    Ok(Box::new(ReadySet::remade(all, &*set)))
+    Ok(Box::new(Holding { set, _select: select }))
 }
 
 /// An answer that keeps its source alive, as it may read on from it.

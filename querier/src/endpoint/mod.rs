@@ -13,7 +13,7 @@ pub use health::EndpointStatus;
 pub use remote::Endpoint;
 pub use set::EndpointSet;
 
-use model::{matcher::Matcher, tenant::Tenant};
+use model::{external::TENANT_LABEL, matcher::Matcher, tenant::Tenant};
 use promql::ast::ParserOptions;
 use proto::{grpc::security::Security, thanos::ClientTls};
 use std::time::Duration;
@@ -39,7 +39,7 @@ impl Default for EndpointSettings {
             timeout: Duration::from_secs(30),
             tls: None,
             between_nodes: None,
-            tenant_label: "tenant_id".to_owned(),
+            tenant_label: TENANT_LABEL.to_owned(),
             default_tenant: Tenant::default(),
         }
     }

@@ -5,6 +5,7 @@ use super::{
     health::{EndpointStatus, Health},
     scope::{Scope, scope},
 };
+use crate::union::UnionSamples;
 use futures::future::{BoxFuture, Either, select};
 use model::{
     env::Env,
@@ -12,8 +13,8 @@ use model::{
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        Chunk, ExemplarSeries, LabelList, Listed, ReadySet, Select, SelectError, SelectRequest, SelectTenants, Series,
-        SeriesSet,
+        Chunk, ExemplarSeries, LabelList, Listed, ReadySet, Regroup, Select, SelectError, SelectRequest, SelectTenants,
+        Series, SeriesSet,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -22,9 +23,6 @@ use parking_lot::RwLock;
 use proto::thanos::{EndpointInfo, SeriesStream, StoreClient};
 use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 use storage::chunk::ChunkSamples;
-
-/// Series of an endpoint that must be sorted here, at most: they are held in memory.
-const RESORTED_SERIES_MAX: usize = 1_000_000;
 
 /// How long a question waits for an endpoint that may be back.
 const LOOK_TIME_MAX: Duration = Duration::from_millis(100);
@@ -71,6 +69,16 @@ impl Endpoint {
     /// Asks what it holds. Call it from time to time; questions rely on the last answer, and fail at once while there is none.
     pub async fn probe(&self) -> Result<(), SelectError> {
         self.shared.probe().await.map(drop)
+    }
+
+    /// Whether it has described itself as a Thanos component.
+    pub(super) fn is_thanos(&self) -> bool {
+        self.shared
+            .health
+            .read()
+            .info
+            .as_ref()
+            .is_some_and(|info| !info.isolates_tenants)
     }
 
     /// What it is and how it does.
@@ -152,8 +160,11 @@ impl Shared {
         let health = self.health.read().clone();
         health.check(self.env.clock.monotonic())?;
         match health.info {
-            Some(info) => Ok(info),
-            None => self.probe().await,
+            // A Thanos receiver announces its external labels only once it has a tenant.
+            Some(info) if info.isolates_tenants || info.component != "receive" || !info.label_sets.is_empty() => {
+                Ok(info)
+            }
+            _ => self.probe().await,
         }
     }
 
@@ -201,6 +212,7 @@ impl RemoteSelect {
         request.matchers = scope.matchers;
         let strip_here = !scope.without.is_empty() && !info.strips_labels;
         let without: &[String] = if strip_here { &[] } else { &scope.without };
+        let limit = request.limit;
         if strip_here {
             request.limit = 0;
         }
@@ -216,7 +228,9 @@ impl RemoteSelect {
             blocks: Vec::new(),
         };
         if strip_here {
-            return resorted(set, &scope.without).await;
+            request.limit = limit;
+            let change = Regroup::without(&scope.without, request.sorted).joining(UnionSamples::join);
+            return Ok(change.apply(Box::new(set), &request));
         }
         Ok(Box::new(set))
     }
@@ -231,9 +245,19 @@ impl RemoteSelect {
             return Ok(LabelList::default());
         };
         let endpoint = &self.endpoint;
-        let names = endpoint.client.label_names(&self.tenant, &scope.matchers, range, limit);
+        let with_hidden = if limit == 0 {
+            0
+        } else {
+            limit.saturating_add(scope.without.len())
+        };
+        let names = endpoint
+            .client
+            .label_names(&self.tenant, &scope.matchers, range, with_hidden);
         let mut list = endpoint.call(names).await?;
         list.items.retain(|name| !scope.without.contains(name));
+        if limit > 0 {
+            list.items.truncate(limit);
+        }
         Ok(self.in_order(list))
     }
 
@@ -295,6 +319,11 @@ impl RemoteSelect {
         let mut found = endpoint
             .call(endpoint.client.exemplars(&self.tenant, &asked, range))
             .await?;
+        // A Thanos querier drops matchers on external labels, including the one that keeps other tenants out.
+        found.items.retain(|series| {
+            let matches = |matcher: &Matcher| matcher.matches(series.labels.get(&matcher.name).unwrap_or(""));
+            asked.iter().any(|selector| selector.iter().all(matches))
+        });
         for series in &mut found.items {
             series.labels = series.labels.without(|name| without.iter().any(|label| label == name));
         }
@@ -429,21 +458,4 @@ impl SeriesSet for RemoteSet {
     fn blocks(&self) -> Vec<String> {
         self.blocks.clone()
     }
-}
-
-/// All series of an answer without some labels, in the order that is then theirs.
-async fn resorted(mut set: RemoteSet, without: &[String]) -> Result<Box<dyn SeriesSet>, SelectError> {
-    let mut all = Vec::new();
-    while let Some(batch) = set.next().await {
-        all.extend(batch?.into_iter().map(|series| Series {
-            labels: series.labels.without(|name| without.iter().any(|label| label == name)),
-            samples: series.samples,
-        }));
-        if all.len() > RESORTED_SERIES_MAX {
-            let text = format!("the query finds more than {RESORTED_SERIES_MAX} series; narrow it down");
-            return Err(SelectError::Limit(text));
-        }
-    }
-    all.sort_by(|a, b| a.labels.cmp(&b.labels));
-    Ok(Box::new(ReadySet::remade(all, &set)))
 }

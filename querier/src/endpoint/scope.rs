@@ -5,6 +5,7 @@
 
 use super::EndpointSettings;
 use model::{
+    external::COPY_LABELS,
     label::Labels,
     matcher::{MatchOp, Matcher},
     select::SelectError,
@@ -30,34 +31,54 @@ pub(super) fn scope(
     matchers: &[Matcher],
     range: TimeRange,
 ) -> Result<Option<Scope>, SelectError> {
-    if !info.serves_series || !info.range.overlaps(range) {
+    // A ring member may have acknowledged a new tenant or older samples since it last described itself.
+    let is_member = settings.between_nodes.is_some();
+    if !info.serves_series || !(is_member || info.range.overlaps(range)) {
         return Ok(None);
     }
-    let mut asked = matchers.to_vec();
-    let mut without = Vec::new();
+    let without = hidden_labels(info, settings);
+    let is_hidden = |matcher: &Matcher| without.iter().any(|name| **name == *matcher.name);
+    let (on_hidden, mut asked): (Vec<Matcher>, Vec<Matcher>) = matchers.iter().cloned().partition(is_hidden);
+    if !on_hidden.iter().all(Matcher::matches_empty) {
+        return Ok(None);
+    }
     let label = &settings.tenant_label;
-    let tells_tenant = info.label_sets.is_empty() || info.label_sets.iter().any(|set| set.get(label).is_some());
-    if !info.isolates_tenants {
-        if tells_tenant {
-            asked.push(own_series(label, settings, tenant)?);
-            without.push(label.clone());
-        } else if *tenant != settings.default_tenant {
-            return Ok(None);
-        }
+    if without.contains(label) {
+        asked.push(own_series(label, settings, tenant)?);
+    } else if !info.isolates_tenants && *tenant != settings.default_tenant {
+        return Ok(None);
     }
     let may_hold = |set: &Labels| {
         let fits = |matcher: &Matcher| set.get(&matcher.name).is_none_or(|value| matcher.matches(value));
-        // What an isolating endpoint says of the tenant's label is its own affair.
+        // An endpoint that isolates tenants does not show the tenant label, whatever it announces.
         let concerns = |matcher: &&Matcher| !(info.isolates_tenants && *matcher.name == **label);
         asked.iter().filter(concerns).all(fits)
     };
-    if !info.label_sets.is_empty() && !info.label_sets.iter().any(may_hold) {
+    if !is_member && !info.label_sets.is_empty() && !info.label_sets.iter().any(may_hold) {
         return Ok(None);
     }
     Ok(Some(Scope {
         matchers: asked,
         without,
     }))
+}
+
+/// The external labels that a Thanos component returns and [`model::external`] hides.
+///
+/// Copy labels are hidden only for ring members. A store gateway or querier does not say whether its `replica` label
+/// comes from receivers or from an HA pair, so there it stays for deduplication to handle.
+fn hidden_labels(info: &EndpointInfo, settings: &EndpointSettings) -> Vec<String> {
+    if info.isolates_tenants {
+        return Vec::new();
+    }
+    let sets = &info.label_sets;
+    let is_announced = |name: &str| sets.iter().any(|set| set.get(name).is_some());
+    let has_tenants = sets.is_empty() || sets.iter().any(Labels::is_empty) || is_announced(&settings.tenant_label);
+    let copies = COPY_LABELS
+        .into_iter()
+        .filter(|name| settings.between_nodes.is_some() && is_announced(name));
+    let tenant = has_tenants.then_some(&*settings.tenant_label);
+    copies.chain(tenant).map(str::to_owned).collect()
 }
 
 /// The matcher for a tenant's series; those without a tenant belong to the default one.
@@ -113,6 +134,22 @@ mod tests {
         assert!(ask(&eu, "a", &region("us"), TimeRange::new(0, 99)).is_none());
         assert!(ask(&eu, "a", &region("us"), TimeRange::new(200, 300)).is_some());
         assert!(ask(&info(true, &[]), "a", &region("asia"), TimeRange::ALL).is_some());
+    }
+
+    #[test]
+    fn copy_labels_of_thanos_ring_members_are_neither_shown_nor_matched() {
+        let receive = info(false, &[&[("receive_replica", "1"), ("tenant_id", "a")]]);
+        let member = EndpointSettings {
+            between_nodes: Some(Default::default()),
+            ..EndpointSettings::default()
+        };
+        let new_tenant = Tenant::new("b").unwrap();
+        let ask = |matcher| scope(&receive, &member, &new_tenant, &[matcher], TimeRange::ALL).unwrap();
+        let asked = ask(Matcher::not_equal("receive_replica", "1")).unwrap();
+        assert_eq!(asked.without, ["receive_replica", "tenant_id"]);
+        assert_eq!(asked.matchers, [Matcher::equal("tenant_id", "b")]);
+        assert_eq!(ask(Matcher::equal("receive_replica", "1")), None);
+        assert_eq!(ask(Matcher::equal("replica", "db1")).unwrap().matchers.len(), 2);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::{Endpoint, EndpointSettings, EndpointStatus};
 use crate::fanout::{Fanout, Source};
 use futures::{StreamExt as _, stream};
-use model::{env::Env, label::Labels, time::TimeRange};
+use model::{env::Env, external::COPY_LABELS, label::Labels, time::TimeRange};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -93,6 +93,11 @@ impl EndpointSet {
             .await;
     }
 
+    /// Whether any endpoint has described itself as a Thanos component.
+    pub fn has_thanos(&self) -> bool {
+        self.held.lock().values().any(Endpoint::is_thanos)
+    }
+
     /// What they are and how they do, by address.
     pub fn statuses(&self) -> Vec<EndpointStatus> {
         self.held.lock().values().map(Endpoint::status).collect()
@@ -106,7 +111,9 @@ impl EndpointSet {
         let mut anything = false;
         for status in self.statuses() {
             anything |= status.label_sets.is_empty();
-            sets.extend(status.label_sets);
+            // Responses do not show the copy labels of ring members.
+            let is_copy_label = |name: &str| self.replicated && COPY_LABELS.contains(&name);
+            sets.extend(status.label_sets.iter().map(|set| set.without(is_copy_label)));
             range.min = range.min.min(status.range.min);
             range.max = range.max.max(status.range.max);
         }

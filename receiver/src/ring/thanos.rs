@@ -236,6 +236,15 @@ impl Rings {
         })
     }
 
+    /// [`Self::external_labels`] of every tenant that a ring names.
+    pub fn labels_by_tenant(&self) -> BTreeMap<String, BTreeMap<String, String>> {
+        let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
+        let named = self.rings.iter().flat_map(|ring| &ring.named);
+        named
+            .map(|tenant| (tenant.clone(), self.external_labels(tenant).map(owned).collect()))
+            .collect()
+    }
+
     /// Labels for the blocks of a tenant: those of the first ring whose list of tenants names it literally. Labels of the process go
     /// before them.
     pub fn external_labels(&self, tenant: &str) -> impl Iterator<Item = (&str, &str)> {

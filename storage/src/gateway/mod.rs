@@ -22,8 +22,10 @@ mod lanes;
 mod view;
 mod batch;
 mod state;
+mod streams;
 mod sync;
 mod select;
+mod undeleted;
 
 pub use settings::{GatewaySettings, TimeBound};
 pub use state::{AsideBlock, Hidden};
@@ -65,6 +67,8 @@ struct Shared {
     env: Env,
     bucket: Arc<dyn ObjectStore>,
     settings: GatewaySettings,
+    /// Labels in which HA replicas differ.
+    ha_labels: RwLock<Vec<String>>,
     metrics: GatewayMetrics,
     /// Replaced as a whole by each sync; queries keep the one they began with.
     state: RwLock<Arc<State>>,
@@ -106,6 +110,7 @@ impl Gateway {
                 bucket,
                 settings,
                 metrics,
+                ha_labels: RwLock::default(),
                 state: RwLock::default(),
                 syncing: tokio::sync::Mutex::default(),
                 reads,
@@ -115,6 +120,12 @@ impl Gateway {
                 copies: AtomicU64::new(0),
             }),
         }
+    }
+
+    /// Names the labels in which HA replicas differ, so that the imported blocks of a pair stay separate series.
+    pub fn with_ha_labels(self, names: Vec<String>) -> Self {
+        *self.shared.ha_labels.write() = names;
+        self
     }
 
     /// The first time the manifest is believed, if there is one: blocks are served after one request, their headers follow when they

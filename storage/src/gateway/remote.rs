@@ -38,9 +38,7 @@ pub(super) struct RemoteBlock {
     /// What is known of it, shared with whoever looks through the bucket.
     pub(super) known: Arc<ManifestBlock>,
     pub(super) tenant: Tenant,
-    /// External labels of its series that matchers see.
-    pub(super) external: Labels,
-    /// Those of them that series carry.
+    /// External labels that its series show and matchers see.
     pub(super) visible: Labels,
     /// Sizes of its segments.
     pub(super) segments: Vec<u64>,
@@ -115,15 +113,10 @@ impl Entries {
 }
 
 impl RemoteBlock {
-    pub(super) fn new(
-        known: Arc<ManifestBlock>,
-        (tenant, external, visible): (Tenant, Labels, Labels),
-        segments: Vec<u64>,
-    ) -> Self {
+    pub(super) fn new(known: Arc<ManifestBlock>, (tenant, visible): (Tenant, Labels), segments: Vec<u64>) -> Self {
         Self {
             known,
             tenant,
-            external,
             visible,
             segments,
             prepared: AtomicBool::new(false),

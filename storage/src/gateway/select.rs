@@ -116,7 +116,7 @@ impl TenantBlocks {
         let blocks = self.open(blocks, matchers, &mut warnings).await;
         let gaps = Gaps::new(warnings);
         for (block, index) in &blocks {
-            if let Some(own) = rewrite_matchers(matchers, &block.external) {
+            if let Some(own) = rewrite_matchers(matchers, &block.visible) {
                 let gathered = gather(block, index, &own, &mut found);
                 gaps.bear(A_BLOCK, gathered.map_err(|error| block.suspect_index(error)))?;
             }
@@ -140,7 +140,7 @@ impl TenantBlocks {
         matchers: &[Matcher],
         warnings: &mut Vec<String>,
     ) -> Vec<(Arc<RemoteBlock>, Arc<Index>)> {
-        blocks.retain(|block| rewrite_matchers(matchers, &block.external).is_some());
+        blocks.retain(|block| rewrite_matchers(matchers, &block.visible).is_some());
         let opened = blocks.into_iter().map(|block| async {
             let header = self.shared.header(&block.known).await;
             (block, header)
@@ -196,7 +196,7 @@ fn lanes_of(
 ) -> Result<Vec<Lane>, SelectError> {
     let mut lanes = Vec::with_capacity(blocks.len());
     for (block, index) in blocks {
-        if let Some(own) = rewrite_matchers(matchers, &block.external) {
+        if let Some(own) = rewrite_matchers(matchers, &block.visible) {
             let lane = Lane::open(block.clone(), lanes.len(), index.clone(), &own, gaps.clone());
             lanes.extend(gaps.bear(A_BLOCK, lane)?);
         }

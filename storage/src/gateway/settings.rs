@@ -2,7 +2,11 @@
 
 use super::fetch::PlanBounds;
 use crate::bucket::Selector;
-use model::{tenant::Tenant, time::Timestamp};
+use model::{
+    external::{COPY_LABELS, TENANT_LABEL},
+    tenant::Tenant,
+    time::Timestamp,
+};
 use std::{path::PathBuf, time::Duration};
 
 /// An end of the span that a gateway serves.
@@ -33,7 +37,7 @@ pub struct GatewaySettings {
     pub tenant_label: String,
     /// Whose blocks without that label are, such as those that a sidecar uploaded.
     pub default_tenant: Tenant,
-    /// External labels that only tell replicas apart. Series do not carry them, so copies become one; matchers on them still choose blocks.
+    /// Copy labels: hidden in the blocks of receivers, so that the copies of a series become one.
     pub replica_labels: Vec<String>,
     /// Only blocks with samples at or after it are served, so that several gateways can share a bucket by time.
     pub min_time: Option<TimeBound>,
@@ -82,9 +86,9 @@ impl GatewaySettings {
     pub fn new(cache_dir: impl Into<PathBuf>) -> Self {
         Self {
             cache_dir: cache_dir.into(),
-            tenant_label: "tenant_id".to_owned(),
+            tenant_label: TENANT_LABEL.to_owned(),
             default_tenant: Tenant::default(),
-            replica_labels: vec!["replica".to_owned()],
+            replica_labels: COPY_LABELS.map(str::to_owned).to_vec(),
             min_time: None,
             max_time: None,
             writes_manifest: false,

@@ -10,16 +10,17 @@ use super::{
     failure::Failure,
     remote::RemoteBlock,
     state::{AsideBlock, Hidden, State},
+    streams::Streams,
 };
 use crate::{
-    block::{BlockMeta, CHUNKS_DIR, META_FILE, is_segment_name, segment_name},
+    block::{CHUNKS_DIR, META_FILE, is_segment_name, segment_name},
     bucket::{
         BlockListing, BucketError, DeletionMark, MANIFEST_FILE, Manifest, ManifestBlock, list_blocks, manifest_tag,
         read_manifest, read_mark, read_meta, write_manifest,
     },
 };
 use futures::StreamExt as _;
-use model::{label::Labels, tenant::Tenant, time::TimeRange, time::Timestamp};
+use model::{time::TimeRange, time::Timestamp};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
@@ -250,9 +251,15 @@ impl Shared {
         let served: BTreeMap<Ulid, &Arc<RemoteBlock>> = before.blocks().map(|block| (block.ulid(), block)).collect();
         let now = self.env.clock.now();
         let mut state = State::default();
+        let ha_labels = self.ha_labels.read();
+        let streams = Streams::new(
+            &self.settings,
+            &ha_labels,
+            ledger.known.values().map(|block| &block.meta),
+        );
         for (ulid, block) in &ledger.known {
             let held = served.get(ulid).map(|held| Arc::clone(held));
-            match self.judge(block, held, before.aside.get(ulid), now) {
+            match self.judge(&streams, block, held, before.aside.get(ulid), now) {
                 Verdict::Served(block) => state.by_tenant.entry(block.tenant.clone()).or_default().push(block),
                 Verdict::Hidden(why) => *state.hidden.entry(why).or_default() += 1,
                 Verdict::Aside(aside) => drop(state.aside.insert(*ulid, aside)),
@@ -267,6 +274,7 @@ impl Shared {
 
     fn judge(
         &self,
+        streams: &Streams<'_>,
         block: &Arc<ManifestBlock>,
         held: Option<Arc<RemoteBlock>>,
         aside: Option<&AsideBlock>,
@@ -275,14 +283,18 @@ impl Shared {
         if let Some(why) = self.is_hidden(block, now) {
             return Verdict::Hidden(why);
         }
-        if let Some(held) = held.filter(|held| held.is(block)) {
+        let owner = streams.owner(&block.meta);
+        if let (Some(held), Ok((_, visible))) = (held, &owner)
+            && held.is(block)
+            && held.visible == *visible
+        {
             return Verdict::Served(held);
         }
         let listing = block.listing();
         if let Some(aside) = aside.filter(|aside| !aside.transient && aside.listing == listing) {
             return Verdict::Aside(aside.clone());
         }
-        let owner = match self.owner(&block.meta) {
+        let owner = match owner {
             Ok(owner) => owner,
             Err(failure) => return Verdict::Aside(AsideBlock::new(failure, listing, None)),
         };
@@ -326,23 +338,6 @@ impl Shared {
             return Some(Hidden::Outside);
         }
         (!settings.selector.selects(meta)).then_some(Hidden::NotSelected)
-    }
-
-    /// Whose a block is, and its external labels: those that matchers see and those that series show.
-    fn owner(&self, meta: &BlockMeta) -> Result<(Tenant, Labels, Labels), Failure> {
-        let wrong = |error: &dyn std::fmt::Display| Failure::lasting("labels", format!("{META_FILE}: {error}"));
-        let labels = meta.thanos.as_ref().map(|thanos| thanos.labels.clone());
-        let labels = labels.unwrap_or_default();
-        let tenant = match labels.get(&self.settings.tenant_label) {
-            None => self.settings.default_tenant.clone(),
-            Some(id) => Tenant::new(id).map_err(|error| wrong(&error))?,
-        };
-        let external = Labels::new(labels).map_err(|error| wrong(&error))?;
-        let hidden = |name: &str| {
-            name == self.settings.tenant_label || self.settings.replica_labels.iter().any(|label| label == name)
-        };
-        let visible = external.without(hidden);
-        Ok((tenant, external, visible))
     }
 
     /// Makes a state the one that queries see, and tells how it differs from what was served `before` the sync.

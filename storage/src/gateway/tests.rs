@@ -240,11 +240,11 @@ fn series_of_several_blocks_and_replicas_become_one_and_carry_external_labels() 
     // Only the blocks in the range are asked, only samples inside given.
     let (found, _) = world.read("t", vec![], TimeRange::new(2, 3)).unwrap();
     assert_eq!(found, [(x.0.clone(), vec![2, 3])]);
-    // Matchers on external labels choose blocks.
+    // Matchers see visible external labels only, as in the head.
     let (found, _) = world
         .read("t", vec![Matcher::equal("replica", "b")], TimeRange::ALL)
         .unwrap();
-    assert_eq!(found, [(x.0, vec![2, 3])]);
+    assert_eq!(found, []);
     assert!(
         world
             .read("t", vec![Matcher::equal("zone", "other")], TimeRange::ALL)

@@ -7,14 +7,11 @@ use crate::{
     settings::{QUERY_SAMPLES_MAX_DEFAULT, Settings},
 };
 use ingest::{IngestSettings, OutOfOrderWindows, SeriesLimits, SyncPolicy};
-use model::env::Env;
+use model::{env::Env, external::COPY_LABEL};
 use querier::{Dedup, QuerierSettings, SAMPLE_BYTES};
 use receiver::ReceiverSettings;
 use std::{sync::Arc, time::Duration};
 use storage::gateway::GatewaySettings;
-
-/// Tells the blocks of nodes apart that take the same samples, and is not shown in answers: these are the same whoever gives them.
-pub(super) const REPLICA_LABEL: &str = "replica";
 
 /// What a power loss may take under `--wal.sync interval`.
 const SYNC_INTERVAL: Duration = Duration::from_millis(100);
@@ -22,6 +19,7 @@ const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) fn gateway(settings: &Settings, env: &Env) -> anyhow::Result<GatewaySettings> {
     let store = &settings.store;
     Ok(GatewaySettings {
+        default_tenant: settings.tenancy.default_tenant()?,
         min_time: store.store_min_time,
         max_time: store.store_max_time,
         writes_manifest: store.store_manifest,
@@ -45,7 +43,7 @@ pub(super) fn ingest(settings: &Settings, book: &Arc<LimitBook>) -> IngestSettin
         .labels
         .iter()
         .cloned()
-        .partition(|(name, _)| name == REPLICA_LABEL);
+        .partition(|(name, _)| name == COPY_LABEL);
     IngestSettings {
         replica: replica.into_iter().next_back().map(|(_, value)| value),
         external_labels: labels,

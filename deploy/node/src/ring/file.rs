@@ -12,6 +12,7 @@ use crate::{
 };
 use anyhow::Context;
 use cluster::document::AHEAD_MS;
+use ingest::TenantLabels;
 use model::{env::Env, time::Timestamp};
 use receiver::ring::{
     NodeIndex, Placement,
@@ -44,6 +45,16 @@ impl Defaults {
     }
 }
 
+/// The hashrings' `external_labels`, which the ingester needs before it cuts its first block. [`follow`] reports an
+/// invalid file.
+pub(crate) fn tenant_labels(settings: &Settings, env: &Env) -> TenantLabels {
+    let rings = settings.ring_file.as_ref().and_then(|path| {
+        let defaults = Defaults::of(settings).ok()?;
+        Rings::from_json(&watch::read(env, path).ok()?, defaults.algorithm, defaults.copies).ok()
+    });
+    rings.map(|rings| rings.labels_by_tenant()).unwrap_or_default()
+}
+
 /// Places series by the file, and again when it changes.
 pub(super) fn follow(
     membership: &Arc<Membership>,
@@ -60,6 +71,7 @@ pub(super) fn follow(
 
 fn place(membership: &Membership, text: &str, defaults: Defaults, note: &Path) -> anyhow::Result<()> {
     let rings = Rings::from_json(text, defaults.algorithm, defaults.copies)?;
+    membership.ingester.set_tenant_labels(rings.labels_by_tenant());
     // 48 bits fit.
     membership.file_hash.set(config_hash(text) as i64);
     for warning in rings.warnings() {

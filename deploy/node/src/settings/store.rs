@@ -20,6 +20,11 @@ pub struct StoreSettings {
     #[arg(long = "store.manifest", env = "NARTHEX_STORE_MANIFEST", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Bucket")]
     pub store_manifest: bool,
 
+    /// Add the label tenant_id to series returned to a Thanos querier, so that they merge with those of Thanos receivers
+    /// and store gateways; by default only while the ring has a Thanos receiver
+    #[arg(long = "store.show-tenant-label", env = "NARTHEX_STORE_SHOW_TENANT_LABEL", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Bucket")]
+    pub store_show_tenant_label: Option<bool>,
+
     /// YAML file with relabel rules (keep, drop, keepequal, dropequal, hashmod) over the external labels of blocks and `__block_id`;
     /// only blocks that pass are served, so that several stores share a bucket
     #[arg(

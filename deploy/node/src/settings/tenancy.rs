@@ -1,6 +1,8 @@
 //! Settings about who sends: TLS and credentials, how a request names its tenant, what tenants may use, relabelling.
 
+use anyhow::Context;
 use clap::Args;
+use model::tenant::Tenant;
 use std::path::PathBuf;
 
 /// Settings about tenants.
@@ -35,7 +37,7 @@ pub struct TenancySettings {
     )]
     pub headers: Vec<String>,
 
-    /// Tenant of requests that name none
+    /// Tenant of requests that name none, and of blocks and Thanos endpoints without a tenant_id label
     #[arg(
         long = "tenant.default",
         env = "NARTHEX_TENANT_DEFAULT",
@@ -88,6 +90,11 @@ pub struct TenancySettings {
 }
 
 impl TenancySettings {
+    /// The tenant of requests, blocks and endpoints that name none.
+    pub(crate) fn default_tenant(&self) -> anyhow::Result<Tenant> {
+        Tenant::new(&self.default).context("--tenant.default")
+    }
+
     /// Names and values as the status pages show them.
     pub fn shown(&self) -> Vec<(String, String)> {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string()).unwrap_or_default();

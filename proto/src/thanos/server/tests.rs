@@ -210,7 +210,7 @@ async fn only_labels_that_series_carry_make_an_answer_be_gathered_and_not_withou
     };
     let mut answer = ask("job").await.unwrap();
     assert!(answer.next().await.unwrap().is_ok(), "it comes as it is read");
-    let refusal = ask("replica").await.err().unwrap();
+    let refusal = ask("replica").await.unwrap().next().await.unwrap().unwrap_err();
     assert_eq!(refusal.code(), tonic::Code::ResourceExhausted);
     assert!(refusal.message().contains("without replica"), "{refusal}");
 }

@@ -1,0 +1,89 @@
+//! The external labels of this process, and how they fit those of ring members and Thanos.
+
+use crate::settings::Settings;
+use anyhow::Context;
+use ingest::Ingester;
+use model::{
+    env::Env,
+    external::{TENANT_LABEL, is_hidden},
+    label::Labels,
+    select::{Select, SelectTenants},
+    tenant::Tenant,
+};
+use querier::{EndpointSet, endpoint::EndpointStatus};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use storage::external::WithExternalLabels;
+use tokio_util::sync::CancellationToken;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The `--label` values that queries show on every series of the head.
+pub(super) fn visible(settings: &Settings) -> anyhow::Result<Labels> {
+    if settings.labels.iter().any(|(name, _)| name == TENANT_LABEL) {
+        tracing::warn!("--label {TENANT_LABEL} has no effect: each block gets its own tenant; see --tenant.default");
+    }
+    let visible = settings.labels.iter().filter(|(name, _)| !is_hidden(name));
+    Labels::new(visible.cloned()).context("the labels given by --label")
+}
+
+/// Series as a Thanos querier gets them. Thanos components show the tenant label, and copies merge only if ours do too.
+pub(super) struct ThanosView {
+    pub(super) inner: Arc<dyn SelectTenants>,
+    /// `None` shows the label while one of `members` is a Thanos receiver.
+    pub(super) show_tenant: Option<bool>,
+    pub(super) members: Arc<EndpointSet>,
+}
+
+impl SelectTenants for ThanosView {
+    fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select> {
+        let select = self.inner.tenant(tenant);
+        match self.show_tenant.unwrap_or_else(|| self.members.has_thanos()) {
+            true => Arc::new(WithExternalLabels::new(
+                select,
+                Labels::empty().with(TENANT_LABEL, tenant.as_str()),
+            )),
+            false => select,
+        }
+    }
+
+    fn tenants(&self) -> Vec<Tenant> {
+        self.inner.tenants()
+    }
+}
+
+/// Warns once for each visible label that differs between this receiver and another ring member, unless queries
+/// deduplicate by it.
+pub(super) fn watch_members(
+    (ingester, own): (Arc<Ingester>, Labels),
+    members: Arc<EndpointSet>,
+    settings: &Settings,
+    env: &Env,
+    stop: CancellationToken,
+) {
+    let mut reported: BTreeSet<String> = settings.query_replica_labels.iter().cloned().collect();
+    let clock = env.clock.clone();
+    let check = async move {
+        while stop.run_until_cancelled(clock.sleep(CHECK_INTERVAL)).await.is_some() {
+            for EndpointStatus {
+                address, label_sets, ..
+            } in members.statuses()
+            {
+                // Narthex announces its head first. Thanos announces one set per tenant, with the hashring's labels.
+                let Some(theirs) = label_sets.first() else { continue };
+                let tenant = theirs.get(TENANT_LABEL).and_then(|id| Tenant::new(id).ok());
+                let ours = tenant.map_or_else(|| own.clone(), |tenant| ingester.visible_labels(&tenant));
+                for (name, _) in ours.iter().chain(theirs.iter()) {
+                    if !is_hidden(name) && ours.get(name) != theirs.get(name) && reported.insert(name.to_owned()) {
+                        let name = name.escape_debug();
+                        tracing::warn!(
+                            member = address,
+                            "ring members differ in external label {name}, so queries count a replicated series once \
+                             per value; set --query.replica-label={name} or give all members the same value"
+                        );
+                    }
+                }
+            }
+        }
+    };
+    env.spawn.task("member labels", Box::pin(check));
+}

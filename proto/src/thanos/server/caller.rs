@@ -1,0 +1,67 @@
+//! The tenant of a StoreAPI call, and what its matchers mean.
+
+use super::super::{NATIVE_KEY, PLACEHOLDER_LABEL};
+use model::{
+    external::TENANT_LABEL,
+    matcher::{MatchOp, Matcher},
+    tenant::{TENANT_HEADERS, Tenant, tenant_of},
+};
+use tonic::{Status, metadata::MetadataMap};
+
+pub(super) struct Caller {
+    pub(super) tenant: Tenant,
+    /// Whether it is a Narthex process, whose matchers refer to visible labels only.
+    pub(super) is_native: bool,
+}
+
+impl Caller {
+    pub(super) fn of(metadata: &MetadataMap, default: &Tenant) -> Result<Self, Status> {
+        // A value that is not text must be rejected, not read as the default tenant.
+        let header = |name: &str| metadata.get(name).map(|value| value.to_str().unwrap_or("\u{fffd}"));
+        let tenant = match TENANT_HEADERS.iter().any(|name| metadata.contains_key(*name)) {
+            true => tenant_of(header).map_err(|error| Status::invalid_argument(error.to_string()))?,
+            false => default.clone(),
+        };
+        // The first release sends no marker, but the default user agent of its gRPC library.
+        let is_native =
+            metadata.contains_key(NATIVE_KEY) || header("user-agent").is_some_and(|agent| agent.starts_with("tonic/"));
+        Ok(Self { tenant, is_native })
+    }
+
+    /// Removes the matchers by which Thanos selects a store or enforces tenancy. The call is already scoped to its
+    /// tenant, and series do not carry these labels.
+    pub(super) fn series_matchers(&self, mut matchers: Vec<Matcher>) -> Vec<Matcher> {
+        let selects = |matcher: &Matcher, (name, value): (&str, &str)| {
+            let is_positive = matches!(matcher.op, MatchOp::Equal | MatchOp::Regex) || !matcher.matches_empty();
+            *matcher.name == *name && is_positive && matcher.matches(value)
+        };
+        if !self.is_native {
+            let scope = [(TENANT_LABEL, self.tenant.as_str()), PLACEHOLDER_LABEL];
+            matchers.retain(|matcher| !scope.iter().any(|label| selects(matcher, *label)));
+        }
+        matchers
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_thanos_selects_its_tenant_by_a_matcher() {
+        let left = |headers: &[(&'static str, &str)], matcher: Matcher| {
+            let mut metadata = MetadataMap::new();
+            for (name, value) in headers {
+                metadata.insert(*name, value.parse().unwrap());
+            }
+            let caller = Caller::of(&metadata, &Tenant::new("main").unwrap()).unwrap();
+            caller.series_matchers(vec![matcher]).len()
+        };
+        let acme = ("thanos-tenant", "acme");
+        assert_eq!(left(&[acme], Matcher::equal("tenant_id", "acme")), 0);
+        assert_eq!(left(&[], Matcher::equal("tenant_id", "main")), 0);
+        assert_eq!(left(&[acme], Matcher::equal("tenant_id", "other")), 1);
+        assert_eq!(left(&[acme], Matcher::not_equal("tenant_id", "other")), 1);
+        assert_eq!(left(&[acme, (NATIVE_KEY, "1")], Matcher::equal("tenant_id", "acme")), 1);
+    }
+}

@@ -1,0 +1,95 @@
+//! Applies the label model of [`model::external`] to blocks: which tenant owns one, and which labels its series show.
+
+use super::{GatewaySettings, failure::Failure};
+use crate::block::{BlockMeta, META_FILE, ThanosMeta};
+use model::{label::Labels, tenant::Tenant};
+use std::collections::{BTreeMap, HashSet};
+
+/// Classifies the blocks of one bucket listing.
+pub(super) struct Streams<'a> {
+    settings: &'a GatewaySettings,
+    ha_labels: &'a [String],
+    /// External labels of streams that a sidecar or ruler uploads. Compaction keeps them but overwrites the source.
+    scraped: HashSet<&'a BTreeMap<String, String>>,
+}
+
+impl<'a> Streams<'a> {
+    pub(super) fn new(
+        settings: &'a GatewaySettings,
+        ha_labels: &'a [String],
+        blocks: impl Iterator<Item = &'a BlockMeta>,
+    ) -> Self {
+        let described = blocks.filter_map(|meta| meta.thanos.as_ref());
+        let scraped = described.filter(|thanos| matches!(&*thanos.source, "sidecar" | "ruler"));
+        let scraped = scraped.map(|thanos| &thanos.labels).collect();
+        Self {
+            settings,
+            ha_labels,
+            scraped,
+        }
+    }
+
+    /// The tenant of a block and its visible external labels.
+    pub(super) fn owner(&self, meta: &BlockMeta) -> Result<(Tenant, Labels), Failure> {
+        let invalid = |error: &dyn std::fmt::Display| Failure::lasting("labels", format!("{META_FILE}: {error}"));
+        let Some(thanos) = &meta.thanos else {
+            return Ok((self.settings.default_tenant.clone(), Labels::empty()));
+        };
+        let tenant = match thanos.labels.get(&self.settings.tenant_label) {
+            None => self.settings.default_tenant.clone(),
+            Some(id) => Tenant::new(id).map_err(|error| invalid(&error))?,
+        };
+        let is_visible = |name: &String| *name != self.settings.tenant_label && !self.is_copy_label(thanos, name);
+        let visible = Labels::new(thanos.labels.iter().filter(|(name, _)| is_visible(name)));
+        Ok((tenant, visible.map_err(|error| invalid(&error))?))
+    }
+
+    fn is_copy_label(&self, thanos: &ThanosMeta, name: &String) -> bool {
+        self.settings.replica_labels.contains(name)
+            && match &*thanos.source {
+                "receive" => true,
+                // An import that was given a name is one Prometheus, and may be half of a pair.
+                "import" => !self.ha_labels.contains(name) || thanos.labels[name] == "import",
+                // Every receiver sets the tenant label.
+                _ => thanos.labels.contains_key(&self.settings.tenant_label) && !self.scraped.contains(&thanos.labels),
+            }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replica_is_hidden_only_in_streams_of_receivers() {
+        let cases = [
+            ("receive", "replica=1,tenant_id=t,zone=z", "t {zone=\"z\"}"),
+            ("receive", "receive_replica=1", "main {}"),
+            ("compactor", "replica=1,tenant_id=t", "t {}"),
+            ("sidecar", "replica=a", "main {replica=\"a\"}"),
+            ("compactor", "replica=b", "main {replica=\"b\"}"),
+            ("ruler", "replica=a,tenant_id=t", "t {replica=\"a\"}"),
+            ("compactor", "replica=a,tenant_id=t", "t {replica=\"a\"}"),
+            ("import", "replica=import,tenant_id=t", "t {}"),
+            ("import", "replica=c,tenant_id=t", "t {replica=\"c\"}"),
+        ];
+        let blocks = cases.map(|(source, labels, _)| {
+            let pairs = labels.split(',').filter_map(|pair| pair.split_once('='));
+            let labels = pairs.map(|(name, value)| (name.into(), value.into())).collect();
+            BlockMeta::new(ulid::Ulid::nil(), 0, 1).with_thanos(labels, source)
+        });
+        let mut settings = GatewaySettings::new("cache");
+        settings.default_tenant = Tenant::new("main").unwrap();
+        let shown = |ha_labels: &[String], block| {
+            let (tenant, visible) = Streams::new(&settings, ha_labels, blocks.iter())
+                .owner(block)
+                .ok()
+                .unwrap();
+            format!("{tenant} {visible}")
+        };
+        for (block, (source, labels, expected)) in blocks.iter().zip(cases) {
+            assert_eq!(shown(&["replica".into()], block), expected, "{source} {labels}");
+        }
+        assert_eq!(shown(&[], &blocks[8]), "t {}");
+    }
+}
