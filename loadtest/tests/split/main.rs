@@ -43,7 +43,7 @@ struct World {
     /// The pair; the first one speaks where both have samples.
     pair: [Server; 2],
     _exporter: Server,
-    _bucket: Bucket,
+    bucket: Bucket,
 }
 
 #[test]
@@ -53,12 +53,13 @@ fn a_pair_of_prometheus_is_answered_for_as_one() -> anyhow::Result<()> {
     }
     let dir = tempfile::tempdir()?;
     let mut world = World::start(dir.path())?;
-    println!("the bucket is {}", world._bucket.name);
+    println!("the bucket is {}", world.bucket.name);
     let begun = now_ms();
     thread::sleep(COLLECT);
     let in_bucket = world.quiet_moment(begun)?;
     world.wait_for_samples(in_bucket)?;
     let before = world.check("before the cut", in_bucket)?;
+    let by_replica = world.ask_by_replica(in_bucket)?;
 
     world.cut()?;
     let cut_at = now_ms();
@@ -88,6 +89,16 @@ fn a_pair_of_prometheus_is_answered_for_as_one() -> anyhow::Result<()> {
     world.settle(on_seam)?;
     world.store = None;
     world.assert_marked("the store is gone", on_seam)?;
+
+    // A new process with an empty head has only the bucket.
+    world.receivers.clear();
+    let alone = Launch::narthex(&folder(dir.path(), "alone")?)?.with("--query.replica-label=replica");
+    world.querier = alone
+        .with(&format!("--objstore.config={}", world.bucket.document))
+        .start()?;
+    world.settle(in_bucket)?;
+    world.check("from the bucket alone", in_bucket)?;
+    assert_eq!(world.ask_by_replica(in_bucket)?, by_replica);
     Ok(())
 }
 
@@ -151,7 +162,7 @@ impl World {
             querier,
             pair,
             _exporter: exporter,
-            _bucket: bucket,
+            bucket,
         })
     }
 
@@ -220,6 +231,28 @@ impl World {
         }
         println!("{story}: {} questions agree", questions.len());
         Ok(questions.len())
+    }
+
+    /// Results of selectors on `replica`, each checked against the Prometheus that it selects.
+    fn ask_by_replica(&self, at: i64) -> anyhow::Result<Vec<Answer>> {
+        let mut results = Vec::new();
+        for (matcher, number) in [
+            ("replica=\"0\"", 0),
+            ("replica!=\"0\"", 1),
+            ("replica=~\"1|narthex.*\"", 1),
+        ] {
+            let query = |matcher: &str| format!("node_time_seconds{{{matcher}}}[10s]");
+            let (result, expected) = (
+                self.ask(&query(matcher), at)?,
+                self.pair[number].api().instant(&query(""), at)?,
+            );
+            ensure!(
+                !result.series.is_empty() && result == expected,
+                "{matcher}: {result:?} for {expected:?}"
+            );
+            results.push(result);
+        }
+        Ok(results)
     }
 
     /// An answer that may lack something is marked, and refused to who wants it whole.

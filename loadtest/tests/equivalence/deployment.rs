@@ -1,0 +1,113 @@
+//! Starts the processes of a read path, all with the same external labels and one bucket.
+
+use anyhow::{Context, ensure};
+use loadtest::{
+    http::Client,
+    process::{Launch, Server},
+};
+use std::{
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) struct Deployment(tempfile::TempDir);
+
+impl Deployment {
+    pub(crate) fn new() -> anyhow::Result<Self> {
+        Ok(Self(tempfile::tempdir()?))
+    }
+
+    pub(crate) fn dir(&self, name: &str) -> anyhow::Result<PathBuf> {
+        let dir = self.0.path().join(name);
+        std::fs::create_dir_all(&dir)?;
+        Ok(dir)
+    }
+
+    /// A process with its own data directory. An empty `role` is all-in-one.
+    pub(crate) fn process(&self, role: &str, number: usize) -> anyhow::Result<Launch> {
+        let mut launch = Launch::narthex(&self.dir(&format!("{role}{number}"))?)?.with("--tenant.default=main");
+        if !role.is_empty() {
+            launch.arguments.insert(0, role.to_owned());
+        }
+        if role != "store" {
+            launch = launch
+                .with("--query.replica-label=replica")
+                .with("--query.lookback-delta=1h");
+        }
+        if role != "query" {
+            let bucket = self.dir("bucket")?;
+            launch = launch.with(&format!(
+                "--objstore.config={{type: FILESYSTEM, config: {{directory: {bucket:?}}}}}"
+            ));
+        }
+        if matches!(role, "" | "receive") {
+            let labels = format!("--label=env=prod,replica=node{number},receive_replica={number}");
+            launch = launch.with(&labels).with("--web.enable-admin-api");
+        }
+        Ok(launch)
+    }
+
+    /// Three receivers with replication factor 3. `flags` gives further flags for each.
+    pub(crate) fn ring(&self, flags: impl Fn(usize) -> Vec<String>) -> anyhow::Result<Vec<Server>> {
+        let launches = (0..3)
+            .map(|number| self.process("receive", number))
+            .collect::<anyhow::Result<Vec<_>>>()?;
+        let join = format!(
+            "--cluster.join={}",
+            launches.iter().map(grpc).collect::<Vec<_>>().join(",")
+        );
+        let mut ring = Vec::new();
+        for (number, mut launch) in launches.into_iter().enumerate() {
+            launch.arguments.extend(flags(number));
+            ring.push(launch.with(&join).with("--cluster.replication-factor=3").spawn()?);
+        }
+        for server in &mut ring {
+            server.wait_ready(TIMEOUT)?;
+            eventually(|| {
+                let page = server.api().get("/ring")?.text();
+                ensure!(page.matches("ACTIVE").count() == 3, "{page}");
+                Ok(())
+            })?;
+        }
+        Ok(ring)
+    }
+
+    pub(crate) fn querier(&self, number: usize, endpoints: &[&Server]) -> anyhow::Result<Server> {
+        let add = |launch: Launch, server: &&Server| launch.with(&format!("--endpoint={}", grpc(server.launch())));
+        endpoints.iter().fold(self.process("query", number)?, add).start()
+    }
+}
+
+pub(crate) fn grpc(launch: &Launch) -> &str {
+    launch
+        .arguments
+        .iter()
+        .find_map(|argument| argument.strip_prefix("--grpc.address="))
+        .unwrap()
+}
+
+pub(crate) fn client(server: &Server, tenant: &str) -> Client {
+    let header = (tenant != "main").then(|| ("X-Scope-OrgID".to_owned(), tenant.to_owned()));
+    Client::new(&server.launch().url, header.as_slice(), TIMEOUT)
+}
+
+/// Cuts the heads of all tenants and uploads the blocks.
+pub(crate) fn cut(server: &Server) -> anyhow::Result<()> {
+    server
+        .api()
+        .call::<serde_json::Value>("/api/v1/admin/cut", &[])
+        .map(drop)
+}
+
+/// Retries `check` until it passes.
+pub(crate) fn eventually(check: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        match check() {
+            Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(100)),
+            result => return result.context("timed out"),
+        }
+    }
+}
