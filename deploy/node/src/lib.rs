@@ -3,6 +3,7 @@
 //! Parts become a process here: only this crate knows the receiver, the ingester and the querier at once, binds sockets,
 //! reads settings and touches the real clock, disk and network (see [`env`]).
 
+pub mod config;
 pub mod role;
 pub mod settings;
 pub mod env;
