@@ -112,7 +112,13 @@ pub async fn assemble(
     if let Some(path) = &settings.tenancy.limits_file {
         book.follow_file(path.clone(), &files)?;
     }
-    let security = between::security(settings.tenancy.grpc_config_file.as_ref(), &files)?;
+    let (security, authenticates) = between::open(role, settings, &files)?;
+    warn_if_exposed(
+        "gRPC",
+        addresses.grpc,
+        authenticates,
+        "require client certificates in --grpc.config.file",
+    );
     let mut build = Build {
         role,
         default_tenant: settings.tenancy.default_tenant()?,
@@ -147,6 +153,12 @@ pub async fn assemble(
         router = router.merge(build.querier(&local, &reading, membership.as_ref()));
     }
     build.finish(router, service, local, membership, receiver, ready)
+}
+
+fn warn_if_exposed(listener: &str, address: SocketAddr, authenticates: bool, remedy: &str) {
+    if !authenticates && !address.ip().to_canonical().is_loopback() {
+        tracing::warn!(%address, "the {listener} listener accepts requests from the network without authentication; {remedy}");
+    }
 }
 
 /// Adds what to do about a folder that belongs to another user, the usual first failure of containers with folders of their host.
@@ -359,7 +371,7 @@ impl Build<'_> {
     }
 
     fn finish(
-        self,
+        mut self,
         router: Router,
         service: StoreService,
         local: Local,
@@ -369,6 +381,14 @@ impl Build<'_> {
     ) -> anyhow::Result<Assembly> {
         let tenancy = &self.settings.tenancy;
         let web = tenancy::open_web(tenancy, &self.files)?;
+        let authenticates = web.access().protections.authenticates();
+        warn_if_exposed(
+            "HTTP",
+            self.addresses.http,
+            authenticates,
+            "add credentials to --web.config.file",
+        );
+        web.register_metrics(&mut self.registry);
         self.metrics.complete(self.registry);
         let admin = Arc::new(Admin {
             role: self.role,

@@ -27,7 +27,10 @@ fn filter(text: &str) -> anyhow::Result<EnvFilter> {
             bail!("{word:?} is no log level (--log.level): error, warn, info, debug, trace, or off");
         }
     }
-    EnvFilter::try_new(format!("{QUIET},{text}")).with_context(|| format!("{text:?} is no log filter (--log.level)"))
+    // The audit log stays on at the levels warn and error.
+    let audit = if text.trim() == "off" { "off" } else { "info" };
+    EnvFilter::try_new(format!("{QUIET},audit={audit},{text}"))
+        .with_context(|| format!("{text:?} is no log filter (--log.level)"))
 }
 
 /// Sends log lines to standard error, as the settings say.
@@ -68,7 +71,7 @@ pub fn welcome(role: Role, settings: &Settings, address: SocketAddr, web: &Web, 
         .lines()
         .map(|line| format!("      {line}\n"))
         .collect::<String>();
-    let reach = if settings.tenancy.web_config_file.is_some() {
+    let reach = if web.access().protections.authenticates() {
         "as the web configuration file says"
     } else if address.ip().is_loopback() {
         "loopback only, no authentication; --http.address opens it to others"

@@ -14,11 +14,15 @@
 //! ```
 
 use crate::{
-    tls::{ClientTls, ServerTls, read_all},
+    config,
+    role::Role,
+    settings::Settings,
+    tls::{ClientTls, Protections, ServerTls, read_all},
     watch::{self, SettingsFiles},
 };
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use model::env::Env;
+use parking_lot::Mutex;
 use proto::grpc::security::{ClientKeys, Keys, Security};
 use serde::Deserialize;
 use std::{
@@ -35,69 +39,87 @@ struct File {
 
 /// How nodes speak to each other, as the file says; in the clear without one.
 pub fn security(path: Option<&PathBuf>, files: &SettingsFiles) -> anyhow::Result<Security> {
+    path.map_or_else(|| Ok(Security::default()), |path| Ok(follow(path.clone(), files)?.0))
+}
+
+/// The gRPC security of a process, and whether its listener authenticates callers.
+pub(crate) fn open(role: Role, settings: &Settings, files: &SettingsFiles) -> anyhow::Result<(Security, bool)> {
+    if let Some(path) = &settings.tenancy.grpc_config_file {
+        return follow(path.clone(), files);
+    }
     let security = Security::default();
-    let Some(path) = path.cloned() else {
-        return Ok(security);
-    };
+    // With other endpoints the flags are meant for those, and the ring may be in plain text.
+    if role == Role::Query
+        && settings.endpoint_tls
+        && settings.endpoints.is_empty()
+        && settings.endpoint_files.is_empty()
+    {
+        let mut tls = ClientTls::from_files(
+            settings.endpoint_tls_ca.clone(),
+            settings.endpoint_tls_cert.clone(),
+            settings.endpoint_tls_key.clone(),
+        );
+        tls.server_name.clone_from(&settings.endpoint_tls_server_name);
+        let client = Some(client_keys(tls, Path::new(""), &files.env).context("--endpoint.tls")?);
+        security.set(Keys { server: None, client });
+    }
+    Ok((security, false))
+}
+
+fn follow(path: PathBuf, files: &SettingsFiles) -> anyhow::Result<(Security, bool)> {
+    let (security, protections) = (Security::default(), Arc::<Mutex<Protections>>::default());
+    let current = protections.clone();
     let (told, world, file) = (security.clone(), files.env.clone(), path.clone());
     let read = move |env: &Env| {
         let text = watch::read(env, &file)?;
-        let parsed = parse(&text).with_context(|| file.display().to_string())?;
+        let parsed: File = config::parse(&text).with_context(|| file.display().to_string())?;
         let server = parsed.tls_server_config.iter().flat_map(ServerTls::files);
         let named = server.chain(parsed.tls_config.iter().flat_map(ClientTls::files));
         read_all(env, text, &file, named.collect())
     };
     let apply = move |_: &str| {
         let text = watch::read(&world, &path)?;
-        told.set(keys(&text, &path, &world).with_context(|| path.display().to_string())?);
+        let (keys, new) = keys(&text, &path, &world).with_context(|| path.display().to_string())?;
+        new.ensure_keeps(*current.lock())?;
+        *current.lock() = new;
+        told.set(keys);
         Ok(())
     };
     files.follow("TLS between nodes", read, apply)?;
-    Ok(security)
+    let authenticates = protections.lock().authenticates();
+    Ok((security, authenticates))
 }
 
-fn parse(text: &str) -> anyhow::Result<File> {
-    if text.trim().is_empty() {
-        return Ok(File::default());
-    }
-    serde_saphyr::from_str(text).context("parse YAML")
-}
-
-fn keys(text: &str, path: &Path, env: &Env) -> anyhow::Result<Keys> {
-    let File {
-        tls_server_config: server,
-        tls_config: client,
-    } = parse(text)?;
-    let client = match (client, &server) {
-        (Some(client), _) => Some(client),
-        (None, Some(server)) => Some(as_client(server)?),
-        (None, None) => None,
+fn keys(text: &str, path: &Path, env: &Env) -> anyhow::Result<(Keys, Protections)> {
+    let file: File = config::parse(text)?;
+    let server = file.tls_server_config.and_then(ServerTls::if_configured);
+    let client = match (file.tls_config, &server) {
+        (None, Some(server)) => Some(
+            server
+                .as_client()
+                .context("tls_config is missing: its ca_file verifies other nodes")?,
+        ),
+        (client, _) => client,
     };
-    let server = server.map(|server| server.config(path, env).context("tls_server_config"));
-    let client = client.map(|client| {
-        let config = client.config(path, env).context("tls_config")?;
-        anyhow::Ok(ClientKeys {
-            config: Arc::new(config),
-            server_name: client.server_name,
-        })
-    });
-    Ok(Keys {
-        server: server.transpose()?.map(Arc::new),
-        client: client.transpose()?,
-    })
+    let protections = Protections {
+        outgoing_tls: client.is_some(),
+        ..server.as_ref().map(ServerTls::protections).unwrap_or_default()
+    };
+    let server = server
+        .map(|server| server.config(path, env).map(Arc::new))
+        .transpose()
+        .context("tls_server_config")?;
+    let client = client
+        .map(|client| client_keys(client, path, env))
+        .transpose()
+        .context("tls_config")?;
+    Ok((Keys { server, client }, protections))
 }
 
-/// A node dials as it listens: the same certificate, the same authority.
-fn as_client(server: &ServerTls) -> anyhow::Result<ClientTls> {
-    ensure!(
-        server.client_ca_file.is_some(),
-        "tls_config is missing: it says whom this node trusts when it dials others (ca_file)"
-    );
-    Ok(ClientTls {
-        ca_file: server.client_ca_file.clone().unwrap_or_default(),
-        cert_file: Some(server.cert_file.clone()),
-        key_file: Some(server.key_file.clone()),
-        ..ClientTls::default()
+fn client_keys(tls: ClientTls, path: &Path, env: &Env) -> anyhow::Result<ClientKeys> {
+    Ok(ClientKeys {
+        config: Arc::new(tls.config(path, env)?),
+        server_name: tls.server_name.filter(|name| !name.is_empty()),
     })
 }
 
@@ -127,7 +149,7 @@ mod tests {
             };
             assert!(error.contains(phrase), "{text}: {error}");
         }
-        let open = keys("", Path::new("grpc.yml"), &env).unwrap();
+        let (open, _) = keys("", Path::new("grpc.yml"), &env).unwrap();
         assert!(open.server.is_none() && open.client.is_none());
     }
 }

@@ -2,9 +2,9 @@
 
 use crate::{
     request_line::{Escaping, without_empty_parts},
-    web::{PeerCertificate, Web},
+    web::{PeerCertificate, Web, is_cross_site},
 };
-use axum::{Router, body::Body, http::Request, response::Response};
+use axum::{Router, body::Body, extract::ConnectInfo, http::Request, response::Response};
 use futures::{FutureExt as _, future::BoxFuture};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
@@ -18,7 +18,7 @@ use model::env::Env;
 use proto::grpc::{Routes, security::Security};
 use querier::http::WholeQuery;
 use receiver::Receiver;
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
@@ -55,10 +55,15 @@ pub struct Front {
 }
 
 impl Front {
-    fn answer(&self, request: Request<Body>) -> BoxFuture<'static, Response> {
-        if let Some(receiver) = self.writes.as_ref().filter(|_| receiver::http::is_write(&request)) {
+    fn answer(&self, mut request: Request<Body>, peer: SocketAddr) -> BoxFuture<'static, Response> {
+        if let Some(receiver) = self
+            .writes
+            .as_ref()
+            .filter(|_| receiver::http::is_write(&request) && !is_cross_site(&request))
+        {
             return Box::pin(receiver::http::take(Arc::clone(receiver), request));
         }
+        request.extensions_mut().insert(ConnectInfo(peer));
         let answer = self.router.clone().oneshot(request);
         Box::pin(answer.map(|answer| answer.unwrap_or_else(|never| match never {})))
     }
@@ -77,8 +82,8 @@ pub async fn serve(listener: TcpListener, front: Front, web: Arc<Web>, env: Env,
             accepted = listener.accept() => accepted,
             () = stop.cancelled() => break,
         };
-        let stream = match accepted {
-            Ok((stream, _)) => stream,
+        let (stream, peer) = match accepted {
+            Ok(accepted) => accepted,
             Err(error) => {
                 // Out of descriptors, most likely: waiting lets connections end.
                 tracing::warn!(%error, "accept failed");
@@ -92,8 +97,8 @@ pub async fn serve(listener: TcpListener, front: Front, web: Arc<Web>, env: Env,
             "connection",
             Box::pin(async move {
                 match &access.tls {
-                    None => speak(stream, front, None, watcher).await,
-                    Some(tls) => speak_tls(TlsAcceptor::from(Arc::clone(tls)), stream, front, watcher).await,
+                    None => speak(stream, peer, front, None, watcher).await,
+                    Some(tls) => speak_tls(TlsAcceptor::from(Arc::clone(tls)), stream, peer, front, watcher).await,
                 }
                 drop(place);
             }),
@@ -106,12 +111,12 @@ pub async fn serve(listener: TcpListener, front: Front, web: Arc<Web>, env: Env,
 }
 
 /// Serves one connection over TLS.
-async fn speak_tls(acceptor: TlsAcceptor, stream: TcpStream, front: Front, watcher: Watcher) {
+async fn speak_tls(acceptor: TlsAcceptor, stream: TcpStream, peer: SocketAddr, front: Front, watcher: Watcher) {
     match timeout(HEADER_TIME_MAX, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => {
             let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
             let certificate = shown.map(|shown| PeerCertificate(shown.as_ref().into()));
-            speak(stream, front, certificate, watcher).await;
+            speak(stream, peer, front, certificate, watcher).await;
         }
         Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
         Err(_) => tracing::debug!("TLS handshake took too long"),
@@ -119,7 +124,7 @@ async fn speak_tls(acceptor: TlsAcceptor, stream: TcpStream, front: Front, watch
 }
 
 /// Serves one connection to its end.
-async fn speak<S>(stream: S, front: Front, certificate: Option<PeerCertificate>, watcher: Watcher)
+async fn speak<S>(stream: S, peer: SocketAddr, front: Front, certificate: Option<PeerCertificate>, watcher: Watcher)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -147,7 +152,7 @@ where
             *request.uri_mut() = uri;
         }
         let request = request.map(|body| Body::new(TimeoutBody::new(BODY_SILENCE_MAX, body)));
-        front.answer(request).map(Ok::<_, Infallible>)
+        front.answer(request, peer).map(Ok::<_, Infallible>)
     });
     let connection = builder.serve_connection(TokioIo::new(stream), service).into_owned();
     if let Err(error) = watcher.watch(connection).await {

@@ -3,7 +3,7 @@
 use crate::{
     settings::TenancySettings,
     watch::{self, SettingsFiles},
-    web::{Field, Guard, Tenancy, Web, refuse_other_sites},
+    web::{Field, Guard, Tenancy, Web, strip_path_tenant},
 };
 use anyhow::{Context, ensure};
 use axum::{Router, extract::Request, middleware};
@@ -14,6 +14,7 @@ use receiver::{
     shape::Shaping,
 };
 use std::sync::Arc;
+use tower::util::MapRequest;
 
 /// TLS and users as the settings say, followed while the process runs.
 pub fn open_web(settings: &TenancySettings, files: &SettingsFiles) -> anyhow::Result<Arc<Web>> {
@@ -32,12 +33,8 @@ pub fn is_open(settings: &TenancySettings) -> bool {
         && settings.certificate_field.is_none()
 }
 
-/// The routes behind a guard; without one for tenants where the settings ask for nothing that needs it.
+/// Puts access control before the routes, and serves them below `/t/TENANT` too.
 pub fn guard(router: Router, settings: &TenancySettings, web: &Arc<Web>, env: &Env) -> anyhow::Result<Router> {
-    let router = router.layer(middleware::from_fn(refuse_other_sites));
-    if is_open(settings) {
-        return Ok(router);
-    }
     let headers = settings.headers.iter().map(|name| {
         let header = name.parse();
         header.with_context(|| format!("--tenant.header {name:?} is no name of a header"))
@@ -54,7 +51,8 @@ pub fn guard(router: Router, settings: &TenancySettings, web: &Arc<Web>, env: &E
         spawn: Arc::clone(&env.spawn),
     });
     let stand = move |request: Request, next: middleware::Next| Guard::stand(Arc::clone(&guard), request, next);
-    Ok(router.layer(middleware::from_fn(stand)))
+    let guarded: Router = router.layer(middleware::from_fn(stand)).with_state(());
+    Ok(Router::new().fallback_service(MapRequest::new(guarded, strip_path_tenant)))
 }
 
 /// Tells the receiver what becomes of series, now and when the file with the rules changes.

@@ -1,19 +1,27 @@
-//! Who may speak to the HTTP listener, and for which tenant: TLS, credentials, and the one tenant that a request names.
+//! Access control for the HTTP listener: TLS, authentication, roles and the tenant of a request.
 //!
-//! [`config`] reads the file that Prometheus's programs know as web configuration, [`users`] checks passwords, [`certificate`] reads names
-//! out of certificates. [`guard`] stands before all routes: behind it a request names its tenant in one header, and those behind need not
-//! know by which carrier it came.
+//! [`Web`] follows the web configuration file. [`Guard`] runs before every route and checks the caller's credentials
+//! against the permission in [`ROUTES`].
 
-mod certificate;
-mod config;
-mod guard;
-mod pages;
+mod routes;
+mod denial;
+mod grant;
 mod users;
+mod credentials;
+mod rate_limit;
+mod config;
+mod tenant;
+mod cross_site;
+mod audit;
+mod guard;
 
-pub use certificate::Field;
+pub use crate::tls::certificate::Field;
 pub use config::{Access, Web};
-pub use guard::{Guard, Tenancy};
-pub use pages::refuse_other_sites;
+pub use cross_site::refuse_other_sites;
+pub use guard::Guard;
+pub use routes::{Permission, ROUTES};
+pub use tenant::Tenancy;
+pub(crate) use {cross_site::is_cross_site, tenant::strip_path_tenant};
 
 /// The certificate that a client showed and that was verified, as DER. An extension of its requests.
 #[derive(Debug, Clone)]

@@ -49,7 +49,7 @@ const HANDSHAKES_MAX: usize = 1024;
 const HANDSHAKE: u8 = 0x16;
 
 /// What a caller is told that does not speak TLS to a node that does.
-const SPEAK_TLS: &str = "this port speaks TLS: give the calling process --grpc.config.file with a tls_config (a querier, --endpoint.tls with --endpoint.tls-ca, and --endpoint.tls-cert and --endpoint.tls-key where certificates are asked for)";
+const SPEAK_TLS: &str = "this port speaks TLS: give the calling process --grpc.config.file with a tls_config (for an --endpoint, --endpoint.tls with --endpoint.tls-ca, and --endpoint.tls-cert and --endpoint.tls-key where certificates are asked for)";
 
 /// Keys for both ends.
 #[derive(Clone, Default)]

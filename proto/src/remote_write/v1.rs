@@ -230,6 +230,7 @@ pub(crate) fn sample<const HAS_START: bool>(bytes: &[u8]) -> Result<FloatSample,
     any_sample::<HAS_START>(bytes)
 }
 
+#[inline(never)]
 fn any_sample<const HAS_START: bool>(bytes: &[u8]) -> Result<FloatSample, Fault> {
     let mut sample = FloatSample {
         at: 0,

@@ -2,7 +2,7 @@
 
 use super::{Membership, bucket::Shared};
 use axum::{
-    Json, Router,
+    Extension, Json, Router,
     extract::{Path, State},
     http::StatusCode,
     response::{IntoResponse, Response},
@@ -15,6 +15,7 @@ use cluster::{
     member::{self, Member, MemberId},
 };
 use model::time::Timestamp;
+use receiver::http::BoundTenant;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{collections::HashMap, fmt::Write, sync::Arc};
@@ -41,8 +42,13 @@ struct Wish {
     limits: Option<Limits>,
 }
 
-async fn show(State(membership): State<Arc<Membership>>) -> Json<Value> {
-    Json(shown(&membership).await)
+async fn show(State(membership): State<Arc<Membership>>, bound: Option<Extension<BoundTenant>>) -> Json<Value> {
+    let mut shown = shown(&membership).await;
+    // Per-tenant limits would reveal other tenants.
+    if let (Some(_), Some(fields)) = (bound, shown.as_object_mut()) {
+        fields.remove("tenants");
+    }
+    Json(shown)
 }
 
 async fn shown(membership: &Membership) -> Value {

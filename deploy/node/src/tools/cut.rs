@@ -1,6 +1,6 @@
 //! `narthex tools cut`: asks a running process to cut and ship its head now.
 
-use super::server::{client, server, shown};
+use super::server::{Credentials, server, shown};
 use crate::banner::say;
 use anyhow::{Context, bail};
 use clap::Args;
@@ -15,13 +15,21 @@ pub struct Cut {
     /// Where the process serves HTTP: HOST:PORT or a URL, with user:password@ before the host where it wants them. It must run with --web.enable-admin-api
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:10902", value_parser = server)]
     server: String,
+
+    #[command(flatten)]
+    credentials: Credentials,
 }
 
 impl Cut {
     /// Prints one line for each block.
     pub async fn run(self) -> anyhow::Result<ExitCode> {
         let url = format!("{}/api/v1/admin/cut", self.server);
-        let answer = client(CUT_TIME_MAX)?.post(&url).send().await;
+        let answer = self
+            .credentials
+            .client(&self.server, CUT_TIME_MAX)?
+            .post(&url)
+            .send()
+            .await;
         let url = shown(&url);
         let answer = answer.with_context(|| format!("POST {url}"))?;
         let status = answer.status();

@@ -1,6 +1,6 @@
 //! `narthex healthcheck`: for container images that hold no shell and no curl.
 
-use super::server::trusting_client;
+use super::server::Credentials;
 use crate::{banner::say, settings::listening};
 use anyhow::Context;
 use clap::Args;
@@ -24,15 +24,24 @@ pub struct Healthcheck {
     /// Longest time to wait for the answer, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 3.0)]
     timeout: f64,
+
+    #[command(flatten)]
+    credentials: Credentials,
 }
 
 impl Healthcheck {
     /// Success when the answer is 2xx.
     pub async fn run(self) -> anyhow::Result<ExitCode> {
         let wait = Duration::try_from_secs_f64(self.timeout).context("--timeout")?;
-        let client = trusting_client(wait)?;
+        let client = self.credentials.probe_client(wait)?;
         let answer = match &self.url {
             Some(url) => client.get(url).send().await,
+            None if self.credentials.uses_tls() => {
+                client
+                    .get(format!("https://{}", ready_place(self.http_address)))
+                    .send()
+                    .await
+            }
             None => {
                 let place = ready_place(self.http_address);
                 match client.get(format!("http://{place}")).send().await {

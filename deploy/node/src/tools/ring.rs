@@ -1,6 +1,6 @@
 //! `narthex tools ring`: shows and changes the ring of a running process over its HTTP API.
 
-use super::server::{client, server, shown};
+use super::server::{Credentials, server, shown};
 use crate::banner::say;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
@@ -24,6 +24,9 @@ pub struct Ring {
     /// Where any member of the ring serves HTTP: HOST:PORT or a URL, with user:password@ before the host where it wants them
     #[arg(long, global = true, value_name = "URL", default_value = "http://127.0.0.1:10902", value_parser = server)]
     server: String,
+
+    #[command(flatten)]
+    credentials: Credentials,
 }
 
 #[derive(Debug, Subcommand)]
@@ -77,7 +80,7 @@ impl Ring {
     /// Prints the ring as it is afterwards.
     pub async fn run(self) -> anyhow::Result<ExitCode> {
         let base = format!("{}/api/v1/cluster/ring", self.server);
-        let client = client(ANSWER_TIME_MAX)?;
+        let client = self.credentials.client(&self.server, ANSWER_TIME_MAX)?;
         let (change, wish) = match &self.verb {
             Verb::Show { json } => {
                 let shown = answer(client.get(&base), &base).await?;

@@ -1,8 +1,13 @@
 //! The process that a tool talks to: its address as people write it, and a client for it.
 
-use anyhow::Context;
-use reqwest::{Client, Url};
-use std::time::Duration;
+use crate::config::Secret;
+use anyhow::{Context, bail, ensure};
+use clap::Args;
+use reqwest::{
+    Certificate, Client, ClientBuilder, Identity, Url,
+    header::{AUTHORIZATION, HeaderValue},
+};
+use std::{path::PathBuf, time::Duration};
 
 /// Parses where a process serves HTTP: `HOST:PORT`, or a URL, which may have a user and a password before its host.
 pub(super) fn server(text: &str) -> Result<String, String> {
@@ -28,17 +33,85 @@ pub(super) fn shown(url: &str) -> String {
     parsed.into()
 }
 
-/// A client that gives up after `wait`.
-pub(super) fn client(wait: Duration) -> anyhow::Result<Client> {
-    let client = Client::builder().no_proxy().timeout(wait);
-    client.build().context("build an HTTP client")
+/// How a tool authenticates to the process, and verifies it.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Authentication")]
+pub(super) struct Credentials {
+    /// Bearer token; prefer the variable or --token-file, since other users can see a command line
+    #[arg(
+        long,
+        global = true,
+        env = "NARTHEX_TOKEN",
+        hide_env_values = true,
+        value_name = "TOKEN"
+    )]
+    token: Option<Secret>,
+
+    /// File that contains the bearer token
+    #[arg(long, global = true, env = "NARTHEX_TOKEN_FILE", value_name = "FILE")]
+    token_file: Option<PathBuf>,
+
+    /// PEM file with the authorities that sign the server's certificate
+    #[arg(long = "tls.ca", global = true, env = "NARTHEX_TLS_CA", value_name = "FILE")]
+    ca: Option<PathBuf>,
+
+    /// PEM file with the client certificate
+    #[arg(long = "tls.cert", global = true, env = "NARTHEX_TLS_CERT", value_name = "FILE")]
+    cert: Option<PathBuf>,
+
+    /// PEM file with the client certificate's private key
+    #[arg(long = "tls.key", global = true, env = "NARTHEX_TLS_KEY", value_name = "FILE")]
+    key: Option<PathBuf>,
 }
 
-/// The same for whoever tells nothing secret and believes nothing: it takes every certificate.
-pub(super) fn trusting_client(wait: Duration) -> anyhow::Result<Client> {
-    let client = Client::builder().no_proxy().timeout(wait);
-    let client = client.tls_danger_accept_invalid_certs(true).build();
-    client.context("build an HTTP client")
+impl Credentials {
+    pub(super) fn uses_tls(&self) -> bool {
+        self.ca.is_some() || self.cert.is_some()
+    }
+
+    /// A client for `url` that gives up after `timeout`.
+    pub(super) fn client(&self, url: &str, timeout: Duration) -> anyhow::Result<Client> {
+        ensure!(
+            url.starts_with("https:") || !self.uses_tls(),
+            "--tls.ca and --tls.cert need an https:// address"
+        );
+        self.builder(timeout)?.build().context("build an HTTP client")
+    }
+
+    /// A client for probes. It verifies the server only if it has an authority or sends a token.
+    pub(super) fn probe_client(&self, timeout: Duration) -> anyhow::Result<Client> {
+        let verifies = self.ca.is_some() || self.token.is_some() || self.token_file.is_some();
+        self.builder(timeout)?
+            .tls_danger_accept_invalid_certs(!verifies)
+            .build()
+            .context("build an HTTP client")
+    }
+
+    fn builder(&self, timeout: Duration) -> anyhow::Result<ClientBuilder> {
+        let read = |path: &PathBuf| std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
+        let mut builder = Client::builder().no_proxy().timeout(timeout);
+        let token = match (&self.token, &self.token_file) {
+            (Some(_), Some(_)) => bail!("give either --token or --token-file"),
+            (None, Some(path)) => Some(read(path)?.into()),
+            (token, None) => token.clone(),
+        };
+        if let Some(token) = token {
+            let mut value = HeaderValue::try_from(format!("Bearer {}", token.expose().trim())).context("the token")?;
+            value.set_sensitive(true);
+            builder = builder.default_headers([(AUTHORIZATION, value)].into_iter().collect());
+        }
+        if let Some(path) = &self.ca {
+            builder = builder.tls_certs_only(Certificate::from_pem_bundle(read(path)?.as_bytes()).context("--tls.ca")?);
+        }
+        Ok(match (&self.cert, &self.key) {
+            (None, None) => builder,
+            (Some(cert), Some(key)) => {
+                let identity = Identity::from_pem(format!("{}\n{}", read(cert)?, read(key)?).as_bytes());
+                builder.identity(identity.ok().context("--tls.cert or --tls.key has no valid PEM data")?)
+            }
+            _ => bail!("give --tls.cert and --tls.key together"),
+        })
+    }
 }
 
 #[cfg(test)]

@@ -1,19 +1,29 @@
-//! The web configuration file, in the words of Prometheus's programs: TLS of the listener and users with bcrypt hashes. `bearer_tokens`
-//! is ours.
+//! The web configuration file in Prometheus's format, extended by `bearer_tokens`, `client_certificates` and roles.
 //!
 //! Files that it names lie beside it unless their path is absolute. All of them are looked at again and again, so that certificates can be
 //! exchanged while the process runs.
 
-use super::users::{Users, sum};
+use super::{
+    credentials::{self, Certificate, Token, User},
+    denial::Reason,
+    rate_limit::{RateLimit, RateLimitConfig},
+    users::Users,
+};
 use crate::{
-    tls::{ServerTls, read_all},
+    config,
+    tls::{Protections, ServerTls, read_all},
     watch::{self, SettingsFiles},
 };
-use anyhow::{Context, bail, ensure};
-use model::{env::Env, tenant::Tenant};
+use anyhow::{Context, ensure};
+use axum::http::HeaderMap;
+use model::env::{Clock, Env};
 use parking_lot::RwLock;
+use prometheus_client::{
+    metrics::{counter::Counter, family::Family},
+    registry::Registry,
+};
 use rustls::ServerConfig;
-use serde::{Deserialize, de::IgnoredAny};
+use serde::Deserialize;
 use std::{
     collections::HashMap,
     path::{Path, PathBuf},
@@ -24,36 +34,56 @@ use std::{
 #[serde(deny_unknown_fields, default)]
 struct File {
     tls_server_config: Option<ServerTls>,
-    basic_auth_users: HashMap<String, String>,
+    http_server_config: HttpServer,
+    rate_limit: RateLimitConfig,
+    basic_auth_users: HashMap<String, User>,
     bearer_tokens: Vec<Token>,
-    /// Known to Prometheus's programs; nothing here heeds it.
-    http_server_config: Option<IgnoredAny>,
+    client_certificates: Vec<Certificate>,
 }
 
-/// A token, as it is or as the SHA-256 sum of it in hexadecimal digits.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Token {
-    tenant: String,
-    token: Option<String>,
-    token_sha256: Option<String>,
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct HttpServer {
+    http2: Option<bool>,
+    headers: HashMap<String, String>,
 }
 
-/// What the file says, ready for use.
+/// One version of the file, ready for use.
+#[derive(Default)]
 pub struct Access {
-    /// None when the listener speaks plain HTTP.
+    /// `None` when the listener serves plain HTTP.
     pub tls: Option<Arc<ServerConfig>>,
-    pub(super) users: Arc<Users>,
+    pub(crate) protections: Protections,
+    pub(super) users: Users,
+    /// Added to every response.
+    pub(super) headers: HeaderMap,
+    pub(super) rate_limit: Option<(RateLimit, Arc<dyn Clock>)>,
 }
 
-/// What is in force now.
-pub struct Web(RwLock<Arc<Access>>);
+/// The current web configuration.
+#[derive(Default)]
+pub struct Web {
+    current: RwLock<Arc<Access>>,
+    denied: Family<[(&'static str, &'static str); 1], Counter>,
+}
 
 impl Web {
     /// Without a file: plain HTTP for everybody.
     pub fn open() -> Arc<Self> {
-        let users = Arc::new(Users::new(HashMap::new(), HashMap::new()));
-        Arc::new(Self(RwLock::new(Arc::new(Access { tls: None, users }))))
+        Arc::default()
+    }
+
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        Reason::ALL.into_iter().for_each(|reason| drop(self.denied(reason)));
+        registry.register(
+            "narthex_http_requests_denied",
+            "HTTP requests refused by access control",
+            self.denied.clone(),
+        );
+    }
+
+    pub(super) fn denied(&self, reason: Reason) -> Counter {
+        self.denied.get_or_create_owned(&[("reason", reason.label())])
     }
 
     /// Follows a file and those that it names.
@@ -63,14 +93,19 @@ impl Web {
         let file = path.clone();
         let read = move |env: &Env| {
             let text = watch::read(env, &file)?;
-            let tls = parse(&text)?.tls_server_config;
+            let tls = config::parse::<File>(&text)
+                .with_context(|| file.display().to_string())?
+                .tls_server_config;
             let named = tls.iter().flat_map(ServerTls::files).collect();
             read_all(env, text, &file, named)
         };
         let apply = move |_: &str| {
             let text = watch::read(&world, &path)?;
             let access = access(&text, &path, &world).with_context(|| path.display().to_string())?;
-            *told.0.write() = Arc::new(access);
+            let previous = told.access();
+            access.protections.ensure_keeps(previous.protections)?;
+            access.users.ensure_keeps_restrictions(&previous.users)?;
+            *told.current.write() = Arc::new(access);
             Ok(())
         };
         files.follow("web configuration", read, apply)?;
@@ -79,62 +114,41 @@ impl Web {
 
     /// What is in force now.
     pub fn access(&self) -> Arc<Access> {
-        Arc::clone(&self.0.read())
+        Arc::clone(&self.current.read())
     }
-}
-
-fn parse(text: &str) -> anyhow::Result<File> {
-    if text.trim().is_empty() {
-        return Ok(File::default());
-    }
-    serde_saphyr::from_str(text).context("parse YAML")
 }
 
 fn access(text: &str, path: &Path, env: &Env) -> anyhow::Result<Access> {
-    let file = parse(text)?;
-    for (user, hash) in &file.basic_auth_users {
-        ensure!(
-            !user.is_empty() && !user.contains(':'),
-            "basic_auth_users: {user:?} is no user name"
-        );
-        let checked = hash.parse::<bcrypt::HashParts>();
-        checked.map_err(|_| anyhow::anyhow!("basic_auth_users: what is given for {user:?} is no bcrypt hash"))?;
-    }
-    let mut tokens = HashMap::new();
-    for token in &file.bearer_tokens {
-        let (sum, tenant) = token_of(token).context("bearer_tokens")?;
-        ensure!(
-            tokens.insert(sum, tenant).is_none(),
-            "bearer_tokens: a token is there twice"
-        );
-    }
-    if file.http_server_config.is_some() {
-        tracing::warn!(file = %path.display(), "http_server_config has no effect here: HTTP/2 is always spoken, and no headers are added");
-    }
-    let tls = file
-        .tls_server_config
-        .map(|tls| tls.config(path, env).context("tls_server_config"));
-    Ok(Access {
-        tls: tls.transpose()?.map(Arc::new),
-        users: Arc::new(Users::new(file.basic_auth_users, tokens)),
-    })
-}
-
-fn token_of(token: &Token) -> anyhow::Result<([u8; 32], Tenant)> {
-    let tenant = Tenant::new(&token.tenant)?;
-    let sum = match (&token.token, &token.token_sha256) {
-        (Some(token), None) if !token.is_empty() => sum(&[token.as_bytes()]),
-        (None, Some(digits)) => {
-            let byte = |index: usize| u8::from_str_radix(digits.get(2 * index..2 * index + 2)?, 16).ok();
-            let bytes: Option<Vec<u8>> = (0..32).map(byte).collect();
-            let sum = bytes
-                .filter(|_| digits.len() == 64)
-                .and_then(|bytes| bytes.try_into().ok());
-            sum.with_context(|| format!("token_sha256 of {tenant} is not 64 hexadecimal digits"))?
-        }
-        _ => bail!("{tenant}: give either token or token_sha256"),
+    let file: File = config::parse(text)?;
+    let certificate_roles = !file.client_certificates.is_empty();
+    let users = credentials::users(file.basic_auth_users, file.bearer_tokens, file.client_certificates)?;
+    let tls = file.tls_server_config.and_then(ServerTls::if_configured);
+    let protections = Protections {
+        requires_credentials: !users.is_empty(),
+        certificate_roles,
+        ..tls.as_ref().map(ServerTls::protections).unwrap_or_default()
     };
-    Ok((sum, tenant))
+    ensure!(
+        protections.verifies_certificates || !certificate_roles,
+        "client_certificates needs client_ca_file and client_auth_type in tls_server_config"
+    );
+    let mut tls = tls
+        .map(|tls| tls.config(path, env))
+        .transpose()
+        .context("tls_server_config")?;
+    match (&mut tls, file.http_server_config.http2) {
+        (Some(tls), Some(false)) => tls.alpn_protocols.retain(|protocol| protocol != b"h2"),
+        (None, Some(false)) => tracing::warn!("http_server_config.http2 has no effect without TLS"),
+        _ => {}
+    }
+    let rate_limit = RateLimit::new(file.rate_limit).context("rate_limit")?;
+    Ok(Access {
+        tls: tls.map(Arc::new),
+        protections,
+        users,
+        headers: HeaderMap::try_from(&file.http_server_config.headers).context("http_server_config.headers")?,
+        rate_limit: rate_limit.map(|limit| (limit, env.clock.clone())),
+    })
 }
 
 #[cfg(test)]
@@ -146,6 +160,16 @@ mod tests {
         let env = crate::env::real(tokio::runtime::Runtime::new().unwrap().handle().clone());
         for (text, phrase) in [
             ("basic_auth_users: {a: secret}", "no bcrypt hash"),
+            ("bearer_tokens: [{token: secret}]", "tenant"),
+            ("bearer_tokens: [{token: secret, tenant: a, roles: }]", "roles is empty"),
+            (
+                "bearer_tokens: [{token: secret, roles: [read], tenants: }]",
+                "tenants is empty",
+            ),
+            ("bearer_tokens: [{token: secret, roles: [raed]}]", "read"),
+            ("basic_auth_users: {a: {password_hash: secret, role: [read]}}", "roles"),
+            ("client_certificates: [{common_name: a}]", "client_ca_file"),
+            ("rate_limit: {interval: 1s}", "burst"),
             ("basic_auth_user: {}", "basic_auth_user"),
             ("bearer_tokens: [{tenant: a/b, token: x}]", "tenant"),
             ("bearer_tokens: [{tenant: a}]", "either token"),
@@ -166,6 +190,7 @@ mod tests {
         }
         for fine in [
             "",
+            "tls_server_config: {}",
             "http_server_config: {http2: true, headers: {X-Frame-Options: deny}}",
         ] {
             assert!(access(fine, Path::new("web.yml"), &env).unwrap().users.is_empty());

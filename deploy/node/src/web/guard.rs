@@ -1,236 +1,191 @@
-//! Stands before all routes: lets in who has credentials, and finds the one tenant that a request names.
+//! Runs before every route: authenticates the caller, checks the route's permission and resolves the tenant.
 //!
-//! A request can name its tenant by the client's certificate, a token, the user of basic authentication, a header, or the path, in this
-//! order; the first that is there names it. All that are there must name the same one, else the request is refused, so the order only
-//! says which of them a message mentions first. Behind the guard the tenant stands in one header, whichever way it came. The label of a
-//! series, if the operator wants that, goes before header and path, never before credentials (`receiver::shape`).
+//! If a request presents several credentials, each must allow it. Routes then find the tenant in one header.
 
 use super::{
-    PeerCertificate, Web,
-    certificate::{self, Field},
+    Access, Field, PeerCertificate, Web,
+    audit::Action,
+    cross_site,
+    denial::{Denial, Reason},
+    grant::{Grant, Tenants},
+    routes::Permission,
+    tenant::{self, PathTenant, Tenancy},
     users::Users,
 };
+use crate::{config::Secret, tls::certificate::Names};
 use axum::{
-    body::Body,
-    http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, header},
+    extract::{MatchedPath, Request},
+    http::{HeaderMap, HeaderValue, header},
     middleware::Next,
     response::{IntoResponse, Response},
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
-use model::{
-    env::Spawn,
-    tenant::{DEFAULT_TENANT, PLACEHOLDER_ORG_ID, TENANT_HEADERS, Tenant},
-};
+use model::{env::Spawn, tenant::TENANT_HEADERS};
 use receiver::http::BoundTenant;
 use std::sync::Arc;
 
-/// Answered without credentials: probes have none, and learn nothing.
-const OPEN_PATHS: [&str; 2] = ["/-/healthy", "/-/ready"];
-
-/// Paths below which a tenant matters.
-const TENANT_PATHS: [&str; 5] = ["/api/", "/t/", "/prometheus/", "/federate", "/graph"];
-
-/// How requests name their tenant.
-#[derive(Debug, Clone)]
-pub struct Tenancy {
-    /// Headers besides those that everybody knows.
-    pub headers: Vec<HeaderName>,
-    /// Of requests that name none.
-    pub default: Tenant,
-    /// Whether the user of basic authentication is one.
-    pub basic_auth: bool,
-    /// The field of the certificate that names it; every request must have one then.
-    pub certificate_field: Option<Field>,
-}
-
-/// The guard.
+/// The access control layer.
 pub struct Guard {
-    /// Users and TLS.
+    /// Credentials and TLS.
     pub web: Arc<Web>,
     /// How requests name their tenant.
     pub tenancy: Tenancy,
-    /// For work that takes long.
+    /// Runs password checks.
     pub spawn: Arc<dyn Spawn>,
 }
 
-/// A name for a tenant, and where it was found.
-struct Named {
-    carrier: String,
-    tenant: Tenant,
-    /// Whether it is proven.
-    bound: bool,
-}
-
-pub(super) fn refused(status: StatusCode, text: impl Into<String>) -> Response {
-    (status, text.into() + "\n").into_response()
-}
-
-fn bad(text: String) -> Response {
-    refused(StatusCode::BAD_REQUEST, text)
-}
-
-/// What the Authorization header holds.
+/// The content of the Authorization header.
 enum Credentials {
     None,
-    Basic { user: String, password: String },
-    Bearer(String),
+    Basic { user: String, password: Secret },
+    Bearer(Secret),
 }
 
 impl Guard {
     /// As a layer of the router.
-    pub async fn stand(guard: Arc<Self>, mut request: Request<Body>, next: Next) -> Response {
-        match guard.admit(&mut request).await {
-            Ok(()) => next.run(request).await,
-            Err(refusal) => *refusal,
-        }
+    pub async fn stand(guard: Arc<Self>, mut request: Request, next: Next) -> Response {
+        let (access, permission, mut grants) = (guard.web.access(), Permission::of(&request), Vec::new());
+        let admitted = guard.admit(&mut request, &access, permission, &mut grants).await;
+        let action = permission
+            .is_some_and(Permission::is_admin)
+            .then(|| Action::new(&request, &grants));
+        let mut response = match (admitted, action) {
+            (Ok(()), None) => next.run(request).await,
+            (Ok(()), Some(action)) => action.run(request, next).await,
+            (Err(denial), action) => {
+                guard.web.denied(denial.reason).inc();
+                let response = denial.into_response();
+                action.inspect(|action| action.log("denied", Some(response.status()), None));
+                response
+            }
+        };
+        response.headers_mut().extend(access.headers.clone());
+        response
     }
 
-    async fn admit(&self, request: &mut Request<Body>) -> Result<(), Box<Response>> {
-        let path = request.uri().path().to_owned();
-        if OPEN_PATHS.contains(&path.as_str()) {
+    /// Fills `grants` with the caller's verified credentials, even if the request is then denied.
+    async fn admit(
+        &self,
+        request: &mut Request,
+        access: &Access,
+        permission: Option<Permission>,
+        grants: &mut Vec<Grant>,
+    ) -> Result<(), Denial> {
+        if permission == Some(Permission::Public) {
             return Ok(());
         }
-        let users = Arc::clone(&self.web.access().users);
-        let credentials = credentials(request.headers());
-        let mut named = Vec::new();
-        if let Some(tenant) = self.authenticate(&users, &credentials).await? {
-            named.push(Named {
-                carrier: "the token".to_owned(),
-                tenant,
-                bound: true,
-            });
-        }
-        if !TENANT_PATHS.iter().any(|prefix| path.starts_with(prefix)) {
-            return Ok(());
-        }
-        self.by_user(&users, &credentials, &mut named)?;
-        self.by_certificate(request, &mut named)?;
-        self.by_headers(request.headers(), &mut named)?;
-        by_path(&path, &mut named)?;
-        let first = named.first();
-        if let Some(first) = first
-            && let Some(other) = named.iter().find(|other| other.tenant != first.tenant)
+        if access
+            .rate_limit
+            .as_ref()
+            .is_some_and(|(limit, clock)| !limit.allows(clock.monotonic()))
         {
-            return Err(Box::new(bad(format!(
-                "the request names two tenants: {} by {} and {} by {}",
-                first.tenant, first.carrier, other.tenant, other.carrier
-            ))));
+            let reason = if permission == Some(Permission::Write) {
+                Reason::WriteRateLimit
+            } else {
+                Reason::RateLimit
+            };
+            return Err(reason.because("too many requests (rate_limit in the web configuration file)"));
         }
-        let tenant = first.map_or(&self.tenancy.default, |first| &first.tenant);
-        let value = HeaderValue::from_str(tenant.as_str());
-        let value = value.map_err(|_| Box::new(bad(format!("{tenant} fits into no header"))))?;
-        for name in TENANT_HEADERS {
-            request.headers_mut().remove(name);
+        let credentials = credentials(request.headers());
+        let names = request
+            .extensions()
+            .get::<PeerCertificate>()
+            .map(|certificate| Names::of(&certificate.0));
+        let listed = names.as_ref().and_then(|names| access.users.certificate(names));
+        if !access.users.is_empty() && (listed.is_none() || !matches!(credentials, Credentials::None)) {
+            grants.push(self.header_grant(&access.users, &credentials).await?);
         }
-        request
-            .headers_mut()
-            .insert(HeaderName::from_static(TENANT_HEADERS[0]), value);
-        if named.iter().any(|named| named.bound) {
+        // Scrapers and operators need no tenant certificate for the pages outside the API.
+        let is_page = matches!(request.uri().path(), "/" | "/metrics" | "/ring");
+        grants.extend(self.certificate_grant(names.as_ref(), listed, is_page)?);
+        cross_site::check(request, permission)?;
+        match permission {
+            Some(permission) => grants.iter().try_for_each(|grant| grant.check_permission(permission))?,
+            // Without a matched path the response is 404.
+            None if grants.is_empty() || request.extensions().get::<MatchedPath>().is_none() => {}
+            None => return Err(Reason::UndeclaredRoute.because("this route declares no role")),
+        }
+        if grants.iter().any(Grant::is_tenant_bound) {
             request.extensions_mut().insert(BoundTenant);
         }
-        Ok(())
+        // Without credentials in the file, a proxy has checked the password or nobody has.
+        let unverified_user = match &credentials {
+            Credentials::Basic { user, .. } if access.users.is_empty() => Some(&**user),
+            _ => None,
+        };
+        match permission.is_none_or(Permission::concerns_one_tenant) {
+            true => self.resolve_tenant(request, grants, unverified_user),
+            false => Ok(()),
+        }
     }
 
-    /// Lets in who has credentials, where they are wanted; gives the tenant of a token.
-    async fn authenticate(&self, users: &Users, credentials: &Credentials) -> Result<Option<Tenant>, Box<Response>> {
-        if users.is_empty() {
-            return Ok(None);
-        }
-        let tenant = match credentials {
-            Credentials::Bearer(token) => users.bearer(token).map(Some),
-            Credentials::Basic { user, password } => users.is_right(user, password, &*self.spawn).await.then_some(None),
+    async fn header_grant(&self, users: &Users, credentials: &Credentials) -> Result<Grant, Denial> {
+        let grant = match credentials {
+            Credentials::Bearer(token) => users.bearer(token),
+            Credentials::Basic { user, password } => users.user(user, password, &*self.spawn).await,
             Credentials::None => None,
         };
-        tenant.ok_or_else(|| {
-            let mut refusal = refused(StatusCode::UNAUTHORIZED, "credentials are missing or wrong");
-            let wanted = HeaderValue::from_static("Basic realm=\"narthex\", charset=\"UTF-8\"");
-            refusal.headers_mut().insert(header::WWW_AUTHENTICATE, wanted);
-            Box::new(refusal)
-        })
+        let mut grant = grant
+            .cloned()
+            .ok_or_else(|| Reason::Credentials.because("credentials are missing or wrong"))?;
+        if let Credentials::Basic { user, .. } = credentials
+            && self.tenancy.basic_auth
+            && grant.tenants == Tenants::Unset
+        {
+            grant.tenants = Tenants::Only([tenant::parse("the user", user)?].into());
+        }
+        Ok(grant)
     }
 
-    fn by_user(&self, users: &Users, credentials: &Credentials, named: &mut Vec<Named>) -> Result<(), Box<Response>> {
-        let Credentials::Basic { user, .. } = credentials else {
+    /// The grant of a client certificate: its `listed` entry, limited to the tenant in `--tenant.certificate-field`.
+    fn certificate_grant(
+        &self,
+        names: Option<&Names>,
+        listed: Option<&Grant>,
+        tenant_is_optional: bool,
+    ) -> Result<Option<Grant>, Denial> {
+        let get = |field| names.and_then(|names| names.get(field));
+        let mut grant = listed.cloned().unwrap_or_else(|| Grant {
+            name: format!(
+                "certificate {}",
+                get(Field::CommonName).unwrap_or("without a common name")
+            ),
+            ..Grant::default()
+        });
+        match self
+            .tenancy
+            .certificate_field
+            .filter(|_| grant.tenants == Tenants::Unset)
+            .map(get)
+        {
+            Some(Some(id)) => grant.tenants = Tenants::Only([tenant::parse("the certificate", id)?].into()),
+            Some(None) if !tenant_is_optional => {
+                return Err(Reason::InvalidTenant.because("no client certificate has the field that names the tenant"));
+            }
+            _ => {}
+        }
+        Ok(names.map(|_| grant))
+    }
+
+    fn resolve_tenant(
+        &self,
+        request: &mut Request,
+        grants: &[Grant],
+        unverified_user: Option<&str>,
+    ) -> Result<(), Denial> {
+        if grants.is_empty() && self.tenancy.is_standard() && request.extensions().get::<PathTenant>().is_none() {
             return Ok(());
-        };
-        if self.tenancy.basic_auth {
-            // Without passwords here a proxy has checked it, or nobody: then it is worth as much as a header.
-            named.push(valid("the user", user, users.has_passwords())?);
         }
+        let requested = self.tenancy.requested(request, unverified_user)?;
+        let implied = grants.iter().find_map(Grant::only_tenant);
+        let tenant = requested.as_ref().or(implied).unwrap_or(&self.tenancy.default);
+        grants.iter().try_for_each(|grant| grant.check_tenant(tenant))?;
+        let value = HeaderValue::from_str(tenant.as_str()).expect("tenant ids are printable ASCII");
+        let [thanos, org] = TENANT_HEADERS;
+        request.headers_mut().remove(org);
+        request.headers_mut().insert(thanos, value);
         Ok(())
     }
-
-    fn by_certificate(&self, request: &Request<Body>, named: &mut Vec<Named>) -> Result<(), Box<Response>> {
-        let Some(field) = self.tenancy.certificate_field else {
-            return Ok(());
-        };
-        let shown = request.extensions().get::<PeerCertificate>();
-        let id = shown.and_then(|shown| certificate::subject(&shown.0, field));
-        let Some(id) = id else {
-            let text = "the client shows no certificate, or one without the field that names the tenant";
-            return Err(Box::new(bad(text.to_owned())));
-        };
-        named.insert(0, valid("the certificate", &id, true)?);
-        Ok(())
-    }
-
-    fn by_headers(&self, headers: &HeaderMap, named: &mut Vec<Named>) -> Result<(), Box<Response>> {
-        let known = TENANT_HEADERS.map(HeaderName::from_static);
-        // Thanos's query frontend fills in both headers when its client sent no tenant.
-        let [thanos, org] = &known;
-        let from_frontend = headers.contains_key(thanos) && headers.get(org).is_some_and(|id| id == PLACEHOLDER_ORG_ID);
-        let placeholders = [(thanos, DEFAULT_TENANT), (org, PLACEHOLDER_ORG_ID)];
-        for name in self.tenancy.headers.iter().chain(&known) {
-            for value in headers.get_all(name) {
-                let id = value.to_str().unwrap_or("not readable");
-                if from_frontend && placeholders.contains(&(name, id)) {
-                    continue;
-                }
-                named.push(valid(&format!("the header {name}"), id, false)?);
-            }
-        }
-        Ok(())
-    }
-}
-
-/// The tenant in the path, for senders that cannot set headers. The write path checks it as well; there it is decoded.
-fn by_path(path: &str, named: &mut Vec<Named>) -> Result<(), Box<Response>> {
-    let Some(rest) = path.strip_prefix("/t/") else {
-        return Ok(());
-    };
-    let id = rest.split('/').next().unwrap_or_default();
-    named.push(valid("the path", &decoded(id), false)?);
-    Ok(())
-}
-
-/// Undoes percent encoding.
-fn decoded(text: &str) -> String {
-    let bytes = text.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while let Some(byte) = bytes.get(at) {
-        let digits = text.get(at + 1..at + 3).filter(|_| *byte == b'%');
-        match digits.and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
-            Some(byte) => {
-                out.push(byte);
-                at += 3;
-            }
-            None => {
-                out.push(*byte);
-                at += 1;
-            }
-        }
-    }
-    String::from_utf8_lossy(&out).into_owned()
-}
-
-fn valid(carrier: &str, id: &str, bound: bool) -> Result<Named, Box<Response>> {
-    let tenant = Tenant::new(id).map_err(|error| Box::new(bad(format!("{carrier}: {error}"))))?;
-    Ok(Named {
-        carrier: carrier.to_owned(),
-        tenant,
-        bound,
-    })
 }
 
 fn credentials(headers: &HeaderMap) -> Credentials {
@@ -239,7 +194,7 @@ fn credentials(headers: &HeaderMap) -> Credentials {
         return Credentials::None;
     };
     if scheme.eq_ignore_ascii_case("bearer") {
-        return Credentials::Bearer(rest.trim().to_owned());
+        return Credentials::Bearer(rest.trim().into());
     }
     if !scheme.eq_ignore_ascii_case("basic") {
         return Credentials::None;
@@ -249,8 +204,45 @@ fn credentials(headers: &HeaderMap) -> Credentials {
     match text.as_deref().and_then(|text| text.split_once(':')) {
         Some((user, password)) => Credentials::Basic {
             user: user.to_owned(),
-            password: password.to_owned(),
+            password: password.into(),
         },
         None => Credentials::None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use axum::{Router, body::Body, middleware, routing::get};
+    use tower::ServiceExt as _;
+
+    #[tokio::test]
+    async fn an_undeclared_route_is_denied_to_an_unrestricted_credential() {
+        let guard = Arc::new(Guard {
+            web: Web::open(),
+            tenancy: Tenancy {
+                headers: Vec::new(),
+                default: Default::default(),
+                basic_auth: false,
+                certificate_field: None,
+            },
+            spawn: crate::env::real(tokio::runtime::Handle::current()).spawn,
+        });
+        let layer = middleware::from_fn(move |request, next| Guard::stand(guard.clone(), request, next));
+        let router = Router::new()
+            .route("/metrics", get(async || ""))
+            .route("/new", get(async || ""))
+            .layer(layer);
+        for (path, expected) in [("/metrics", 200), ("/new", 403), ("/missing", 404)] {
+            let request = Request::get(path)
+                .extension(PeerCertificate([].into()))
+                .body(Body::empty())
+                .unwrap();
+            assert_eq!(
+                router.clone().oneshot(request).await.unwrap().status(),
+                expected,
+                "{path}"
+            );
+        }
     }
 }

@@ -4,6 +4,8 @@
     reason = "a test that starts processes and waits for them"
 )]
 
+mod access;
+
 use model::sample::FloatSample;
 use proto::{
     compression::snappy,
@@ -45,9 +47,10 @@ fn client() -> reqwest::ClientBuilder {
 async fn start(data: &Path, flags: &[&str], scheme: &'static str, client: Client) -> Server {
     let (http, grpc) = (free_address(), free_address());
     let child = Command::new(env!("CARGO_BIN_EXE_narthex"))
+        .args(flags)
         .args(["--data.dir", data.join("data").to_str().unwrap()])
         .args(["--http.address", &http.to_string(), "--grpc.address", &grpc.to_string()])
-        .args(flags)
+        .stderr(std::fs::File::create(data.join("log")).unwrap())
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
@@ -63,7 +66,11 @@ async fn start(data: &Path, flags: &[&str], scheme: &'static str, client: Client
         if answer.is_ok_and(|answer| answer.status().is_success()) {
             return server;
         }
-        assert!(begun.elapsed() < Duration::from_secs(60), "not ready");
+        assert!(
+            begun.elapsed() < Duration::from_secs(60),
+            "not ready: {:?}",
+            std::fs::read_to_string(data.join("log"))
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -408,7 +415,11 @@ fn certificate(dir: &Path, name: &str, subject: &str) -> bool {
         }
     }
     let (key, request, certificate) = (format!("{name}.key"), format!("{name}.csr"), format!("{name}.pem"));
-    std::fs::write(dir.join("san"), "subjectAltName=DNS:localhost").unwrap();
+    std::fs::write(
+        dir.join("san"),
+        format!("subjectAltName=DNS:localhost,DNS:{name}.example"),
+    )
+    .unwrap();
     let sign = [
         "x509", "-req", "-in", &request, "-CA", "ca.pem", "-CAkey", "ca.key", "-days", "2", "-extfile", "san",
     ];

@@ -1,0 +1,77 @@
+//! The audit log: who requested which administrative action, and how it ended. Records have the log target `audit`.
+
+use super::grant::Grant;
+use axum::{
+    body::{Body, to_bytes},
+    extract::{ConnectInfo, Request},
+    http::StatusCode,
+    middleware::Next,
+    response::{IntoResponse, Response},
+};
+use model::tenant::TENANT_HEADERS;
+use std::net::SocketAddr;
+
+/// Size limit of an administrative request's body.
+const BODY_BYTES_MAX: usize = 16 << 20;
+
+/// Bytes of the URL and of the body that are logged.
+const LOGGED_BYTES_MAX: usize = 2048;
+
+pub(super) struct Action {
+    caller: String,
+    address: String,
+    tenant: String,
+    request: String,
+}
+
+fn excerpt(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(&bytes[..bytes.len().min(LOGGED_BYTES_MAX)]).into_owned()
+}
+
+impl Action {
+    pub(super) fn new(request: &Request, grants: &[Grant]) -> Self {
+        let names: Vec<&str> = grants.iter().map(|grant| &*grant.name).collect();
+        let address = request.extensions().get::<ConnectInfo<SocketAddr>>();
+        let tenant = TENANT_HEADERS.iter().find_map(|name| request.headers().get(*name));
+        let target = request.uri().path_and_query().map_or("", |target| target.as_str());
+        Self {
+            caller: if names.is_empty() {
+                "anonymous".to_owned()
+            } else {
+                names.join(", ")
+            },
+            address: address.map(|address| address.0.to_string()).unwrap_or_default(),
+            tenant: tenant.map(|id| excerpt(id.as_bytes())).unwrap_or_default(),
+            request: format!("{} {}", request.method(), excerpt(target.as_bytes())),
+        }
+    }
+
+    pub(super) fn log(&self, stage: &str, status: Option<StatusCode>, body: Option<&str>) {
+        let (
+            Self {
+                caller,
+                address,
+                tenant,
+                request,
+            },
+            status,
+        ) = (self, status.map(|status| status.as_u16()));
+        tracing::info!(target: "audit", caller, address, tenant, request, status, body, "audit: admin action {stage}");
+    }
+
+    /// Runs the action. Its start is logged too, because it can take effect after the client has disconnected.
+    pub(super) async fn run(self, request: Request, next: Next) -> Response {
+        let (parts, body) = request.into_parts();
+        let Ok(body) = to_bytes(body, BODY_BYTES_MAX).await else {
+            let text = format!("the request body is incomplete or exceeds {BODY_BYTES_MAX} bytes\n");
+            return (StatusCode::BAD_REQUEST, text).into_response();
+        };
+        self.log("started", None, None);
+        let parameters = excerpt(&body);
+        let response = next.run(Request::from_parts(parts, Body::from(body))).await;
+        // An accepted body holds only the action's parameters. A rejected one could be anything, even a secret.
+        let status = response.status();
+        self.log("finished", Some(status), status.is_success().then_some(&*parameters));
+        response
+    }
+}

@@ -1,0 +1,73 @@
+//! Why a request is refused before it reaches its route.
+
+use axum::{
+    http::{StatusCode, header},
+    response::{IntoResponse, Response},
+};
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Reason {
+    Credentials,
+    Role,
+    Tenant,
+    InvalidTenant,
+    UndeclaredRoute,
+    CrossSite,
+    RateLimit,
+    /// Senders drop samples on 429, so a limited write gets 503.
+    WriteRateLimit,
+}
+
+impl Reason {
+    pub(super) const ALL: [Self; 8] = [
+        Self::Credentials,
+        Self::Role,
+        Self::Tenant,
+        Self::InvalidTenant,
+        Self::UndeclaredRoute,
+        Self::CrossSite,
+        Self::RateLimit,
+        Self::WriteRateLimit,
+    ];
+
+    pub(super) fn because(self, text: impl Into<String>) -> Denial {
+        Denial {
+            reason: self,
+            text: text.into(),
+        }
+    }
+
+    /// The value of the metric label `reason`.
+    pub(super) fn label(self) -> &'static str {
+        match self {
+            Self::Credentials => "credentials",
+            Self::Role => "role",
+            Self::Tenant | Self::InvalidTenant => "tenant",
+            Self::UndeclaredRoute => "undeclared_route",
+            Self::CrossSite => "cross_site",
+            Self::RateLimit | Self::WriteRateLimit => "rate_limit",
+        }
+    }
+}
+
+pub(super) struct Denial {
+    pub(super) reason: Reason,
+    text: String,
+}
+
+impl IntoResponse for Denial {
+    fn into_response(self) -> Response {
+        let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"narthex\", charset=\"UTF-8\"")];
+        let retry = [(header::RETRY_AFTER, "1")];
+        let (status, headers) = match self.reason {
+            Reason::Credentials => (StatusCode::UNAUTHORIZED, Some(challenge)),
+            Reason::InvalidTenant => (StatusCode::BAD_REQUEST, None),
+            Reason::Role | Reason::Tenant | Reason::UndeclaredRoute | Reason::CrossSite => {
+                (StatusCode::FORBIDDEN, None)
+            }
+            Reason::RateLimit => (StatusCode::TOO_MANY_REQUESTS, Some(retry)),
+            Reason::WriteRateLimit => (StatusCode::SERVICE_UNAVAILABLE, Some(retry)),
+        };
+        (status, headers, self.text + "\n").into_response()
+    }
+}

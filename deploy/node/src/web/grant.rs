@@ -1,0 +1,91 @@
+//! What a credential may do: its roles and its tenants.
+
+use super::{
+    denial::{Denial, Reason},
+    routes::Permission,
+};
+use model::tenant::Tenant;
+use serde::Deserialize;
+use std::collections::BTreeSet;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Role {
+    Write,
+    Read,
+    Admin,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) enum Tenants {
+    /// Not configured: all, unless a flag derives the tenant from the user name or the certificate.
+    #[default]
+    Unset,
+    All,
+    Only(BTreeSet<Tenant>),
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Grant {
+    /// Identifies the credential in logs and errors. Never a secret.
+    pub(super) name: String,
+    /// `None` grants every role.
+    pub(super) roles: Option<Vec<Role>>,
+    pub(super) tenants: Tenants,
+}
+
+impl Grant {
+    pub(super) fn is_tenant_bound(&self) -> bool {
+        matches!(self.tenants, Tenants::Only(_))
+    }
+
+    pub(super) fn only_tenant(&self) -> Option<&Tenant> {
+        match &self.tenants {
+            Tenants::Only(tenants) if tenants.len() == 1 => tenants.first(),
+            _ => None,
+        }
+    }
+
+    pub(super) fn check_permission(&self, permission: Permission) -> Result<(), Denial> {
+        let (any_of, needed): (&[Role], _) = match permission {
+            Permission::Public | Permission::Authenticated => return Ok(()),
+            Permission::Write => (&[Role::Write], "write"),
+            Permission::Read => (&[Role::Read], "read"),
+            Permission::ReadCluster => (&[Role::Read, Role::Admin], "read or admin"),
+            Permission::AdminTenant | Permission::AdminCluster => (&[Role::Admin], "admin"),
+        };
+        let name = &self.name;
+        if self
+            .roles
+            .as_ref()
+            .is_some_and(|roles| !roles.iter().any(|role| any_of.contains(role)))
+        {
+            return Err(Reason::Role.because(format!("{name} lacks the role {needed}")));
+        }
+        if self.is_tenant_bound() && !permission.concerns_one_tenant() {
+            let text = format!("{name} is limited to its tenants; this route needs the role {needed} for all tenants");
+            return Err(Reason::Tenant.because(text));
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_tenant(&self, tenant: &Tenant) -> Result<(), Denial> {
+        if !matches!(&self.tenants, Tenants::Only(tenants) if !tenants.contains(tenant)) {
+            return Ok(());
+        }
+        let name = &self.name;
+        Err(match self.only_tenant().filter(|_| self.roles.is_none()) {
+            // A credential without roles names its tenant as a header does, and clients expect 400 for a conflict.
+            Some(own) => {
+                Reason::InvalidTenant.because(format!("the request names two tenants: {own} by {name} and {tenant}"))
+            }
+            None => Reason::Tenant.because(format!("{name} needs a header or path that names one of its tenants")),
+        })
+    }
+
+    /// The restricting key that `previous` had and this grant lacks, as in a file that was cut short.
+    pub(super) fn dropped_key(&self, previous: &Grant) -> Option<&'static str> {
+        let roles = (previous.roles.is_some() && self.roles.is_none()).then_some("roles");
+        roles.or((previous.is_tenant_bound() && self.tenants == Tenants::Unset).then_some("tenants"))
+    }
+}

@@ -1,0 +1,111 @@
+//! The permission that each HTTP route needs. With authentication on, a route that is not listed here is denied.
+
+use axum::extract::{MatchedPath, Request};
+
+/// What a caller needs for a route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Permission {
+    /// Nothing: probes have no credentials.
+    Public,
+    /// Any valid credential. The response says nothing about other tenants.
+    Authenticated,
+    /// The role `write` for the request's tenant.
+    Write,
+    /// The role `read` for the request's tenant.
+    Read,
+    /// The role `admin` for the request's tenant.
+    AdminTenant,
+    /// The role `read` or `admin` for all tenants.
+    ReadCluster,
+    /// The role `admin` for all tenants.
+    AdminCluster,
+}
+
+impl Permission {
+    pub(super) fn is_admin(self) -> bool {
+        matches!(self, Self::AdminTenant | Self::AdminCluster)
+    }
+
+    pub(super) fn concerns_one_tenant(self) -> bool {
+        matches!(self, Self::Write | Self::Read | Self::AdminTenant)
+    }
+
+    /// The permission of the route that a request was matched to.
+    pub(super) fn of(request: &Request) -> Option<Self> {
+        let route = request.extensions().get::<MatchedPath>()?.as_str();
+        let route = route.strip_prefix("/prometheus").unwrap_or(route);
+        let row = ROUTES.iter().find(|(_, routes)| routes.contains(&route));
+        row.map(|(permission, _)| *permission)
+    }
+}
+
+/// Every route, as the router names it. The prefixes `/prometheus` and `/t/TENANT` do not change the permission.
+pub const ROUTES: &[(Permission, &[&str])] = &[
+    (Permission::Write, &receiver::http::PATHS),
+    (Permission::Write, &receiver::http::TENANT_PATHS),
+    (Permission::Public, &["/-/healthy", "/-/ready"]),
+    (
+        Permission::Authenticated,
+        &[
+            "/",
+            "/ring",
+            "/api/v1/cluster/ring",
+            "/api/v1/features",
+            "/api/v1/openapi.yaml",
+            "/api/v1/status/buildinfo",
+        ],
+    ),
+    (
+        Permission::Read,
+        &[
+            "/api/v1/query",
+            "/api/v1/query_range",
+            "/api/v1/query_exemplars",
+            "/api/v1/format_query",
+            "/api/v1/parse_query",
+            "/api/v1/labels",
+            "/api/v1/label/{name}/values",
+            "/api/v1/series",
+            "/api/v1/metadata",
+            "/api/v1/search/metric_names",
+            "/api/v1/search/label_names",
+            "/api/v1/search/label_values",
+            "/api/v1/read",
+            "/federate",
+            "/api/v1/rules",
+            "/api/v1/alerts",
+            "/api/v1/alertmanagers",
+            "/api/v1/targets",
+            "/api/v1/targets/metadata",
+            "/api/v1/scrape_pools",
+            "/api/v1/notifications",
+            "/api/v1/notifications/live",
+            "/api/v1/status/runtimeinfo",
+            "/api/v1/status/tsdb",
+            "/api/v1/status/tsdb/blocks",
+            "/api/v1/status/walreplay",
+        ],
+    ),
+    (
+        Permission::AdminTenant,
+        &[
+            "/api/v1/admin/tsdb/delete_series",
+            "/api/v1/admin/tsdb/clean_tombstones",
+            "/api/v1/admin/tsdb/snapshot",
+        ],
+    ),
+    (
+        Permission::ReadCluster,
+        &[
+            "/metrics",
+            "/api/v1/status/self_metrics",
+            "/api/v1/status/flags",
+            "/api/v1/status/config",
+        ],
+    ),
+    (
+        Permission::AdminCluster,
+        &["/api/v1/admin/cut", "/api/v1/cluster/ring/{change}"],
+    ),
+];

@@ -1,0 +1,102 @@
+//! The tenant that a request names in its headers or its path.
+
+use super::{
+    Field,
+    denial::{Denial, Reason},
+};
+use axum::{extract::Request, http::HeaderName};
+use model::tenant::{DEFAULT_TENANT, PLACEHOLDER_ORG_ID, TENANT_HEADERS, Tenant};
+use percent_encoding::percent_decode_str;
+
+/// How requests name their tenant.
+#[derive(Debug, Clone)]
+pub struct Tenancy {
+    /// Headers in addition to the standard ones.
+    pub headers: Vec<HeaderName>,
+    /// The tenant of requests that name none.
+    pub default: Tenant,
+    /// Whether the user name of basic authentication is the tenant.
+    pub basic_auth: bool,
+    /// The field of the client certificate that names the tenant; requests for a tenant's data then need one.
+    pub certificate_field: Option<Field>,
+}
+
+/// The still percent-encoded `TENANT` of a `/t/TENANT` prefix that was removed from the path.
+#[derive(Clone)]
+pub(super) struct PathTenant(String);
+
+/// Removes a `/t/TENANT` prefix before routing, so that every route is served below it.
+pub(crate) fn strip_path_tenant(mut request: Request) -> Request {
+    let stripped = split_path(request.uri().path()).and_then(|(id, path)| {
+        let query = request
+            .uri()
+            .query()
+            .map(|query| format!("?{query}"))
+            .unwrap_or_default();
+        let mut parts = request.uri().clone().into_parts();
+        parts.path_and_query = Some(format!("/{path}{query}").parse().ok()?);
+        Some((PathTenant(id.to_owned()), parts.try_into().ok()?))
+    });
+    if let Some((tenant, uri)) = stripped {
+        request.extensions_mut().insert(tenant);
+        *request.uri_mut() = uri;
+    }
+    request
+}
+
+fn split_path(path: &str) -> Option<(&str, &str)> {
+    path.strip_prefix("/t/")?.split_once('/')
+}
+
+pub(super) fn parse(source: &str, id: &str) -> Result<Tenant, Denial> {
+    Tenant::new(id).map_err(|error| Reason::InvalidTenant.because(format!("{source}: {error}")))
+}
+
+impl Tenancy {
+    /// Whether the routes find the tenant of a request by themselves, from the standard headers.
+    pub(super) fn is_standard(&self) -> bool {
+        self.headers.is_empty()
+            && self.default.as_str() == DEFAULT_TENANT
+            && !self.basic_auth
+            && self.certificate_field.is_none()
+    }
+
+    /// The tenant that a request asks for. Headers, path and an `unverified_user` must agree.
+    pub(super) fn requested(&self, request: &Request, unverified_user: Option<&str>) -> Result<Option<Tenant>, Denial> {
+        let mut first: Option<(Tenant, String)> = None;
+        let mut note = |source: String, id: &str| {
+            let tenant = parse(&source, id)?;
+            let (known, by) = first.get_or_insert_with(|| (tenant.clone(), source.clone()));
+            match *known == tenant {
+                true => Ok(()),
+                false => Err(Reason::InvalidTenant.because(format!(
+                    "the request names two tenants: {known} by {by} and {tenant} by {source}"
+                ))),
+            }
+        };
+        if let Some(user) = unverified_user.filter(|_| self.basic_auth) {
+            note("the user".to_owned(), user)?;
+        }
+        let (headers, known) = (request.headers(), TENANT_HEADERS.map(HeaderName::from_static));
+        // Thanos's query frontend fills in both headers when its client sent no tenant.
+        let [thanos, org] = &known;
+        let from_frontend = headers.contains_key(thanos) && headers.get(org).is_some_and(|id| id == PLACEHOLDER_ORG_ID);
+        let placeholders = [(thanos, DEFAULT_TENANT), (org, PLACEHOLDER_ORG_ID)];
+        for name in self.headers.iter().chain(&known) {
+            for value in headers.get_all(name) {
+                let id = value.to_str().unwrap_or("not readable");
+                if !(from_frontend && placeholders.contains(&(name, id))) {
+                    note(format!("the header {name}"), id)?;
+                }
+            }
+        }
+        let stripped = request.extensions().get::<PathTenant>().map(|tenant| &*tenant.0);
+        for id in stripped
+            .into_iter()
+            .chain(split_path(request.uri().path()).map(|(id, _)| id))
+        {
+            note("the path".to_owned(), &percent_decode_str(id).decode_utf8_lossy())?;
+        }
+        Ok(first.map(|(tenant, _)| tenant))
+    }
+}
