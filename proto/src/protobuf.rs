@@ -5,6 +5,9 @@
 
 use std::fmt;
 
+/// The schemas in `interface/` as an encoded `FileDescriptorSet`.
+pub const SCHEMAS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/interface.bin"));
+
 /// Why bytes are no protobuf message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {

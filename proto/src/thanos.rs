@@ -10,6 +10,8 @@ mod convert;
 mod server;
 mod client;
 mod reflect;
+#[cfg(test)]
+mod conformance;
 
 pub use client::{ClientTls, EndpointInfo, SeriesStream, StoreClient};
 pub use reflect::add_reflection;

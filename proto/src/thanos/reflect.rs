@@ -3,11 +3,9 @@
 //! What is told is the compiled form of `interface/` beside this crate. What nodes of a ring say to each other is not told: it changes
 //! from version to version.
 
+use crate::protobuf::SCHEMAS;
 use tonic::service::Routes;
 use tonic_reflection::server::{Builder, Error};
-
-/// The interface descriptions, compiled.
-const INTERFACE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/interface.bin"));
 
 /// What every process speaks.
 const SERVICES: [&str; 5] = [
@@ -28,7 +26,7 @@ const TAKING: &str = "thanos.WriteableStore";
 pub fn add_reflection(routes: Routes, takes_writes: bool) -> Result<Routes, Error> {
     let told = || {
         let mut told = Builder::configure()
-            .register_encoded_file_descriptor_set(INTERFACE)
+            .register_encoded_file_descriptor_set(SCHEMAS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
         for service in SERVICES.into_iter().chain(takes_writes.then_some(TAKING)) {
             told = told.with_service_name(service);

@@ -1,5 +1,6 @@
 //! The receiver from outside, an idea in each module. They are one program, since each program is linked with everything that it uses.
 
+mod any_encoding;
 mod bad_input;
 #[path = "../common/mod.rs"]
 mod common;

@@ -27,7 +27,7 @@ fn assert_described(name: &str, bytes: &[u8]) {
 
 #[track_caller]
 fn read(name: &str, bytes: &[u8]) -> DynamicMessage {
-    let pool = DescriptorPool::decode(INTERFACE).unwrap();
+    let pool = DescriptorPool::decode(SCHEMAS).unwrap();
     let descriptor = pool.get_message_by_name(name).unwrap_or_else(|| panic!("no {name}"));
     let message = DynamicMessage::decode(descriptor, bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
     assert!(!bytes.is_empty(), "{name}: nothing to look at");
@@ -55,7 +55,7 @@ fn assert_value_known(place: &str, value: &Value) {
 #[test]
 fn every_service_that_is_told_is_described() {
     add_reflection(Routes::default(), true).unwrap();
-    let pool = DescriptorPool::decode(INTERFACE).unwrap();
+    let pool = DescriptorPool::decode(SCHEMAS).unwrap();
     for service in SERVICES.iter().skip(1).chain([&TAKING]) {
         let described = pool.get_service_by_name(service);
         assert!(

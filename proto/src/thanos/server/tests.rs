@@ -226,3 +226,40 @@ async fn the_deprecated_flag_disables_partial_responses() {
     let mut response = answer_series(service, Request::new(request)).await.unwrap();
     assert_eq!(response.next().await.unwrap().unwrap_err().code(), tonic::Code::Aborted);
 }
+
+#[tokio::test]
+async fn xor2_chunks_are_sent_only_on_request() {
+    fn chunks(encoding: u8) -> Vec<Chunk> {
+        vec![Chunk {
+            min_time: 0,
+            max_time: 0,
+            encoding,
+            data: Default::default(),
+        }]
+    }
+    struct Xor2;
+    impl Samples for Xor2 {
+        fn read(&self, _: TimeRange, _: &mut SampleBuffer) -> Result<(), SelectError> {
+            Ok(())
+        }
+        fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
+            Ok(chunks(4))
+        }
+    }
+    for (stored_chunks, encoding) in [(false, 1), (true, 4)] {
+        let request = wire::SeriesRequest {
+            stored_chunks,
+            ..wire::SeriesRequest::default()
+        };
+        let series = Series {
+            labels: Labels::empty(),
+            samples: Box::new(Xor2),
+        };
+        let set = Box::new(ReadySet::remade(vec![series], &NoSeries(Vec::new())));
+        let place = Places::new(1).enter().await.unwrap();
+        let frames = Frames::new(set, &request, None, false, place, Some(|_| chunks(1)));
+        let (frame, _) = step(frames).await.unwrap().unwrap();
+        let expected = crate::thanos::series::encode(&Labels::empty(), &chunks(encoding));
+        assert_eq!(frame.result, Some(SeriesResult::Series(expected)));
+    }
+}
