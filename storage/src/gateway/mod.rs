@@ -21,6 +21,7 @@ mod order;
 mod lanes;
 mod view;
 mod batch;
+mod freshness;
 mod state;
 mod streams;
 mod sync;
@@ -33,6 +34,7 @@ pub use sync::SyncReport;
 
 use crate::{block::BlockMeta, bucket::BucketError, metrics::GatewayMetrics};
 use cache::Cache;
+use freshness::Freshness;
 use headers::Headers;
 use memory::Memory;
 use model::{
@@ -72,6 +74,8 @@ struct Shared {
     metrics: GatewayMetrics,
     /// Replaced as a whole by each sync; queries keep the one they began with.
     state: RwLock<Arc<State>>,
+    /// How old `state` is.
+    freshness: Freshness,
     /// Held by the sync that runs.
     syncing: tokio::sync::Mutex<Ledger>,
     /// Ranged reads of the bucket.
@@ -112,6 +116,7 @@ impl Gateway {
                 metrics,
                 ha_labels: RwLock::default(),
                 state: RwLock::default(),
+                freshness: Freshness::default(),
                 syncing: tokio::sync::Mutex::default(),
                 reads,
                 memory,
@@ -135,6 +140,20 @@ impl Gateway {
     /// cannot be listed, what was known stays. Concurrent calls wait for each other.
     pub async fn sync(&self) -> Result<SyncReport, BucketError> {
         self.shared.sync().await
+    }
+
+    /// Declares that [`Self::sync`] is called every `interval`. From then on responses warn while listings are overdue.
+    pub fn expect_sync_every(&self, interval: std::time::Duration) {
+        let shared = &self.shared;
+        shared.freshness.expect_every(interval, shared.env.clock.monotonic());
+    }
+
+    /// Whether the bucket may hold blocks that [`Self::holds`] does not cover. A querier that skipped this gateway by
+    /// its labels or time range would then miss the warning.
+    pub fn may_hold_more(&self) -> bool {
+        let (shared, state) = (&self.shared, self.shared.state());
+        let is_stale = shared.freshness.warning(shared.env.clock.monotonic()).is_some();
+        is_stale || state.is_believed || state.is_unreached || !state.aside.is_empty()
     }
 
     /// Descriptions of the blocks that are served, by time.

@@ -109,8 +109,10 @@ impl TenantBlocks {
         limit: usize,
         gather: impl Fn(&RemoteBlock, &Index, &[Matcher], &mut BTreeSet<String>) -> Result<(), IndexError> + Send + Sync,
     ) -> Result<LabelList, SelectError> {
+        let stale = self.shared.freshness.check(&*self.shared.env.clock).await;
         let state = self.shared.state();
         let mut warnings = state.warnings(&self.tenant, range);
+        warnings.extend(stale);
         let mut found = BTreeSet::new();
         let blocks = state.overlapping(&self.tenant, range);
         let blocks = self.open(blocks, matchers, &mut warnings).await;
@@ -162,8 +164,10 @@ impl TenantBlocks {
 
     /// Finds the series and where their chunks are; they come by labels, with identities if there is a `key` to make them with.
     async fn find(&self, request: SelectRequest, key: Option<u64>) -> Result<RemoteSet, SelectError> {
+        let stale = self.shared.freshness.check(&*self.shared.env.clock).await;
         let state = self.shared.state();
         let mut warnings = state.warnings(&self.tenant, request.range);
+        warnings.extend(stale);
         let mut blocks = state.overlapping(&self.tenant, request.range);
         blocks.retain(|block| request.asks_block(&block.ulid().to_string()));
         let opened = self.open(blocks, &request.matchers, &mut warnings).await;

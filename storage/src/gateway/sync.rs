@@ -98,6 +98,7 @@ impl Shared {
                 return Ok(self.install(state, report, &BTreeSet::new()));
             }
         }
+        let started = self.env.clock.monotonic();
         let listed = list_blocks(&*self.bucket).await.inspect_err(|_| {
             self.metrics.sync_failures.inc();
             if !ledger.listed {
@@ -121,12 +122,14 @@ impl Shared {
         if complete.is_empty() && self.doubts_emptiness(&mut ledger) {
             let mut state = self.sort_out(&ledger, &BTreeMap::new());
             state.is_emptied = true;
+            self.freshness.listed(started, self.env.clock.monotonic());
             return Ok(self.install(state, report, &before));
         }
         ledger.emptied = None;
         let failures = self.describe(&mut ledger, complete).await;
         let state = self.sort_out(&ledger, &failures);
         self.install(state, report, &before);
+        self.freshness.listed(started, self.env.clock.monotonic());
         let state = self.prepare().await;
         let report = self.install(state, report, &before);
         self.clean_cache(&ledger);
@@ -360,6 +363,7 @@ impl Shared {
         }
         self.tell(&state, &report);
         *self.state.write() = Arc::new(state);
+        self.freshness.installed();
         report
     }
 

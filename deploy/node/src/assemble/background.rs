@@ -56,6 +56,7 @@ pub(super) fn follow_bucket(
     env: &Env,
     stop: CancellationToken,
 ) -> watch::Receiver<bool> {
+    gateway.expect_sync_every(interval);
     let (told, synced) = watch::channel(false);
     let clock = env.clock.clone();
     let follow = async move {

@@ -1,0 +1,88 @@
+//! Tracks the age of the last bucket listing. Judging by age, not by errors, also covers a listing that hangs.
+
+use futures::future::select;
+use model::env::Clock;
+use parking_lot::Mutex;
+use std::{pin::pin, time::Duration};
+use tokio::sync::watch;
+
+/// Sync periods that may pass without a listing before responses warn.
+const PERIODS_MAX: u32 = 3;
+
+/// Added to that limit, so that a short sync interval tolerates a busy machine.
+const GRACE: Duration = Duration::from_secs(5);
+
+/// How long after startup queries wait for the first sync.
+const STARTUP_WAIT: Duration = Duration::from_secs(2);
+
+/// The age of the block list. All times are monotonic.
+#[derive(Default)]
+pub(super) struct Freshness {
+    /// When periodic syncing started, and its interval. Without a schedule the list never goes stale.
+    schedule: Mutex<Option<(Duration, Duration)>>,
+    /// When the last successful listing ended, and how long it took.
+    listing: Mutex<Option<(Duration, Duration)>>,
+    has_state: watch::Sender<bool>,
+}
+
+impl Freshness {
+    pub(super) fn expect_every(&self, interval: Duration, now: Duration) {
+        *self.schedule.lock() = Some((now, interval));
+    }
+
+    /// Records a successful listing.
+    pub(super) fn listed(&self, started: Duration, now: Duration) {
+        *self.listing.lock() = Some((now, now.saturating_sub(started)));
+    }
+
+    /// Records that a sync installed a state. A state that did not come from a listing carries its own warning.
+    pub(super) fn installed(&self) {
+        self.has_state.send_replace(true);
+    }
+
+    /// Like [`Self::warning`], but first gives the initial sync a moment to finish.
+    pub(super) async fn check(&self, clock: &dyn Clock) -> Option<String> {
+        let (started, _) = (*self.schedule.lock())?;
+        if !*self.has_state.borrow() {
+            let timeout = clock.sleep((started + STARTUP_WAIT).saturating_sub(clock.monotonic()));
+            let mut has_state = self.has_state.subscribe();
+            let installed = async { has_state.wait_for(|has_state| *has_state).await.is_ok() };
+            select(pin!(installed), timeout).await;
+        }
+        self.warning(clock.monotonic())
+    }
+
+    /// Why the block list may be out of date, if it may.
+    pub(super) fn warning(&self, now: Duration) -> Option<String> {
+        let (_, interval) = (*self.schedule.lock())?;
+        if !*self.has_state.borrow() {
+            return Some("the first listing of the bucket has not finished; its blocks are missing".to_owned());
+        }
+        let (ended, took) = (*self.listing.lock())?;
+        let period = interval.saturating_add(took);
+        let limit = period.saturating_mul(PERIODS_MAX).saturating_add(GRACE);
+        (now.saturating_sub(ended) > limit).then(|| {
+            let seconds = limit.as_secs();
+            format!("the bucket has not been listed for over {seconds} s; blocks uploaded since may be missing")
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listing_goes_stale_after_three_periods() {
+        let at = Duration::from_secs;
+        let freshness = Freshness::default();
+        freshness.expect_every(at(60), at(0));
+        assert!(freshness.warning(at(1)).unwrap().contains("first listing"));
+        freshness.listed(at(0), at(10));
+        freshness.installed();
+        assert_eq!(freshness.warning(at(225)), None);
+        assert!(freshness.warning(at(226)).unwrap().contains("over 215 s"));
+        freshness.listed(at(300), at(300));
+        assert_eq!(freshness.warning(at(301)), None);
+    }
+}
