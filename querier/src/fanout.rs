@@ -131,6 +131,20 @@ struct Rules {
     silence: Option<Arc<Silence>>,
     /// Why answers are incomplete even when every source answers.
     lack: Arc<RwLock<Option<&'static str>>>,
+    gap_checks: Arc<RwLock<Vec<GapCheck>>>,
+}
+
+/// Returns the reasons why data in a time range may be missing from every source.
+type GapCheck = Box<dyn Fn(TimeRange) -> Vec<String> + Send + Sync>;
+
+impl Rules {
+    /// Why a response over `range` may be incomplete even if every source responds.
+    fn gaps(&self, range: TimeRange) -> Vec<String> {
+        let mut gaps = Vec::from_iter(self.lack.read().map(str::to_owned));
+        gaps.extend(self.gap_checks.read().iter().flat_map(|check| check(range)));
+        gaps.dedup();
+        gaps
+    }
 }
 
 impl Fanout {
@@ -171,6 +185,17 @@ impl Fanout {
         *self.rules.lack.write() = reason;
     }
 
+    /// Adds a check that runs for every read. Each reason it returns for the read's time range becomes a warning, or an
+    /// error under [`Policy::Strict`].
+    pub fn add_gap_check(&self, check: impl Fn(TimeRange) -> Vec<String> + Send + Sync + 'static) {
+        self.rules.gap_checks.write().push(Box::new(check));
+    }
+
+    /// Whether some data may be missing from every source.
+    pub fn has_gaps(&self) -> bool {
+        !self.rules.gaps(TimeRange::ALL).is_empty()
+    }
+
     /// Replaces the sources of this process; questions under way keep the old ones. `replicas_spare` says how many of the replicated
     /// sources may fail before the answer counts as incomplete.
     pub fn set_sources(&self, sources: Vec<Source>, replicas_spare: usize) {
@@ -204,7 +229,9 @@ impl SelectTenants for Fanout {
             let groups = self.groups.read();
             (groups.all.clone(), groups.near())
         };
-        if let ([lone], None) = (&*sources, *self.rules.lack.read()) {
+        if let [lone] = &*sources
+            && !self.has_gaps()
+        {
             return Arc::new(LoneSource::new(lone, tenant, self.rules.clone()));
         }
         let selects = sources.iter().map(|source| source.select.tenant(tenant)).collect();
@@ -266,17 +293,17 @@ impl TenantFanout {
         Ok(all)
     }
 
-    /// None yet, of a question that goes back to `oldest`; an error where an answer must be whole and cannot be.
-    fn failures(&self, oldest: Timestamp) -> Result<Failures, SelectError> {
-        let lack = *self.rules.lack.read();
-        match lack.filter(|_| self.rules.policy == Policy::Strict) {
+    /// None yet, of a read over `range`; an error where an answer must be whole and cannot be.
+    fn failures(&self, range: TimeRange) -> Result<Failures, SelectError> {
+        let gaps = self.rules.gaps(range);
+        match gaps.first().filter(|_| self.rules.policy == Policy::Strict) {
             Some(reason) => Err(SelectError::Unavailable(reason.to_owned())),
             None => Ok(Failures {
                 sources: self.sources.clone(),
                 rules: self.rules.clone(),
-                oldest,
+                oldest: range.min,
                 failed: Vec::new(),
-                lack,
+                gaps,
             }),
         }
     }
@@ -285,7 +312,7 @@ impl TenantFanout {
 impl Select for TenantFanout {
     fn select(&self, mut request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
         Box::pin(async move {
-            let mut failures = self.failures(request.range.min)?;
+            let mut failures = self.failures(request.range)?;
             let replicated = self.sources.iter().skip(1).any(|source| source.replicated);
             if !request.sorted && !replicated && !self.selects.is_empty() {
                 return self.select_unsorted(request, failures).await;
@@ -306,7 +333,7 @@ impl Select for TenantFanout {
         limit: usize,
     ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
         Box::pin(async move {
-            let mut failures = self.failures(range.min)?;
+            let mut failures = self.failures(range)?;
             let lists = self
                 .ask_all(&mut failures, |select| {
                     select.label_names(matchers.clone(), range, limit)
@@ -324,7 +351,7 @@ impl Select for TenantFanout {
         limit: usize,
     ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
         Box::pin(async move {
-            let mut failures = self.failures(range.min)?;
+            let mut failures = self.failures(range)?;
             let lists = self
                 .ask_all(&mut failures, |select| {
                     select.label_values(name.clone(), matchers.clone(), range, limit)
@@ -340,7 +367,7 @@ impl Select for TenantFanout {
         range: TimeRange,
     ) -> BoxFuture<'_, Result<Listed<ExemplarSeries>, SelectError>> {
         Box::pin(async move {
-            let mut failures = self.failures(range.min)?;
+            let mut failures = self.failures(range)?;
             let answers = self
                 .ask_all(&mut failures, |select| select.exemplars(selectors.clone(), range))
                 .await?;
@@ -350,7 +377,7 @@ impl Select for TenantFanout {
 
     fn metadata(&self, family: Option<String>) -> BoxFuture<'_, Result<Listed<Metadata>, SelectError>> {
         Box::pin(async move {
-            let mut failures = self.failures(Timestamp::MIN)?;
+            let mut failures = self.failures(TimeRange::ALL)?;
             let answers = self
                 .ask_all(&mut failures, |select| select.metadata(family.clone()))
                 .await?;
@@ -368,7 +395,7 @@ struct Failures {
     /// Indices and errors, in the order of failing.
     failed: Vec<(usize, SelectError)>,
     /// What else makes the answer incomplete.
-    lack: Option<&'static str>,
+    gaps: Vec<String>,
 }
 
 impl Failures {
@@ -413,7 +440,7 @@ impl OnFailure for Failures {
 
     fn warnings(&self) -> Vec<String> {
         if self.sources.is_empty() {
-            return vec![NOBODY_ASKED.to_owned()];
+            return [&[NOBODY_ASKED.to_owned()], &self.gaps[..]].concat();
         }
         let exhausted = self.replicas_exhausted();
         let missing = self
@@ -422,7 +449,7 @@ impl OnFailure for Failures {
             .filter(|(index, _)| exhausted || !self.sources[*index].replicated);
         let failed = missing.map(|(index, error)| format!("source {} failed: {error}", self.sources[*index].name));
         failed
-            .chain(self.lack.map(str::to_owned))
+            .chain(self.gaps.iter().cloned())
             .map(|text| format!("the result may be incomplete: {text}"))
             .collect()
     }

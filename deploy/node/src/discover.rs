@@ -1,7 +1,7 @@
 //! Finds the endpoints that the settings name, again and again: addresses as they stand, files, DNS.
 //!
-//! What cannot be looked up keeps its last answer, so a name server that is away for a while costs nothing. A name that never
-//! resolved stays in the list under its own name, so that the querier says it is missing.
+//! A file or name that cannot be read keeps its last result, and responses warn that endpoints may be missing. A name that
+//! never resolved stays in the list under its own name, so that the querier reports it as failed.
 
 use crate::settings::Settings;
 use anyhow::Context;
@@ -10,6 +10,7 @@ use hickory_resolver::{TokioResolver, proto::rr::RData};
 use model::env::{Env, Fs};
 use proto::thanos::ClientTls;
 use querier::{EndpointSet, EndpointSettings};
+use receiver::ring::thanos::glob::Glob;
 use serde::Deserialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,6 +22,12 @@ use tokio_util::sync::CancellationToken;
 
 /// Larger files of endpoints are refused.
 const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// Most files that one pattern may match.
+const FILES_MAX: usize = 1000;
+
+/// Consecutive failed lookups of a name after which responses warn.
+const LOOKUP_FAILURES_MAX: u32 = 3;
 
 /// Looks names up.
 pub trait Resolve: Send + Sync {
@@ -136,6 +143,10 @@ pub struct Discovery {
     /// What each name and each file gave last.
     names: BTreeMap<Spec, Vec<String>>,
     listed: BTreeMap<PathBuf, Vec<Spec>>,
+    /// Consecutive failed lookups of each name.
+    failures: BTreeMap<Spec, u32>,
+    /// Why the last round may have missed endpoints.
+    gaps: Vec<String>,
 }
 
 impl Discovery {
@@ -150,28 +161,28 @@ impl Discovery {
             dns,
             names: BTreeMap::new(),
             listed: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            gaps: Vec::new(),
         })
     }
 
     /// The addresses as they are now.
     pub async fn addresses(&mut self) -> BTreeSet<String> {
-        for path in &self.files {
-            match read_list(&*self.fs, path) {
-                Ok(specs) => drop(self.listed.insert(path.clone(), specs)),
-                Err(error) => {
-                    let file = path.display();
-                    tracing::warn!(%file, "endpoints stay as they were: {error:#}");
-                }
-            }
-        }
+        self.gaps.clear();
+        self.read_files();
         let listed = self.listed.values().flatten();
         let specs: BTreeSet<Spec> = self.fixed.iter().chain(listed).cloned().collect();
         self.names.retain(|spec, _| specs.contains(spec));
+        self.failures.retain(|spec, _| specs.contains(spec));
         let mut addresses = BTreeSet::new();
         for spec in specs {
             match self.look_up(&spec).await {
-                Ok(found) => drop(self.names.insert(spec.clone(), found)),
-                Err(error) => tracing::warn!(?spec, "look up endpoints: {error:#}"),
+                Ok(found) if !found.is_empty() => {
+                    self.failures.remove(&spec);
+                    self.names.insert(spec.clone(), found);
+                }
+                Ok(_) => self.lookup_failed(&spec, "no records"),
+                Err(error) => self.lookup_failed(&spec, &format!("{error:#}")),
             }
             match self.names.get(&spec) {
                 Some(found) => addresses.extend(found.iter().cloned()),
@@ -179,6 +190,40 @@ impl Discovery {
             }
         }
         addresses
+    }
+
+    fn lookup_failed(&mut self, spec: &Spec, error: &str) {
+        tracing::warn!(?spec, "look up endpoints: {error}");
+        let failures = self.failures.entry(spec.clone()).or_default();
+        *failures = failures.saturating_add(1);
+        if *failures >= LOOKUP_FAILURES_MAX || !self.names.contains_key(spec) {
+            let (Spec::Plain(name) | Spec::Addresses(name, _) | Spec::Services(name)) = spec;
+            self.gaps.push(format!("endpoint name {name:?} cannot be resolved"));
+        }
+    }
+
+    fn read_files(&mut self) {
+        let (mut paths, mut failed) = (BTreeSet::new(), Vec::new());
+        for pattern in &self.files {
+            match expand(&*self.fs, pattern) {
+                Ok(found) => paths.extend(found),
+                Err(error) => failed.push((pattern, error)),
+            }
+        }
+        if failed.is_empty() {
+            self.listed.retain(|path, _| paths.contains(path));
+        }
+        for path in &paths {
+            match read_list(&*self.fs, path) {
+                Ok(specs) => drop(self.listed.insert(path.clone(), specs)),
+                Err(error) => failed.push((path, error)),
+            }
+        }
+        for (path, error) in failed {
+            // The cause can quote the file, so it goes only to the log.
+            tracing::warn!(file = %path.display(), "endpoints stay as they were: {error:#}");
+            self.gaps.push(format!("endpoint file {path:?} cannot be read"));
+        }
     }
 
     async fn look_up(&self, spec: &Spec) -> anyhow::Result<Vec<String>> {
@@ -212,6 +257,27 @@ fn join(host: &str, port: u16) -> String {
     } else {
         format!("{host}:{port}")
     }
+}
+
+/// The files that `path` names. As in Prometheus, only its last component may be a pattern.
+fn expand(fs: &dyn Fs, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    if !name.contains(['*', '?', '[']) || fs.size(path).is_ok() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let glob = Glob::new(name).ok().context("the pattern is malformed")?;
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let entries = fs.list(dir.unwrap_or(Path::new(".")))?;
+    let matching = entries
+        .iter()
+        .filter(|entry| !entry.is_dir && glob.matches(&entry.name));
+    let paths: Vec<PathBuf> = matching.map(|entry| path.with_file_name(&entry.name)).collect();
+    let count = paths.len();
+    anyhow::ensure!(
+        (1..=FILES_MAX).contains(&count),
+        "the pattern matches {count} files, expected 1 to {FILES_MAX}"
+    );
+    Ok(paths)
 }
 
 fn read_list(fs: &dyn Fs, path: &Path) -> anyhow::Result<Vec<Spec>> {
@@ -258,10 +324,12 @@ pub fn follow(
 ) -> watch::Receiver<bool> {
     let (told, first_round) = watch::channel(false);
     let clock = env.clock.clone();
+    set.set_discovery_gaps(vec!["endpoint discovery has not finished yet".to_owned()]);
     let follow = async move {
         loop {
             let round = async {
                 set.update(&discovery.addresses().await);
+                set.set_discovery_gaps(discovery.gaps.clone());
                 set.probe_all().await;
             };
             tokio::select! { () = round => {}, () = stop.cancelled() => return }

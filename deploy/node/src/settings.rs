@@ -338,7 +338,7 @@ pub struct Settings {
     pub endpoints: Vec<String>,
 
     /// YAML or JSON file with more of them: a list of addresses, or of `targets` as in Prometheus's file discovery; read again when it
-    /// changes (repeatable)
+    /// changes. The file name may be a pattern such as *.json (repeatable)
     #[arg(
         long = "endpoint.file",
         env = "NARTHEX_ENDPOINT_FILE",

@@ -16,6 +16,9 @@ const PROBES_IN_FLIGHT: usize = 32;
 /// Label sets that one process tells of its endpoints; beyond, it tells none, which means that anything may be there.
 const LABEL_SETS_MAX: usize = 1000;
 
+/// Most warnings that one set adds to a response.
+const GAPS_MAX: usize = 10;
+
 /// Endpoints by address. Whoever finds addresses calls [`Self::update`].
 pub struct EndpointSet {
     env: Env,
@@ -25,6 +28,14 @@ pub struct EndpointSet {
     replicated: bool,
     fanout: Arc<Fanout>,
     held: Mutex<BTreeMap<String, Endpoint>>,
+    gaps: Arc<Mutex<Gaps>>,
+}
+
+/// Why the set may lack endpoints.
+#[derive(Default)]
+struct Gaps {
+    discovery: Vec<String>,
+    unusable: Vec<String>,
 }
 
 impl EndpointSet {
@@ -37,7 +48,19 @@ impl EndpointSet {
         replicated: bool,
         fanout: Arc<Fanout>,
     ) -> Self {
+        let gaps = Arc::<Mutex<Gaps>>::default();
+        let reported = gaps.clone();
+        fanout.add_gap_check(move |_| {
+            let gaps = reported.lock();
+            gaps.discovery
+                .iter()
+                .chain(&gaps.unusable)
+                .take(GAPS_MAX)
+                .cloned()
+                .collect()
+        });
         Self {
+            gaps,
             env,
             settings,
             group,
@@ -47,13 +70,19 @@ impl EndpointSet {
         }
     }
 
+    /// Sets the reasons why discovery may have missed endpoints. Every response carries them as warnings.
+    pub fn set_discovery_gaps(&self, reasons: Vec<String>) {
+        self.gaps.lock().discovery = reasons;
+    }
+
     /// Makes the set hold exactly `addresses`. Those that stay keep their connection. An address that cannot be one is left out and
-    /// logged.
+    /// named in a warning.
     pub fn update(&self, addresses: &BTreeSet<String>) {
         let mut held = self.held.lock();
         let before = held.len();
         held.retain(|address, _| addresses.contains(address));
         let mut changed = held.len() != before;
+        let mut unusable = Vec::new();
         for address in addresses {
             if held.contains_key(address) {
                 continue;
@@ -64,9 +93,13 @@ impl EndpointSet {
                     held.insert(address.clone(), endpoint);
                     changed = true;
                 }
-                Err(error) => tracing::warn!(address, error, "not an endpoint"),
+                Err(error) => {
+                    tracing::warn!(address, error, "not an endpoint");
+                    unusable.push(format!("endpoint {address:?} cannot be used: {error}"));
+                }
             }
         }
+        self.gaps.lock().unusable = unusable;
         if changed {
             let source = |(address, endpoint): (&String, &Endpoint)| {
                 let select = Arc::new(endpoint.clone());
@@ -106,6 +139,10 @@ impl EndpointSet {
     /// External labels and span of what all of them hold, for a process that passes them on. No label sets when anything may be
     /// there.
     pub fn holds(&self) -> (Vec<Labels>, TimeRange) {
+        // A querier above this one must not skip it, or the warning would be lost.
+        if self.fanout.has_gaps() || self.statuses().iter().any(|status| status.error.is_some()) {
+            return (Vec::new(), TimeRange::ALL);
+        }
         let mut sets = BTreeSet::new();
         let mut range = TimeRange::new(i64::MAX, i64::MIN);
         let mut anything = false;

@@ -83,7 +83,7 @@ impl TenantFanout {
         let last = sources.pop();
         let held: usize = sources.iter().map(|(_, source)| source.series_max()).sum();
         if held > JOINED_SERIES_MAX {
-            let failures = self.failures(request.range.min)?;
+            let failures = self.failures(request.range)?;
             return self.select_peeked(request, failures).await;
         }
         Ok(Box::new(JoinedSet {

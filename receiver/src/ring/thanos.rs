@@ -6,7 +6,7 @@
 
 mod build;
 pub mod file;
-mod glob;
+pub mod glob;
 mod go_random;
 mod json;
 mod ketama;

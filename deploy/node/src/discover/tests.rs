@@ -54,19 +54,25 @@ async fn names_keep_their_last_answer_and_files_are_read_again() {
         dns: book.clone(),
         names: BTreeMap::new(),
         listed: BTreeMap::new(),
+        failures: BTreeMap::new(),
+        gaps: Vec::new(),
     };
     let shown = |addresses: BTreeSet<String>| addresses.into_iter().collect::<Vec<_>>().join(" ");
     assert_eq!(
         shown(discovery.addresses().await),
         "10.0.0.1:2 [::2]:2 _s:0 a:1 c:3 d:4"
     );
+    assert_eq!(discovery.gaps, [r#"endpoint name "_s" cannot be resolved"#]);
     book.hosts.lock().clear();
     book.services.lock().insert("_s".into(), vec![("e".into(), 5)]);
     assert_eq!(shown(discovery.addresses().await), "10.0.0.1:2 [::2]:2 a:1 c:3 d:4 e:5");
+    assert!(discovery.gaps.is_empty(), "one failed lookup is tolerated");
     write("nonsense: [");
     assert_eq!(shown(discovery.addresses().await), "10.0.0.1:2 [::2]:2 a:1 c:3 d:4 e:5");
+    assert_eq!(discovery.gaps, [r#"endpoint file "/endpoints.yml" cannot be read"#]);
     write("[]");
     assert_eq!(shown(discovery.addresses().await), "10.0.0.1:2 [::2]:2 a:1");
+    assert_eq!(discovery.gaps, [r#"endpoint name "h" cannot be resolved"#]);
 }
 
 /// The records of one small zone: A, AAAA and SRV.
@@ -142,6 +148,8 @@ async fn a_name_server_gives_addresses_of_both_kinds_and_services() {
         dns: Arc::new(SystemDns::asking(server)),
         names: BTreeMap::new(),
         listed: BTreeMap::new(),
+        failures: BTreeMap::new(),
+        gaps: Vec::new(),
     };
     let six = "[fdfd:fdfd:fdfd:fdfd:fdfd:fdfd:fdfd:fdfd]";
     let expected = [

@@ -6,7 +6,7 @@
 
 /// A pattern that was read and found in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Glob {
+pub struct Glob {
     parts: Vec<Part>,
 }
 
@@ -27,10 +27,11 @@ enum Item {
 
 /// The pattern is malformed: an open class, a class that begins with `]` or `-`, or a `\` at the end.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct BadPattern;
+pub struct BadPattern;
 
 impl Glob {
-    pub(super) fn new(pattern: &str) -> Result<Self, BadPattern> {
+    /// Parses a pattern.
+    pub fn new(pattern: &str) -> Result<Self, BadPattern> {
         let mut parts = vec![Part {
             star: false,
             items: Vec::new(),
@@ -58,7 +59,8 @@ impl Glob {
         Ok(Self { parts })
     }
 
-    pub(super) fn matches(&self, name: &str) -> bool {
+    /// Whether the whole of `name` matches.
+    pub fn matches(&self, name: &str) -> bool {
         let mut rest = name.as_bytes();
         for (index, part) in self.parts.iter().enumerate() {
             let last = index + 1 == self.parts.len();
