@@ -205,6 +205,28 @@ impl Ingester {
             .max()
     }
 
+    /// A time before which every sample is in the bucket and no new series is accepted; `None` while there is no tenant.
+    pub fn uploaded_until(&self) -> Option<Timestamp> {
+        let (core, now) = (&self.core, self.core.env.clock.now());
+        let committer = core.committer.lock();
+        let open = committer.tenants.iter().map(|tenant| {
+            let accepted = tenant.acceptable(now, &core.settings).min;
+            tenant
+                .windows
+                .keys()
+                .next()
+                .map_or(accepted, |window| accepted.min(*window))
+        });
+        let open = open.min()?;
+        drop(committer);
+        let local = core
+            .blocks
+            .all()
+            .into_iter()
+            .filter(|block| block.state().shipped.is_none());
+        Some(local.map(|block| block.range().min).fold(open, Timestamp::min))
+    }
+
     /// What the head holds of a tenant, with lists of at most `limit`.
     pub fn stats(&self, tenant: &Tenant, limit: usize) -> HeadStats {
         stats::stats(&self.core, tenant, limit)

@@ -126,7 +126,10 @@ impl Replicator {
     async fn replicate(&self, view: &View, batch: &WriteBatch, received: Timestamp) -> Result<WriteOutcome, PushError> {
         if batch.series.is_empty() {
             // Metadata alone never fails a batch, and one node is enough for it.
-            let taken = self.push_near(batch, received).await;
+            let taken = match view.stand_in() {
+                Some(peer) => peer.push(batch, received).await,
+                None => self.push_near(batch, received).await,
+            };
             return Ok(taken.unwrap_or_default());
         }
         let placement = view

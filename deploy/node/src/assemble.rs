@@ -140,7 +140,7 @@ pub async fn assemble(
     let parts = build.follow_others(&local, &reading, membership.as_ref())?;
     let is_ready = background::readiness(local.ingester.clone(), membership.clone(), parts);
     let ready = background::follow_readiness(is_ready.clone(), &build.env, build.stop.clone());
-    let service = build.store_service(&local, &reading, is_ready);
+    let service = build.store_service(&local, &reading, membership.as_ref(), is_ready);
     let mut router = Router::new();
     let mut receiver = None;
     if let Some(membership) = &membership {
@@ -304,14 +304,20 @@ impl Build<'_> {
     }
 
     /// What is answered to other queriers.
-    fn store_service(&self, local: &Local, reading: &Reading, is_ready: IsReady) -> StoreService {
+    fn store_service(
+        &self,
+        local: &Local,
+        reading: &Reading,
+        membership: Option<&Arc<Membership>>,
+        is_ready: IsReady,
+    ) -> StoreService {
         // Endpoints are not passed on by a process that has data of its own: two that name each other would ask in circles.
         let shared: Arc<dyn SelectTenants> = match self.role {
             Role::Query => reading.fanout.clone(),
             Role::All | Role::Receive | Role::Store => {
                 let own = Fanout::new(Vec::new()).with_policy(reading.policy);
                 own.set_sources(local.sources(), 0);
-                Arc::new(own)
+                members::served(own, membership)
             }
         };
         let passed_on = match self.role {
@@ -519,7 +525,10 @@ fn describe(
             sets.extend(labels);
             range = TimeRange::new(range.min.min(blocks.min), range.max.max(blocks.max));
         }
-        let mut anything = false;
+        let mut anything = gateway.as_ref().is_some_and(|gateway| gateway.may_hold_more());
+        if anything {
+            range = TimeRange::ALL;
+        }
         for (labels, held) in passed_on.iter().map(|endpoints| endpoints.holds()) {
             range = TimeRange::new(range.min.min(held.min), range.max.max(held.max));
             anything |= labels.is_empty() && held != NOTHING;

@@ -3,15 +3,21 @@
 //! What a write quorum has, any majority of the members has together; so as many members may fail as a quorum can spare, and
 //! an answer is still whole. For what was written while there were fewer copies, fewer may fail. Members on their way out are still read. A member reads from the others, a querier from all.
 
-use crate::ring::Membership;
+use crate::ring::{Membership, NO_RING, STALE_RING};
 use cluster::{document::Document, follow::Follower, member::State};
-use model::{env::Env, time::Timestamp};
+use model::{
+    env::Env,
+    select::{Select, SelectTenants},
+    tenant::Tenant,
+    time::{TimeRange, Timestamp},
+};
 use querier::{EndpointSet, Fanout, Spare};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// A ring as its readers see it.
+#[derive(Clone)]
 pub enum Ring {
     /// This process is a member.
     Own(Arc<Membership>),
@@ -31,17 +37,15 @@ pub fn follow(
 ) -> watch::Receiver<bool> {
     let (told, first_round) = watch::channel(false);
     let clock = env.clock.clone();
-    fanout.set_lack(ring.lack());
+    let checked = ring.clone();
+    fanout.add_gap_check(move |range| checked.gaps(range));
+    ring.update(&set, &fanout);
     let follow = async move {
         let mut changes = Changes::of(&ring);
         loop {
             // What changes from here on is seen in the next round, however long this one takes.
             changes.mark_unchanged();
-            let (others, spare) = ring.members();
-            let members = others.len() + usize::from(matches!(ring, Ring::Own(_)));
-            fanout.set_replicas_spare(spare);
-            set.update(&others);
-            fanout.set_lack(ring.lack());
+            let members = ring.update(&set, &fanout);
             // A newcomer is asked from the moment on in which it takes samples, not some seconds later.
             tokio::select! { () = set.probe_all() => {}, () = changes.next() => continue, () = stop.cancelled() => return }
             if members > 0 {
@@ -52,6 +56,37 @@ pub fn follow(
     };
     env.spawn.task("members", Box::pin(follow));
     first_round
+}
+
+/// Wraps the data that a node serves over StoreAPI, so that every querier learns of the ring's gaps.
+pub(crate) fn served(own: Fanout, membership: Option<&Arc<Membership>>) -> Arc<dyn SelectTenants> {
+    let Some(membership) = membership.cloned() else {
+        return Arc::new(own);
+    };
+    let checked = membership.clone();
+    own.add_gap_check(move |range| Vec::from_iter(checked.gap(range)));
+    Arc::new(Served { own, membership })
+}
+
+/// Fails while the node has no place in its ring: an empty disk at a member's address must not count as that member.
+struct Served {
+    own: Fanout,
+    membership: Arc<Membership>,
+}
+
+impl SelectTenants for Served {
+    fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select> {
+        let Some(reason) = self.membership.hindrance() else {
+            return self.own.tenant(tenant);
+        };
+        let failing = Fanout::new(Vec::new());
+        failing.set_lack(Some(reason));
+        failing.tenant(tenant)
+    }
+
+    fn tenants(&self) -> Vec<Tenant> {
+        self.own.tenants()
+    }
 }
 
 /// How many members of this ring may fail while some other still has each sample.
@@ -75,6 +110,27 @@ fn spare_of_file(members: usize, factor: usize, thin_until: Timestamp) -> Spare 
 }
 
 impl Ring {
+    /// Makes the fan-out query the current members, and returns their number.
+    fn update(&self, set: &EndpointSet, fanout: &Fanout) -> usize {
+        // Read first and cleared last, so that no query runs without both the members and the warning.
+        let lack = self.lack();
+        let (others, spare) = self.members();
+        fanout.set_replicas_spare(spare);
+        set.update(&others);
+        fanout.set_lack(lack);
+        others.len() + usize::from(matches!(self, Ring::Own(_)))
+    }
+
+    /// Why a response over `range` may be incomplete even if every known member responds.
+    fn gaps(&self, range: TimeRange) -> Vec<String> {
+        let (stale, lost) = match self {
+            Ring::Own(membership) => (membership.hindrance(), membership.gap(range)),
+            // Members report lost disks in their own responses.
+            Ring::Other(follower) => (follower.is_stale().then_some(STALE_RING), None),
+        };
+        stale.map(str::to_owned).into_iter().chain(lost).collect()
+    }
+
     /// Addresses of the others that may have samples.
     pub fn others(&self) -> BTreeSet<String> {
         self.members().0
@@ -97,8 +153,7 @@ impl Ring {
         }
         addresses.remove(&membership.address);
         let mut spare = spare_of_file(addresses.len() + 1, factor, membership.file_thin_until());
-        if let Some(group) = &membership.group {
-            let document = group.document();
+        if let Some(document) = membership.document() {
             addresses.extend(readable(&document).filter(|address| *address != membership.address));
             spare = spare_of(&document);
         }
@@ -108,7 +163,7 @@ impl Ring {
     /// Why answers lack what members have, if so.
     fn lack(&self) -> Option<&'static str> {
         match self {
-            Ring::Own(membership) => membership.hindrance(),
+            Ring::Own(membership) => (membership.document()?.epoch == 0).then_some(NO_RING),
             Ring::Other(follower) => (follower.document().epoch == 0)
                 .then_some("this process does not know the members of its ring yet, and asks none of them"),
         }

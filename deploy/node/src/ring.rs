@@ -9,7 +9,11 @@
 
 pub mod deletion;
 mod bucket;
+mod current;
+mod disks;
+mod gossip;
 mod file;
+mod custody;
 pub mod http;
 mod life;
 mod usage;
@@ -26,13 +30,15 @@ use cluster::{
     member::{Member, MemberId, State, check_address},
     peers::MESSAGE_BYTES_MAX,
 };
+use current::Current;
 use futures::future::BoxFuture;
+use gossip::Gossip;
 use ingest::{Ingester, Labelled};
 use model::{
     env::{Clock, Env},
     push::{Push, PushError, WriteBatch, WriteOutcome},
     tenant::Tenant,
-    time::Timestamp,
+    time::{TimeRange, Timestamp},
 };
 use parking_lot::Mutex;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
@@ -68,6 +74,15 @@ const RING_DIR: &str = "ring";
 /// The member that is alone.
 const ALONE: MemberId = MemberId::FIRST;
 
+/// Peers contacted in one periodic round of polling or gossip.
+const PEERS_PER_ROUND: usize = 4;
+
+/// The warning of a node that has no ring yet.
+pub(crate) const NO_RING: &str = "this process has not heard of its ring yet";
+
+/// The warning of a process that follows a ring from outside and has lost contact.
+pub(crate) const STALE_RING: &str = "no member of the ring responds, so the list of members may be out of date";
+
 /// What the process knows of its ring.
 pub struct Membership {
     /// Takes writes for the ring.
@@ -79,8 +94,17 @@ pub struct Membership {
     /// Whether a file says who is in the ring.
     pub from_file: bool,
     ingester: Arc<Ingester>,
-    /// Where this node's blocks go, as far as others are concerned; with a group.
-    bucket: Option<OwnBucket>,
+    /// Where this node's blocks go, as far as others are concerned.
+    bucket: OwnBucket,
+    /// The group's newest document.
+    current: Option<Arc<Current>>,
+    gossip: Arc<Gossip>,
+    /// Whether the first round of gossip has finished.
+    has_gossiped: AtomicBool,
+    /// Whether this data directory was in no ring before this start.
+    is_new: bool,
+    /// An address in the ring file that leads to this node, other than the advertised one.
+    alias: Mutex<Option<String>>,
     /// Notified with every change of the ring.
     changed: watch::Sender<()>,
     /// Which ring file is in use, as Thanos counts files.
@@ -169,10 +193,22 @@ impl Membership {
             false => Some(open_group(settings, security, env, registry).await?),
         };
         let deleter = deletion::answerer(Arc::new(Labelled(ingester.clone())), settings.web_enable_admin_api);
-        let own_bucket = |group| OwnBucket::new(group, &ingester, security, settings, env);
+        let dir = &settings.data_dir;
+        let current = group
+            .clone()
+            .map(|group| Current::open(group, &dir.join(RING_DIR), env));
+        let gossip = Gossip::open(dir, Arc::new(GrpcPeers::new(security.clone())), env)?;
         let membership = Arc::new(Self {
             replicator,
-            bucket: group.as_ref().map(own_bucket),
+            bucket: OwnBucket::new(group.as_ref(), &ingester, security, settings, env),
+            current: current.transpose()?.map(Arc::new),
+            gossip: Arc::new(gossip),
+            has_gossiped: AtomicBool::new(false),
+            is_new: match &group {
+                Some(group) => group.document().epoch == 0,
+                None => env.fs.size(&dir.join(file::NOTE)).is_err(),
+            },
+            alias: Mutex::default(),
             group,
             address,
             from_file: settings.ring_file.is_some(),
@@ -193,7 +229,7 @@ impl Membership {
         Ok(membership)
     }
 
-    /// Places series by what is known. Who has no ring yet comes to one later ([`life`]).
+    /// Places series if this node has no peers. Otherwise [`life`] first asks them whether it is still a member.
     async fn begin(&self, settings: &Settings) {
         let Some(group) = &self.group else {
             let alone = ring_of_one(&self.address, settings);
@@ -202,7 +238,11 @@ impl Membership {
         if let Some(remark) = unused_factor(settings.cluster_replication_factor, &group.document()) {
             tracing::warn!("{remark}");
         }
-        self.place(group.document(), self.id()).await;
+        if let Some(document) = self.document()
+            && document.present().all(|member| member.id == group.id())
+        {
+            self.place(document, self.id()).await;
+        }
     }
 
     /// What this node answers over gRPC.
@@ -215,14 +255,20 @@ impl Membership {
             (None, None) => Ok(()),
         });
         let routes = Routes::default().add_service(push);
-        let (asked, unasked) = (self.group.clone().zip(self.bucket.clone()), self.no_group());
+        let has_ring = self.has_ring();
+        let asked = (self.group.clone(), self.bucket.clone(), self.gossip.clone());
         let answerer: Answerer = Arc::new(move |question| {
-            let asked = asked.clone();
+            let asked = has_ring.then(|| asked.clone());
             Box::pin(async move {
-                let (group, bucket) = asked.ok_or(unasked)?;
+                let (group, bucket, gossip) = asked.ok_or(alone)?;
                 if let Some(answer) = bucket.answer(&question).await {
                     return answer;
                 }
+                let founder = group.as_ref().and_then(|group| group.document().founder);
+                if let Some(response) = gossip.respond(&question, founder) {
+                    return Ok(response);
+                }
+                let group = group.ok_or(alone)?;
                 group.answer(&question).await.map_err(|error| error.to_string())
             })
         });
@@ -232,9 +278,28 @@ impl Membership {
 
     /// Follows the group's ring in the background until `stop` is cancelled, and does what becomes of this node in it.
     pub fn follow(self: &Arc<Self>, settings: &Settings, stop: CancellationToken) {
-        if !self.from_file {
+        if self.has_ring() {
+            custody::start(self, settings, stop.clone());
             life::start(self, settings, stop);
         }
+    }
+
+    fn has_ring(&self) -> bool {
+        self.from_file || self.group.is_some()
+    }
+
+    /// The newest known document of a consensus ring.
+    pub(crate) fn document(&self) -> Option<Arc<Document>> {
+        self.current.as_ref().map(|current| current.document())
+    }
+
+    fn founder(&self) -> Option<MemberId> {
+        self.group.as_ref()?.document().founder
+    }
+
+    /// A warning if the ring may have lost acknowledged samples in `range`.
+    pub(crate) fn gap(&self, range: TimeRange) -> Option<String> {
+        self.has_ring().then(|| self.gossip.disks.read().gap(range))?
     }
 
     /// Whether it is known where series belong.
@@ -244,8 +309,13 @@ impl Membership {
 
     /// Why this process cannot speak for its ring, if so.
     pub fn hindrance(&self) -> Option<&'static str> {
-        let unplaced = (!self.is_placed()).then_some("this process has not heard of its ring yet");
-        self.shut_out.get().copied().or(unplaced)
+        let is_starting = !self.is_placed() || (self.from_file && !self.has_gossiped.load(Ordering::Acquire));
+        let current = self.current.as_ref();
+        let is_stale = current.is_some_and(|current| !current.is_confirmed() && current.is_removed());
+        let shut_out = self.shut_out.get().copied();
+        shut_out
+            .or(is_starting.then_some(NO_RING))
+            .or(is_stale.then_some(STALE_RING))
     }
 
     /// Takes nothing any more and is not ready again until the process is started anew.
@@ -268,9 +338,8 @@ impl Membership {
 
     /// Limits of a tenant as the members agree on them; none with a ring file.
     pub fn limits(&self, tenant: &Tenant) -> Limits {
-        let group = self.group.as_ref();
-        group
-            .map(|group| group.document().limits_of(tenant))
+        self.document()
+            .map(|document| document.limits_of(tenant))
             .unwrap_or_default()
     }
 
@@ -291,7 +360,9 @@ impl Membership {
 
     /// Samples of earlier times than this may have fewer copies than a ring file asks for.
     pub fn file_thin_until(&self) -> Timestamp {
-        self.file_thin_until.load(Ordering::Relaxed)
+        let changed = self.file_thin_until.load(Ordering::Relaxed);
+        let disks = self.gossip.disks.read();
+        disks.missing().map(|(_, span)| span.max).fold(changed, Timestamp::max)
     }
 
     /// Copies of a series, and nodes that take series.
@@ -332,6 +403,10 @@ impl Membership {
         if document.epoch == 0 {
             return;
         }
+        if self.has_ring() {
+            let members = document.present().map(|member| member.id.to_string()).collect();
+            self.gossip.disks.write().set_members(members, self.env.clock.now());
+        }
         // Building takes up to a second for the largest rings.
         let built = Arc::new(Mutex::new(None));
         let result = built.clone();
@@ -355,6 +430,13 @@ impl Membership {
             group.shutdown().await;
         }
     }
+}
+
+/// Up to `limit` of `peers`, chosen at random.
+fn sample<T>(mut peers: Vec<T>, limit: usize, env: &Env) -> Vec<T> {
+    peers.sort_by_cached_key(|_| env.rng.next_u64());
+    peers.truncate(limit);
+    peers
 }
 
 /// Whether this process has no ring: it holds all roles, and nothing says that it is or was one of several.

@@ -16,4 +16,5 @@ mod tenants;
 mod partition;
 mod resend;
 mod recover;
+mod gaps;
 mod cost;

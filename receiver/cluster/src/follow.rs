@@ -15,32 +15,39 @@ use crate::{
 use futures::future::join_all;
 use model::env::{Clock, Spawn};
 use std::{
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU32, Ordering},
+    },
     time::Duration,
 };
 use tokio::sync::watch;
 
 /// How often to ask.
-const ASK_EVERY: Duration = Duration::from_secs(2);
+pub const ASK_EVERY: Duration = Duration::from_millis(500);
+
+/// Rounds without a response from any member after which the document counts as stale.
+const STALE_AFTER: u32 = 3;
 
 /// How long to wait for one member's answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
 /// Rounds in which no member answered between two lines about it in the log.
-const TELL_EVERY: u32 = 15;
+const TELL_EVERY: u32 = 60;
 
-/// Follows the document until it is dropped.
+/// Follows the document until its last clone is dropped.
+#[derive(Clone)]
 pub struct Follower {
     document: watch::Receiver<Arc<Document>>,
-    /// The task ends when this is gone.
-    _alive: Arc<()>,
+    /// Consecutive rounds without a response. The task ends when this is dropped.
+    silent: Arc<AtomicU32>,
 }
 
 impl Follower {
     /// Begins to follow the ring that the members at `seeds` belong to.
     pub fn start(seeds: Vec<String>, peers: Arc<dyn Peers>, clock: Arc<dyn Clock>, spawn: &dyn Spawn) -> Self {
         let (sender, document) = watch::channel(Arc::default());
-        let alive = Arc::new(());
+        let silent = Arc::default();
         let network = Network {
             peers,
             clock,
@@ -48,17 +55,19 @@ impl Follower {
         };
         spawn.task(
             "cluster-follower",
-            Box::pin(follow(network, seeds, sender, Arc::downgrade(&alive))),
+            Box::pin(follow(network, seeds, sender, Arc::downgrade(&silent))),
         );
-        Self {
-            document,
-            _alive: alive,
-        }
+        Self { document, silent }
     }
 
     /// The newest document; the one of epoch 0 before any was learnt.
     pub fn document(&self) -> Arc<Document> {
         Arc::clone(&self.document.borrow())
+    }
+
+    /// Whether no member has confirmed the document lately.
+    pub fn is_stale(&self) -> bool {
+        self.silent.load(Ordering::Relaxed) >= STALE_AFTER
     }
 
     /// The newest document and those that follow.
@@ -67,10 +76,10 @@ impl Follower {
     }
 }
 
-async fn follow(network: Network, seeds: Vec<String>, sender: watch::Sender<Arc<Document>>, alive: Weak<()>) {
+async fn follow(network: Network, seeds: Vec<String>, sender: watch::Sender<Arc<Document>>, shared: Weak<AtomicU32>) {
     let mut turn = 0_usize;
     let mut silent = 0_u32;
-    while alive.strong_count() > 0 {
+    while let Some(shared) = shared.upgrade() {
         let known = Arc::clone(&sender.borrow());
         let answer = match known.epoch {
             0 => largest(&network, &seeds).await,
@@ -89,6 +98,7 @@ async fn follow(network: Network, seeds: Vec<String>, sender: watch::Sender<Arc<
             }
             Err(error) => last_error = error,
         }
+        shared.store(silent, Ordering::Relaxed);
         if silent % TELL_EVERY == 1 {
             tracing::warn!(
                 error = last_error,
@@ -164,8 +174,10 @@ fn whom_to_ask(document: &Document, seeds: &[String]) -> Vec<Destination> {
 
 /// The document of a member, if it is newer.
 async fn ask(network: &Network, member: Destination, known: &Document) -> Result<Option<Document>, String> {
+    // A seed may belong to no ring, so it has to show its document.
+    let is_seed = member.id.is_none();
     let request = Request::Document {
-        newer_than: known.epoch,
+        newer_than: if is_seed { 0 } else { known.epoch },
     };
     match network
         .ask(member, request, ANSWER_LIMIT)
@@ -180,6 +192,7 @@ async fn ask(network: &Network, member: Destination, known: &Document) -> Result
             document.check().map_err(|error| error.to_string())?;
             Ok(Some(document))
         }
+        Answer::Document(None) if is_seed && known.epoch > 0 => Err("it belongs to no ring".to_owned()),
         Answer::Document(_) => Ok(None),
         other => Err(format!("answered another question: {other:?}")),
     }
@@ -314,5 +327,11 @@ mod tests {
         members.0.lock().insert(seeds[0].clone(), ring(70, 9));
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert_eq!(*follower.document(), large);
+        assert!(!follower.is_stale());
+
+        // Neither another ring nor a node without a ring confirms the document.
+        members.0.lock().insert(seeds[1].clone(), Document::default());
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert!(follower.is_stale());
     }
 }

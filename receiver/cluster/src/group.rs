@@ -7,8 +7,11 @@
 //! openraft runs its own tasks and timers on tokio; everything else goes by the clock and the tasks that are handed in.
 
 mod caretaker;
+mod poll;
 mod reach;
 mod rings;
+
+pub use poll::Polled;
 
 use crate::{
     disk::DiskError,

@@ -123,6 +123,18 @@ impl View {
         }
     }
 
+    /// A reachable member, if this node is not one: readers of the ring do not query a router.
+    pub(super) fn stand_in(&self) -> Option<&Arc<dyn Peer>> {
+        let mut found = None;
+        for taker in &self.takers {
+            match taker {
+                Taker::Near => return None,
+                Taker::Far(peer) => found = found.or(peer.is_up().then_some(peer)),
+            }
+        }
+        found
+    }
+
     fn peers(&self) -> HashMap<&str, Arc<dyn Peer>> {
         let nodes = self.placement.nodes().iter().zip(&self.takers);
         let far = nodes.filter_map(|(node, taker)| match taker {

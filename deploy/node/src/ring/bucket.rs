@@ -61,11 +61,18 @@ pub(super) struct OwnBucket {
 }
 
 impl OwnBucket {
-    pub(super) fn new(group: &Group, ingester: &Ingester, security: &Security, settings: &Settings, env: &Env) -> Self {
+    pub(super) fn new(
+        group: Option<&Group>,
+        ingester: &Ingester,
+        security: &Security,
+        settings: &Settings,
+        env: &Env,
+    ) -> Self {
         let is_named = settings.objstore_config.is_some() || settings.objstore_config_file.is_some();
         Self {
-            id: group.id(),
-            document: group.watch(),
+            // Without a group the id only names the mark.
+            id: group.map_or_else(|| MemberId::from_random(env.rng.next_u64()), Group::id),
+            document: group.map_or_else(|| watch::channel(Arc::default()).1, Group::watch),
             bucket: ingester.bucket(),
             peers: Arc::new(GrpcPeers::new(security.clone())),
             env: env.clone(),
@@ -94,14 +101,22 @@ impl OwnBucket {
         if member.id == self.id {
             return self.is_shared().await;
         }
-        let answer = self.ask(member, &Question::IsShared, ASK_TIME_MAX).await;
+        let answer = self.ask(&member.address, &Question::IsShared, ASK_TIME_MAX).await;
         answer.unwrap_or_else(Shared::Unknown)
     }
 
     /// Whether others read the bucket of this member.
     pub(super) async fn is_shared(&self) -> Shared {
+        let document = Arc::clone(&self.document.borrow());
+        let others = document.active().filter(|member| member.id != self.id);
+        let addresses = others.map(|member| member.address.clone()).collect();
+        self.is_read_by(addresses).await
+    }
+
+    /// Whether one of the nodes at `addresses` reads the bucket of this node.
+    pub(super) async fn is_read_by(&self, addresses: Vec<String>) -> Shared {
         let _turn = self.turn.lock().await;
-        let (id, document) = (self.id, Arc::clone(&self.document.borrow()));
+        let id = self.id;
         let object = object_of(id);
         let mark = format!("{:016x}", self.env.rng.next_u64());
         if let Err(error) = self.bucket.put(&object, mark.clone().into()).await {
@@ -109,8 +124,8 @@ impl OwnBucket {
         }
         let question = Question::HoldsMark { member: id, mark };
         let mut answers = FuturesUnordered::new();
-        for member in document.active().filter(|member| member.id != id) {
-            answers.push(self.ask::<bool>(member, &question, LOOK_TIME_MAX));
+        for address in &addresses {
+            answers.push(self.ask::<bool>(address, &question, LOOK_TIME_MAX));
         }
         let mut shared = Shared::No(self.advice());
         while let Some(answer) = answers.next().await {
@@ -139,16 +154,10 @@ impl OwnBucket {
         )
     }
 
-    async fn ask<T: DeserializeOwned>(
-        &self,
-        member: &Member,
-        question: &Question,
-        limit: Duration,
-    ) -> Result<T, String> {
-        let address = &member.address;
+    async fn ask<T: DeserializeOwned>(&self, address: &str, question: &Question, limit: Duration) -> Result<T, String> {
         let to = Destination {
-            id: Some(member.id),
-            address: address.clone(),
+            id: None,
+            address: address.to_owned(),
         };
         let question = serde_json::to_vec(question).map_err(|error| error.to_string())?;
         let answer = tokio::select! {

@@ -2,7 +2,7 @@
 //!
 //! A file that cannot work stops the start; later it is an error in the log, and the ring stays what it was.
 //!
-//! No document says which samples were written when there were fewer copies, or whose disk was lost. So each node notes when it saw the
+//! No document says which samples were written when there were fewer copies. So each node notes when it saw the
 //! last change, and trusts older samples to no number of copies.
 
 use super::Membership;
@@ -25,7 +25,7 @@ use std::{
 use storage::file;
 
 /// The file in the data folder that notes the last change.
-const NOTE: &str = "ring-file-since";
+pub(super) const NOTE: &str = "ring-file-since";
 
 /// What rings need besides the file.
 #[derive(Clone, Copy)]
@@ -87,11 +87,42 @@ fn place(membership: &Membership, text: &str, defaults: Defaults, note: &Path) -
     let ring = format!("{} {}", config_hash(text), defaults.copies);
     let thin_until = thin_until(&membership.env, note, &ring);
     membership.file_thin_until.store(thin_until, Ordering::Relaxed);
+    let members = rings.nodes().iter().map(|node| node.address.clone()).collect();
+    membership
+        .gossip
+        .disks
+        .write()
+        .set_members(members, membership.env.clock.now());
+    admit(membership, None);
     membership
         .replicator
         .follow(Arc::new(Placement::File(rings)), own.map(|own| own as NodeIndex));
     membership.tell_change();
     Ok(())
+}
+
+/// The address under which the ring file lists this node.
+pub(super) fn own_name(membership: &Membership) -> Option<String> {
+    listed_as(membership, membership.alias.lock().as_ref())
+}
+
+fn listed_as(membership: &Membership, alias: Option<&String>) -> Option<String> {
+    let disks = membership.gossip.disks.read();
+    let mut names = std::iter::once(&membership.address).chain(alias);
+    names.find(|name| disks.is_member(name)).cloned()
+}
+
+/// Stores samples only while the ring file lists this node, since readers query no other nodes. `found` is an address
+/// that turned out to lead here.
+pub(super) fn admit(membership: &Membership, found: Option<String>) {
+    let mut alias = membership.alias.lock();
+    if found.is_some() {
+        *alias = found;
+    }
+    let shut = listed_as(membership, alias.as_ref()).is_none();
+    if membership.gate.shut.swap(shut, Ordering::AcqRel) != shut {
+        membership.tell_change();
+    }
 }
 
 /// Until when samples may have fewer copies than `ring` asks for: the time when this node saw it first. That is read from the file `note`, and

@@ -9,12 +9,12 @@ use axum::{
     routing::{get, post},
 };
 use cluster::{
-    document::{Command, Document},
+    document::{Command, Document, Newcomer},
     group::{Group, ProposeError},
     limits::Limits,
     member::{self, Member, MemberId},
 };
-use model::time::Timestamp;
+use model::time::{TimeRange, Timestamp};
 use receiver::http::BoundTenant;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -52,21 +52,31 @@ async fn show(State(membership): State<Arc<Membership>>, bound: Option<Extension
 }
 
 async fn shown(membership: &Membership) -> Value {
+    let mut shown = shown_members(membership).await;
+    shown["incomplete"] = membership.gap(TimeRange::ALL).is_some().into();
+    let disks = membership.gossip.disks.read();
+    let missing = disks.missing().filter(|(disk, _)| !disk.accepted).map(|(disk, span)| {
+        let from = (span.min > Timestamp::MIN).then_some(span.min);
+        json!({"address": disk.address, "from_ms": from, "until_ms": span.max})
+    });
+    shown["missing_disks"] = missing.collect();
+    shown
+}
+
+async fn shown_members(membership: &Membership) -> Value {
     let up: HashMap<String, bool> = membership.replicator.peers().into_iter().collect();
     let reachable = |address: &str| up.get(address).copied().unwrap_or(address == membership.address);
-    let Some(group) = &membership.group else {
+    let (Some(group), Some(document)) = (&membership.group, membership.document()) else {
         return shown_placement(membership, reachable);
     };
-    let document = group.document();
     let status = group.status();
     let mut shown = serde_json::to_value(&*document).unwrap_or_default();
     if let Some(members) = shown["members"].as_array_mut() {
         for (shown, member) in members.iter_mut().zip(&document.members) {
             shown["reachable"] = reachable(&member.address).into();
             shown["voter"] = status.voters.contains(&member.id).into();
-            if let (member::State::Leaving, true, Some(bucket)) =
-                (member.state, reachable(&member.address), &membership.bucket)
-                && let Shared::No(reason) | Shared::Unknown(reason) = bucket.is_shared_of(member).await
+            if let (member::State::Leaving, true) = (member.state, reachable(&member.address))
+                && let Shared::No(reason) | Shared::Unknown(reason) = membership.bucket.is_shared_of(member).await
             {
                 shown["stays"] = reason.into();
             }
@@ -146,6 +156,7 @@ pub fn text(shown: &Value) -> String {
             let _ = writeln!(text, "member {} cannot leave yet: {reason}\n", plain(&member["id"]));
         }
     }
+    text += &missing_disks(shown);
     let widths: [usize; 7] = std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
     for row in rows {
         for (cell, width) in row.iter().zip(widths) {
@@ -158,23 +169,67 @@ pub fn text(shown: &Value) -> String {
     text
 }
 
+/// The paragraphs about disks that the ring no longer reads.
+fn missing_disks(shown: &Value) -> String {
+    let time = |value: &Value| {
+        let time = value.as_i64().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+        time.map_or_else(|| "the beginning".to_owned(), |time| time.to_string())
+    };
+    let mut text = String::new();
+    for disk in shown["missing_disks"].as_array().into_iter().flatten() {
+        let (address, from, until) = (&disk["address"], time(&disk["from_ms"]), time(&disk["until_ms"]));
+        let _ = writeln!(
+            text,
+            "a disk of {address} is missing, with its copies of samples from {from} to {until}\n"
+        );
+    }
+    if shown["incomplete"] == true {
+        text += "acknowledged samples may be lost, and responses warn about it: start the nodes on those disks again, \
+                 or run `narthex tools ring accept-loss`\n\n";
+    }
+    text
+}
+
+async fn accept_loss(membership: &Membership) -> Response {
+    // An acceptance applies to one version of a record, so fetch the latest first. The second round saves again.
+    let _ = membership.share_disks(usize::MAX).await;
+    membership.gossip.disks.write().accept_loss();
+    match membership.share_disks(usize::MAX).await {
+        Ok(()) => Json(json!({"status": "success", "data": shown(membership).await})).into_response(),
+        Err(error) => refused(StatusCode::SERVICE_UNAVAILABLE, &format!("{error:#}")),
+    }
+}
+
 async fn change(
     State(membership): State<Arc<Membership>>,
     Path(change): Path<String>,
     Json(wish): Json<Wish>,
 ) -> Response {
-    let Some(group) = &membership.group else {
+    if change == "accept-loss" && membership.has_ring() {
+        return accept_loss(&membership).await;
+    }
+    let (Some(group), Some(current)) = (&membership.group, &membership.current) else {
         return refused(StatusCode::CONFLICT, membership.no_group());
     };
-    let command = match command(&change, wish, &group.document(), membership.env.clock.now()) {
+    let mut command = match command(&change, wish, &current.document(), membership.env.clock.now()) {
         Ok(command) => command,
         Err(text) => return refused(StatusCode::BAD_REQUEST, &text),
     };
+    if let Command::Join { member } = &mut command
+        && member.id == group.id()
+    {
+        // The node may have moved since it was removed.
+        member.address.clone_from(&membership.address);
+    }
     if let Err(reason) = would_lose(&membership, group, &command).await {
         return refused(StatusCode::CONFLICT, &reason);
     }
-    match propose(group, command).await {
-        Ok(()) => Json(json!({"status": "success", "data": shown(&membership).await})).into_response(),
+    match group.propose(command).await {
+        Ok(epoch) => {
+            // So that the answer shows it; it is agreed on even when it does not show in time.
+            current.wait_for(epoch, std::time::Duration::from_secs(5)).await;
+            Json(json!({"status": "success", "data": shown(&membership).await})).into_response()
+        }
         Err(error @ ProposeError::Refused(_)) => refused(StatusCode::CONFLICT, &error.to_string()),
         Err(error @ ProposeError::NotAgreed { .. }) => refused(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
     }
@@ -182,14 +237,20 @@ async fn change(
 
 /// Errs when it can be told at once that samples would be missing after a change that need not be.
 async fn would_lose(membership: &Membership, group: &Group, command: &Command) -> Result<(), String> {
-    let document = group.document();
+    let document = membership.document().unwrap_or_default();
     match command {
+        Command::Join { member } if !group.reaches(member.id).await => {
+            return Err(format!(
+                "member {} does not respond at {}: start it first, and if it has moved, send this request to the member itself",
+                member.id, member.address
+            ));
+        }
         Command::Drain { id } => {
             let member = document
                 .member(*id)
                 .filter(|member| member.state == member::State::Active);
-            if let (Some(member), Some(bucket)) = (member, &membership.bucket)
-                && let Shared::No(reason) = bucket.is_shared_of(member).await
+            if let Some(member) = member
+                && let Shared::No(reason) = membership.bucket.is_shared_of(member).await
             {
                 return Err(reason);
             }
@@ -212,11 +273,21 @@ async fn would_lose(membership: &Membership, group: &Group, command: &Command) -
     Ok(())
 }
 
-async fn propose(group: &Group, command: Command) -> Result<(), ProposeError> {
-    let epoch = group.propose(command).await?;
-    // So that the answer shows it; it is agreed on even when it does not show in time.
-    group.wait_for(epoch, std::time::Duration::from_secs(5)).await;
-    Ok(())
+/// The command that adds a GONE member again, if `named` is the id or the last address of one.
+fn rejoin(document: &Document, named: &str) -> Option<Command> {
+    let at_address = document.members.iter().filter(|member| member.address == named);
+    let member = document
+        .find(named)
+        .or_else(|| at_address.max_by_key(|member| member.since_epoch))?;
+    (member.state == member::State::Gone).then(|| Command::Join {
+        member: Newcomer {
+            id: member.id,
+            address: member.address.clone(),
+            zone: member.zone.clone(),
+            weight: member.weight,
+            newest_ms: None,
+        },
+    })
 }
 
 fn command(change: &str, wish: Wish, document: &Document, now_ms: Timestamp) -> Result<Command, String> {
@@ -226,7 +297,10 @@ fn command(change: &str, wish: Wish, document: &Document, now_ms: Timestamp) -> 
         Ok::<_, String>(member.ok_or_else(|| format!("no member {named:?} in the ring"))?.id)
     };
     Ok(match change {
-        "join" | "activate" => Command::Activate { id: id()? },
+        "join" | "activate" => match wish.member.as_deref().and_then(|named| rejoin(document, named)) {
+            Some(command) => command,
+            None => Command::Activate { id: id()? },
+        },
         "drain" => Command::Drain { id: id()? },
         "remove" => Command::Remove {
             id: id()?,
@@ -251,7 +325,7 @@ fn command(change: &str, wish: Wish, document: &Document, now_ms: Timestamp) -> 
         },
         other => {
             return Err(format!(
-                "{other:?} is no change of the ring: join, drain, remove, weight, replication-factor, limits"
+                "{other:?} is no change of the ring: join, drain, remove, weight, replication-factor, limits, accept-loss"
             ));
         }
     })

@@ -4,15 +4,17 @@
 //! that is told to leave lets the others notice, takes no more pushes, ships all it has, waits until readers can have found it in the bucket,
 //! and is gone. One whose bucket nobody else reads takes its samples with it, so it stays until that has changed. Nothing here is in the way
 //! of a stop: a node that is stopped stays what it is and goes on after the next start.
+//!
+//! A GONE node stores nothing and only routes, until an operator joins it again.
 
-use super::{Membership, bucket::Shared};
+use super::{Membership, PEERS_PER_ROUND, bucket::Shared, current::Current};
 use crate::settings::Settings;
 use cluster::{
     document::{Command, Document},
     group::{Group, ProposeError},
     member::State,
 };
-use model::time::Timestamp;
+use receiver::replicate::quorum::Rule;
 use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -22,9 +24,6 @@ use tokio_util::sync::CancellationToken;
 /// Pause between attempts to do what could not be done.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// How often a replay is asked whether it is over.
-const REPLAY_PAUSE: Duration = Duration::from_millis(20);
-
 /// How long the others get to notice that a node is leaving, before it takes no more pushes.
 const NOTICE: Duration = Duration::from_secs(3);
 
@@ -33,37 +32,30 @@ const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
 /// Starts the task.
 pub(super) fn start(membership: &Arc<Membership>, settings: &Settings, stop: CancellationToken) {
-    let Some(group) = membership.group.clone() else { return };
+    let Some((group, current)) = membership.group.clone().zip(membership.current.clone()) else {
+        return;
+    };
     let me = Me {
         membership: Arc::clone(membership),
         group,
+        current,
         named: settings.cluster_join.clone(),
         factor: settings.cluster_replication_factor,
         zone: settings.cluster_zone.clone(),
         weight: settings.cluster_weight,
         discovery: settings.store_sync_interval,
     };
-    let announcer = me.clone();
-    let (spawn, announcing) = (&membership.env.spawn, stop.clone());
-    spawn.task(
-        "ring-announce",
-        Box::pin(async move {
-            tokio::select! { () = announcer.announce() => {}, () = announcing.cancelled() => {} }
-        }),
-    );
-    spawn.task(
-        "ring-life",
-        Box::pin(async move {
-            // Who stands in the place of another has no life in the ring any more.
-            tokio::select! { () = me.live() => {}, () = me.watch_others() => {}, () = stop.cancelled() => {} }
-        }),
-    );
+    let task = async move {
+        // Who stands in the place of another has no life in the ring any more.
+        tokio::select! { () = me.run() => {}, () = me.watch_others() => {}, () = stop.cancelled() => {} }
+    };
+    membership.env.spawn.task("ring-life", Box::pin(task));
 }
 
-#[derive(Clone)]
 struct Me {
     membership: Arc<Membership>,
     group: Group,
+    current: Arc<Current>,
     /// Who belongs to the ring, as the settings say; this node may be among them.
     named: Vec<String>,
     /// Copies of each series, if this node founds the ring.
@@ -75,28 +67,45 @@ struct Me {
 }
 
 impl Me {
+    async fn run(&self) {
+        let mut seeds = self.named.clone();
+        seeds.retain(|seed| *seed != self.membership.address);
+        // The stored document may predate this node's removal.
+        self.current.poll(&seeds, usize::MAX).await;
+        let poll = async {
+            loop {
+                self.membership.env.clock.sleep(cluster::follow::ASK_EVERY).await;
+                self.current.poll(&seeds, PEERS_PER_ROUND).await;
+            }
+        };
+        tokio::join!(self.announce(&seeds), self.live(), poll);
+    }
+
     /// Tells the ring where this node is, until it has heard. Without a ring it founds one if that is its part.
-    async fn announce(&self) {
+    async fn announce(&self, others: &[String]) {
         let address = &self.membership.address;
-        let known = self.group.document();
+        let known = self.current.document();
         let known = known.member(self.group.id());
-        if known
-            .is_some_and(|member| member.address == *address && member.zone == self.zone && member.state != State::Gone)
-        {
+        if known.is_some_and(|member| member.address == *address && member.zone == self.zone) {
             return;
         }
         // A member tells at once where it is now; what a newcomer brings along is known when its log is replayed.
         let newest_ms = match known {
             Some(_) => None,
-            None => self.newest().await,
+            None => self.membership.newest_sample().await,
         };
-        let others: Vec<String> = self.named.iter().filter(|other| *other != address).cloned().collect();
         let (zone, weight) = (self.zone.as_str(), self.weight);
         let mut told = None;
         loop {
+            // Announcing would undo a removal, so a member first makes sure that there was none.
+            let is_current = self.current.is_confirmed() || self.group.status().leader == Some(self.group.id());
+            if self.current.is_removed() || (known.is_some() && !is_current) {
+                self.pause().await;
+                continue;
+            }
             let announced = match self.is_to_found().await {
                 true => self.group.found(address, zone, weight, newest_ms, self.factor).await,
-                false => self.group.join(&others, address, zone, weight, newest_ms).await,
+                false => self.group.join(others, address, zone, weight, newest_ms).await,
             };
             match announced {
                 Ok(epoch) => {
@@ -119,14 +128,6 @@ impl Me {
             }
             self.pause().await;
         }
-    }
-
-    /// Time of the newest sample on this disk, as soon as that is known.
-    async fn newest(&self) -> Option<Timestamp> {
-        while !self.membership.ingester.is_ready() {
-            self.membership.env.clock.sleep(REPLAY_PAUSE).await;
-        }
-        self.membership.ingester.newest()
     }
 
     /// Whether this node has to found a ring. While somebody does not answer who may have one, it waits.
@@ -162,10 +163,10 @@ impl Me {
 
     /// Follows the document.
     async fn live(&self) {
-        let mut document = self.group.watch();
+        let mut was_removed = false;
         let (mut placed, mut was_here, mut told) = (0, false, None);
         loop {
-            let current = document.borrow_and_update().clone();
+            let current = self.current.document();
             let here = current.member(self.group.id());
             let here = here.map(|member| (member.address == self.membership.address, &member.address));
             if let (true, Some((false, address))) = (was_here, here) {
@@ -180,6 +181,15 @@ impl Me {
                     .shut_out("another process has taken the place of this one in the ring");
             }
             was_here |= here.is_some_and(|(is_here, _)| is_here);
+            let is_removed = self.current.is_removed();
+            if is_removed && !was_removed {
+                self.membership.gate.shut.store(true, Ordering::Release);
+                tracing::warn!(
+                    "this node was drained or removed and only routes requests; `narthex tools ring join {}` adds it to the ring again",
+                    self.group.id()
+                );
+            }
+            was_removed = is_removed;
             if current.epoch != placed {
                 self.membership.place(Arc::clone(&current), Some(self.group.id())).await;
                 placed = current.epoch;
@@ -196,8 +206,8 @@ impl Me {
             };
             if again {
                 self.pause().await;
-            } else if document.changed().await.is_err() {
-                return;
+            } else {
+                self.current.changed(&current).await;
             }
         }
     }
@@ -212,18 +222,21 @@ impl Me {
             return true;
         }
         self.membership.gate.shut.store(false, Ordering::Release);
+        // With a quorum of one, a querier that does not know this node yet would miss its samples.
+        if Rule::new(self.membership.copies_and_nodes().0).accept_at() == 1 {
+            self.membership.env.clock.sleep(2 * cluster::follow::ASK_EVERY).await;
+            if self.state(&self.current.document()) != Some(State::Joining) {
+                return false;
+            }
+        }
         self.propose(Command::Activate { id: self.group.id() }, "take its share of the ring")
             .await
     }
 
     /// Whether others read what this node has shipped. If not, tells why, unless it was `told`, and waits.
     async fn is_spared(&self, told: &mut Option<String>) -> bool {
-        let reason = match &self.membership.bucket {
-            Some(bucket) => match bucket.is_shared().await {
-                Shared::Yes => return true,
-                Shared::No(reason) | Shared::Unknown(reason) => reason,
-            },
-            None => return true,
+        let (Shared::No(reason) | Shared::Unknown(reason)) = self.membership.bucket.is_shared().await else {
+            return true;
         };
         if told.as_ref() != Some(&reason) {
             tracing::error!(reason, "this node cannot leave the ring yet, and stays readable");
@@ -244,26 +257,19 @@ impl Me {
         tracing::info!("this node leaves the ring: it ships what it has and takes nothing new");
         let clock = &self.membership.env.clock;
         clock.sleep(NOTICE).await;
-        if self.state(&self.group.document()) != Some(State::Leaving) {
+        if self.state(&self.current.document()) != Some(State::Leaving) {
             return true;
         }
         self.membership.gate.shut.store(true, Ordering::Release);
-        // What had passed the gate before is written in a moment; the second cut has it.
-        for pause in [PAUSE, Duration::ZERO] {
-            match self.membership.ingester.cut_now().await {
-                Ok(blocks) => tracing::info!(blocks = blocks.len(), "shipped before leaving"),
-                Err(error) => {
-                    tracing::error!(%error, "cannot ship, so this node stays readable and tries again");
-                    return true;
-                }
-            }
-            clock.sleep(pause).await;
-        }
-        clock.sleep(self.discovery).await;
-        // Who read the same bucket may have gone meanwhile.
-        if !self.is_spared(told).await || self.state(&self.group.document()) != Some(State::Leaving) {
+        if let Err(error) = self.membership.upload_all(self.discovery).await {
+            tracing::error!(error, "cannot ship, so this node stays readable and tries again");
             return true;
         }
+        // Who read the same bucket may have gone meanwhile.
+        if !self.is_spared(told).await || self.state(&self.current.document()) != Some(State::Leaving) {
+            return true;
+        }
+        self.membership.report_drained().await;
         let command = Command::Remove {
             id: self.group.id(),
             force: false,
@@ -280,7 +286,7 @@ impl Me {
     async fn propose(&self, command: Command, what: &str) -> bool {
         match self.group.propose(command).await {
             Ok(epoch) => {
-                self.group.wait_for(epoch, PAUSE * 10).await;
+                self.current.wait_for(epoch, PAUSE * 10).await;
                 false
             }
             Err(error) => {

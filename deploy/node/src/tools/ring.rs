@@ -37,7 +37,7 @@ enum Verb {
         #[arg(long)]
         json: bool,
     },
-    /// Give a member its share of the series (again): one that is JOINING or LEAVING
+    /// Give a member its share of the series (again): one that is JOINING, LEAVING or GONE
     Join {
         /// Its id or address
         member: String,
@@ -55,6 +55,8 @@ enum Verb {
         #[arg(long)]
         force: bool,
     },
+    /// Stop warning about samples that may have been lost with the disks that `show` lists as missing
+    AcceptLoss,
     /// Change a member's share; 100 is usual
     Weight {
         /// Its id or address
@@ -95,6 +97,7 @@ impl Ring {
             Verb::Join { member } => ("join", json!({"member": member})),
             Verb::Drain { member } => ("drain", json!({"member": member})),
             Verb::Remove { member, force } => ("remove", json!({"member": member, "force": force})),
+            Verb::AcceptLoss => ("accept-loss", json!({})),
             Verb::Weight { member, weight } => ("weight", json!({"member": member, "weight": weight})),
             Verb::ReplicationFactor { copies } => ("replication-factor", json!({"replication_factor": copies})),
         };

@@ -1,0 +1,114 @@
+//! The newest ring document this node knows, from consensus or from polling its peers.
+//!
+//! Polling is how a removed member learns of its removal and keeps following the ring as a router.
+
+use anyhow::Context;
+use cluster::{
+    document::Document,
+    group::{Group, Polled},
+    peers::Destination,
+};
+use model::env::Env;
+use std::{
+    io::ErrorKind,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use tokio::sync::watch;
+
+/// Holds the last polled document that excludes this node, so that a restart does not undo the removal.
+const FILE: &str = "removed.json";
+
+pub(super) struct Current {
+    group: Group,
+    polled: watch::Sender<Arc<Document>>,
+    confirmed: AtomicBool,
+    path: PathBuf,
+    env: Env,
+}
+
+impl Current {
+    /// `dir` is the group's directory.
+    pub(super) fn open(group: Group, dir: &Path, env: &Env) -> anyhow::Result<Self> {
+        let path = dir.join(FILE);
+        let context = || format!("read {}", path.display());
+        let polled = match env.fs.read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Document::default(),
+            bytes => Document::from_json(&bytes.with_context(context)?).with_context(context)?,
+        };
+        Ok(Self {
+            group,
+            polled: watch::Sender::new(Arc::new(polled)),
+            confirmed: AtomicBool::new(false),
+            path,
+            env: env.clone(),
+        })
+    }
+
+    pub(super) fn document(&self) -> Arc<Document> {
+        let (agreed, polled) = (self.group.document(), self.polled.borrow().clone());
+        if polled.epoch > agreed.epoch { polled } else { agreed }
+    }
+
+    /// Waits until the document differs from `seen`.
+    pub(super) async fn changed(&self, seen: &Document) {
+        let (mut agreed, mut polled) = (self.group.watch(), self.polled.subscribe());
+        while *self.document() == *seen {
+            tokio::select! {
+                Ok(()) = agreed.changed() => {}
+                _ = polled.changed() => {}
+            }
+        }
+    }
+
+    /// Waits until the document has reached `epoch`, for at most `timeout`.
+    pub(super) async fn wait_for(&self, epoch: u64, timeout: Duration) {
+        let reached = async {
+            while let Some(seen) = Some(self.document()).filter(|seen| seen.epoch < epoch) {
+                self.changed(&seen).await;
+            }
+        };
+        tokio::select! { () = reached => {}, () = self.env.clock.sleep(timeout) => {} }
+    }
+
+    /// Whether this node was a member and no longer is.
+    pub(super) fn is_removed(&self) -> bool {
+        let (id, document) = (self.group.id(), self.document());
+        // The ring eventually forgets removed members, but this node's own log still names it.
+        let was_member = document.member(id).is_some() || self.group.document().member(id).is_some();
+        was_member && document.present().all(|member| member.id != id)
+    }
+
+    /// Whether a member responded to the last poll.
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.confirmed.load(Ordering::Acquire)
+    }
+
+    /// Polls up to `limit` random peers among the other members and `seeds`.
+    pub(super) async fn poll(&self, seeds: &[String], limit: usize) {
+        let known = self.document();
+        if known.epoch == 0 {
+            return;
+        }
+        let members = known.present().filter(|member| member.id != self.group.id());
+        let members = members.map(|member| (Some(member.id), member.address.clone()));
+        let seeds = seeds.iter().filter(|seed| known.find(seed).is_none());
+        let peers = members.chain(seeds.map(|seed| (None, seed.clone())));
+        let peers = peers.map(|(id, address)| Destination { id, address }).collect();
+        let polled = self.group.poll(&known, super::sample(peers, limit, &self.env)).await;
+        let confirmed = polled != Polled::Unconfirmed;
+        if let Polled::Newer(document) = polled {
+            self.polled.send_replace(Arc::new(document));
+            if self.is_removed()
+                && let Err(error) = storage::file::replace(&*self.env.fs, &self.path, &self.document().to_json())
+            {
+                tracing::warn!(%error, path = %self.path.display(), "cannot record this node's removal from the ring");
+            }
+        }
+        self.confirmed.store(confirmed, Ordering::Release);
+    }
+}

@@ -1,0 +1,278 @@
+//! Which disks hold acknowledged samples, and which of them readers no longer reach. A pure value, without I/O.
+//!
+//! Each member describes its own disk. A disk is *missing* when its member left the ring without handing its samples
+//! over, or when another disk took its place. A sample may be lost once as many disks are missing as a write quorum has.
+
+use model::time::{TimeRange, Timestamp};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Most disks remembered. Drained disks are forgotten first, then accepted losses, then the oldest records.
+const DISKS_MAX: usize = 2000;
+
+/// Most addresses named in one warning.
+const NAMED_MAX: usize = 5;
+
+/// What is known of one data directory.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Disk {
+    /// Raised by the owner with each update.
+    pub(super) version: i64,
+    /// How the ring names the owner: its member id, or its address in the ring file.
+    pub(super) member: String,
+    pub(super) address: String,
+    /// Older samples are in a bucket that outlives the disk.
+    pub(super) oldest: Timestamp,
+    /// Disks that hold each acknowledged sample.
+    pub(super) quorum: usize,
+    /// Samples up to this time may be on this disk alone.
+    pub(super) sole_until: Option<Timestamp>,
+    /// Everything is in a bucket that the ring reads.
+    pub(super) drained: bool,
+    /// When it was first found missing. Set by observers.
+    pub(super) missing_since: Option<Timestamp>,
+    /// An operator accepted the loss.
+    pub(super) accepted: bool,
+}
+
+/// Disks by their random id.
+pub(super) type Records = BTreeMap<u64, Disk>;
+
+/// One node's view of all disks.
+#[derive(Debug, Default)]
+pub(super) struct Disks {
+    pub(super) records: Records,
+    /// The members that readers query; `None` until the ring is known.
+    members: Option<BTreeSet<String>>,
+}
+
+impl Disks {
+    pub(super) fn new(records: Records) -> Self {
+        Self { records, members: None }
+    }
+
+    pub(super) fn set_members(&mut self, members: BTreeSet<String>, now: Timestamp) {
+        self.members = Some(members);
+        self.evaluate(now);
+    }
+
+    pub(super) fn is_member(&self, member: &str) -> bool {
+        self.members.as_ref().is_some_and(|members| members.contains(member))
+    }
+
+    /// Stores the owner's description of its disk. It supersedes earlier disks of that member, whatever their clocks said.
+    pub(super) fn publish(&mut self, id: u64, mut disk: Disk, now: Timestamp) {
+        let earlier = self
+            .records
+            .iter()
+            .filter(|(other, known)| **other == id || known.member == disk.member);
+        disk.version = earlier
+            .map(|(_, known)| known.version.saturating_add(1))
+            .fold(now, i64::max);
+        if let Some(before) = self.records.get(&id).filter(|before| !before.drained) {
+            let raised = (disk.quorum > before.quorum).then_some(now);
+            disk.sole_until = disk.sole_until.max(before.sole_until).max(raised);
+        }
+        self.records.insert(id, disk);
+        self.evaluate(now);
+    }
+
+    /// Merges the records of the node whose disk is `sender`.
+    pub(super) fn merge(&mut self, sender: u64, records: Records, now: Timestamp) {
+        // A router may serve several rings, and must not carry the disks of one into another.
+        let from_member = records.get(&sender).is_some_and(|disk| self.is_member(&disk.member));
+        for (id, disk) in records {
+            let is_ours = id == sender || self.is_member(&disk.member) || (from_member && disk.missing_since.is_some());
+            match self.records.get_mut(&id) {
+                Some(known) if disk.version > known.version => *known = disk,
+                Some(known) if disk.version == known.version => {
+                    known.accepted |= disk.accepted;
+                    known.missing_since = known.missing_since.into_iter().chain(disk.missing_since).min();
+                }
+                None if is_ours => drop(self.records.insert(id, disk)),
+                Some(_) | None => {}
+            }
+        }
+        self.evaluate(now);
+    }
+
+    /// Decides which disks are missing, and enforces [`DISKS_MAX`].
+    fn evaluate(&mut self, now: Timestamp) {
+        if self.records.len() > DISKS_MAX {
+            let mut all: Vec<_> = std::mem::take(&mut self.records).into_iter().collect();
+            all.sort_by_key(|(_, disk)| (!disk.drained, !disk.accepted, disk.version));
+            self.records = all.into_iter().rev().take(DISKS_MAX).collect();
+        }
+        let Some(members) = &self.members else { return };
+        let mut latest = BTreeMap::new();
+        for (id, disk) in &self.records {
+            if let Some(member) = members.get(&disk.member) {
+                let entry = latest.entry(member).or_insert((disk.version, *id));
+                *entry = (disk.version, *id).max(*entry);
+            }
+        }
+        for (id, disk) in &mut self.records {
+            let is_read = disk.drained || latest.get(&disk.member) == Some(&(disk.version, *id));
+            disk.missing_since = (!is_read).then(|| disk.missing_since.unwrap_or(now));
+        }
+    }
+
+    /// The missing disks, each with the span of samples it may have held outside the bucket.
+    pub(super) fn missing(&self) -> impl Iterator<Item = (&Disk, TimeRange)> {
+        let disks = self.records.values();
+        disks.filter_map(|disk| Some((disk, TimeRange::new(disk.oldest, disk.missing_since?))))
+    }
+
+    /// Stops warning about the disks that are missing now. They still count towards later losses.
+    pub(super) fn accept_loss(&mut self) {
+        for disk in self.records.values_mut() {
+            disk.accepted |= disk.missing_since.is_some();
+        }
+    }
+
+    /// A warning if every copy of some sample in `range` may be missing.
+    pub(super) fn gap(&self, range: TimeRange) -> Option<String> {
+        let missing: Vec<_> = self.missing().filter(|(_, span)| span.overlaps(range)).collect();
+        // The number of overlapping spans only rises where one begins.
+        missing.iter().find_map(|(_, span)| {
+            let at = span.min.max(range.min);
+            let disks = missing.iter().filter(|(_, span)| span.min <= at && at <= span.max);
+            let disks = disks.map(|(disk, _)| disk);
+            let copies = |disk: &Disk| if Some(at) <= disk.sole_until { 1 } else { disk.quorum };
+            let quorum = disks
+                .clone()
+                .filter(|disk| !disk.accepted)
+                .map(|disk| copies(disk))
+                .min()?;
+            // Successive disks at one address never held two copies of a write.
+            let addresses: BTreeSet<&str> = disks.map(|disk| disk.address.as_str()).collect();
+            (addresses.len() >= quorum).then(|| {
+                let named: Vec<&str> = addresses.into_iter().take(NAMED_MAX).collect();
+                format!(
+                    "the ring no longer reads the disks of {}, which may hold the only copies of samples in this time \
+                     range (see `narthex tools ring show`)",
+                    named.join(", ")
+                )
+            })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn disk(member: &str, oldest: Timestamp, quorum: usize) -> Disk {
+        Disk {
+            member: member.to_owned(),
+            address: member.to_owned(),
+            oldest,
+            quorum,
+            ..Disk::default()
+        }
+    }
+
+    fn names(members: &str) -> BTreeSet<String> {
+        members.chars().map(String::from).collect()
+    }
+
+    /// Members a, b and c on disks 0, 1 and 2, with samples from time 100 on.
+    fn ring(quorum: usize) -> Disks {
+        let mut disks = Disks::default();
+        disks.set_members(names("abc"), 100);
+        for (id, member) in (0..).zip(names("abc")) {
+            disks.publish(id, disk(&member, 100, quorum), 100);
+        }
+        disks
+    }
+
+    fn warns(disks: &Disks, at: Timestamp) -> bool {
+        disks.gap(TimeRange::new(at, at)).is_some()
+    }
+
+    #[test]
+    fn a_gap_needs_a_quorum_of_missing_disks_at_one_time() {
+        let mut disks = ring(2);
+        disks.publish(3, disk("b", 100, 2), 200);
+        disks.publish(4, disk("b", 100, 2), 210);
+        assert_eq!(disks.gap(TimeRange::ALL), None);
+        disks.accept_loss();
+        disks.publish(5, disk("c", 100, 2), 300);
+        assert_eq!(
+            [99, 100, 210, 211].map(|at| warns(&disks, at)),
+            [false, true, true, false]
+        );
+        disks.accept_loss();
+        disks.publish(0, disk("a", 301, 2), 400);
+        disks.set_members(names("bc"), 500);
+        assert_eq!(disks.gap(TimeRange::ALL), None, "a had uploaded the samples it shared");
+    }
+
+    #[test]
+    fn a_disk_that_returns_or_is_drained_closes_its_gap() {
+        let mut disks = ring(1);
+        for (members, expected) in [("ab", true), ("abc", false), ("ab", true)] {
+            disks.set_members(names(members), 200);
+            assert_eq!(warns(&disks, 150), expected);
+        }
+        disks.publish(
+            2,
+            Disk {
+                drained: true,
+                ..disk("c", 100, 1)
+            },
+            300,
+        );
+        assert!(!warns(&disks, 150));
+    }
+
+    #[test]
+    fn raising_the_quorum_does_not_protect_older_samples() {
+        let mut disks = ring(1);
+        disks.publish(2, disk("c", 100, 2), 200);
+        disks.set_members(names("ab"), 300);
+        assert_eq!([200, 201].map(|at| warns(&disks, at)), [true, false]);
+    }
+
+    #[test]
+    fn disks_of_another_ring_are_ignored() {
+        let mut disks = ring(1);
+        disks.merge(8, Records::from([(9, disk("x", 0, 1))]), 200);
+        assert_eq!(disks.records, ring(1).records);
+    }
+
+    #[test]
+    fn drained_disks_are_forgotten_before_missing_ones() {
+        let mut disks = ring(1);
+        let drained = Disk {
+            drained: true,
+            version: 900,
+            ..disk("x", 0, 1)
+        };
+        disks.records.extend((10..5000).map(|id| (id, drained.clone())));
+        disks.set_members(names("ab"), 200);
+        assert_eq!((disks.records.len(), warns(&disks, 150)), (DISKS_MAX, true));
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        /// Disks are replaced one at a time, under skewed clocks. Each new disk learns the history from one peer.
+        #[test]
+        fn every_node_warns_once_two_members_lost_a_disk(steps in prop::collection::vec((0..3_usize, 1..3_usize, 100..900_i64), 0..8)) {
+            let (mut nodes, mut ids) = ([ring(2), ring(2), ring(2)], [0, 1, 2]);
+            let mut replaced = BTreeSet::new();
+            for (id, (node, offset, now)) in (10..).zip(steps) {
+                let (peer, mut fresh) = ((node + offset) % 3, Disks::default());
+                fresh.set_members(names("abc"), now);
+                fresh.merge(ids[peer], nodes[peer].records.clone(), now);
+                fresh.publish(id, disk(["a", "b", "c"][node], 100, 2), now);
+                nodes.iter_mut().for_each(|other| other.merge(id, fresh.records.clone(), now));
+                (nodes[node], ids[node]) = (fresh, id);
+                replaced.insert(node);
+                prop_assert!(nodes.iter().all(|node| warns(node, 100) == (replaced.len() >= 2)));
+            }
+        }
+    }
+}

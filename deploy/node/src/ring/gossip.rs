@@ -1,0 +1,164 @@
+//! Shares the [disk records](super::disks) among the nodes of a ring and keeps them across restarts.
+//!
+//! The exchange needs no consensus, so it serves ring files too. Thanos receivers and older versions refuse the request
+//! and have no record.
+
+use super::disks::{Disk, Disks, Records};
+use anyhow::Context;
+use bytes::Bytes;
+use cluster::{
+    member::MemberId,
+    peers::{Destination, Peers},
+};
+use futures::future::join_all;
+use model::env::Env;
+use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
+use std::{
+    io::ErrorKind,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+/// The file in the data directory.
+const FILE: &str = "ring-disks.json";
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The request, the response and the file.
+#[derive(Serialize, Deserialize)]
+struct Report {
+    /// The sender's disk.
+    disk: u64,
+    /// The founder of the sender's consensus ring.
+    founder: Option<MemberId>,
+    disks: Records,
+}
+
+pub(super) struct Gossip {
+    /// Identifies this node's disk.
+    pub(super) id: u64,
+    pub(super) disks: RwLock<Disks>,
+    /// The essentials of the saved records; `None` while there is no file.
+    saved: tokio::sync::Mutex<Option<Records>>,
+    path: PathBuf,
+    peers: Arc<dyn Peers>,
+    env: Env,
+}
+
+impl Gossip {
+    pub(super) fn open(data_dir: &Path, peers: Arc<dyn Peers>, env: &Env) -> anyhow::Result<Self> {
+        let path = data_dir.join(FILE);
+        let context = || {
+            format!(
+                "read {} (if you delete it, the ring treats this disk as replaced)",
+                path.display()
+            )
+        };
+        let (id, records) = match env.fs.read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => (env.rng.next_u64(), None),
+            bytes => {
+                let report: Report = serde_json::from_slice(&bytes.with_context(context)?).with_context(context)?;
+                (report.disk, Some(report.disks))
+            }
+        };
+        Ok(Self {
+            id,
+            saved: records.as_ref().map(essentials).into(),
+            disks: RwLock::new(Disks::new(records.unwrap_or_default())),
+            path,
+            peers,
+            env: env.clone(),
+        })
+    }
+
+    /// The record of this node's disk.
+    pub(super) fn own(&self) -> Option<Disk> {
+        self.disks.read().records.get(&self.id).cloned()
+    }
+
+    /// Updates that record. An id that is not durable is not published: a restart would look like a lost disk.
+    pub(super) async fn publish(&self, disk: Disk) {
+        let is_durable = self.saved.lock().await.is_some();
+        if is_durable || self.save().await.is_ok() {
+            self.disks.write().publish(self.id, disk, self.env.clock.now());
+        }
+    }
+
+    /// Handles a peer's request; `None` if it is of another kind.
+    pub(super) fn respond(&self, request: &[u8], founder: Option<MemberId>) -> Option<Bytes> {
+        self.merge(serde_json::from_slice(request).ok()?, founder);
+        Some(self.encode(founder))
+    }
+
+    /// Exchanges records with `addresses`. Returns one that leads back to this node, if there is one.
+    pub(super) async fn exchange(&self, addresses: Vec<String>, founder: Option<MemberId>) -> Option<String> {
+        let request = self.encode(founder);
+        let exchanges = addresses
+            .into_iter()
+            .map(|address| self.exchange_with(address, request.clone(), founder));
+        join_all(exchanges).await.into_iter().flatten().min()
+    }
+
+    async fn exchange_with(&self, address: String, request: Bytes, founder: Option<MemberId>) -> Option<String> {
+        let to = Destination {
+            id: None,
+            address: address.clone(),
+        };
+        let response = tokio::select! {
+            response = self.peers.send(to, request) => response.ok()?,
+            () = self.env.clock.sleep(TIMEOUT) => return None,
+        };
+        let report: Report = serde_json::from_slice(&response).ok()?;
+        let is_self = report.disk == self.id;
+        self.merge(report, founder);
+        is_self.then_some(address)
+    }
+
+    fn merge(&self, report: Report, founder: Option<MemberId>) {
+        if report.founder == founder {
+            self.disks
+                .write()
+                .merge(report.disk, report.disks, self.env.clock.now());
+        }
+    }
+
+    fn encode(&self, founder: Option<MemberId>) -> Bytes {
+        let report = Report {
+            disk: self.id,
+            founder,
+            disks: self.disks.read().records.clone(),
+        };
+        serde_json::to_vec(&report)
+            .expect("a report holds only plain values")
+            .into()
+    }
+
+    /// Writes the file if the records changed in a way that matters after a restart.
+    pub(super) async fn save(&self) -> anyhow::Result<()> {
+        let mut saved = self.saved.lock().await;
+        let current = Some(essentials(&self.disks.read().records));
+        if *saved == current {
+            return Ok(());
+        }
+        let (fs, path, bytes) = (self.env.fs.clone(), self.path.clone(), self.encode(None));
+        let (sender, result) = tokio::sync::oneshot::channel();
+        let write = move || drop(sender.send(storage::file::replace(&*fs, &path, &bytes)));
+        self.env.spawn.blocking("ring-disks", Box::new(write)).await;
+        result
+            .await?
+            .with_context(|| format!("write {}", self.path.display()))?;
+        *saved = current;
+        Ok(())
+    }
+}
+
+/// The records without the versions of live disks, which change every second.
+fn essentials(records: &Records) -> Records {
+    let mut records = records.clone();
+    for disk in records.values_mut().filter(|disk| disk.missing_since.is_none()) {
+        disk.version = 0;
+    }
+    records
+}
