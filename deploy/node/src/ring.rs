@@ -424,6 +424,13 @@ impl Membership {
         self.tell_change();
     }
 
+    /// Waits until series are placed by `epoch` or a later one, for at most `timeout`.
+    async fn wait_placed(&self, epoch: u64, timeout: Duration) {
+        let mut changes = self.changes();
+        let is_reached = |(): &()| self.replicator.placement().map_or(0, |placement| placement.epoch()) >= epoch;
+        tokio::select! { _ = changes.wait_for(is_reached) => {}, () = self.env.clock.sleep(timeout) => {} }
+    }
+
     /// Ends this node's part in the agreement. Writes and reads are not affected.
     pub async fn shutdown(&self) {
         if let Some(group) = &self.group {

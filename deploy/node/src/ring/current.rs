@@ -16,7 +16,6 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
 };
 use tokio::sync::watch;
 
@@ -63,16 +62,6 @@ impl Current {
                 _ = polled.changed() => {}
             }
         }
-    }
-
-    /// Waits until the document has reached `epoch`, for at most `timeout`.
-    pub(super) async fn wait_for(&self, epoch: u64, timeout: Duration) {
-        let reached = async {
-            while let Some(seen) = Some(self.document()).filter(|seen| seen.epoch < epoch) {
-                self.changed(&seen).await;
-            }
-        };
-        tokio::select! { () = reached => {}, () = self.env.clock.sleep(timeout) => {} }
     }
 
     /// Whether this node was a member and no longer is.

@@ -227,7 +227,7 @@ async fn change(
     match group.propose(command).await {
         Ok(epoch) => {
             // So that the answer shows it; it is agreed on even when it does not show in time.
-            current.wait_for(epoch, std::time::Duration::from_secs(5)).await;
+            membership.wait_placed(epoch, std::time::Duration::from_secs(5)).await;
             Json(json!({"status": "success", "data": shown(&membership).await})).into_response()
         }
         Err(error @ ProposeError::Refused(_)) => refused(StatusCode::CONFLICT, &error.to_string()),

@@ -78,7 +78,7 @@ impl Me {
                 self.current.poll(&seeds, PEERS_PER_ROUND).await;
             }
         };
-        tokio::join!(self.announce(&seeds), self.live(), poll);
+        tokio::join!(self.announce(&seeds), self.place(), self.live(), poll);
     }
 
     /// Tells the ring where this node is, until it has heard. Without a ring it founds one if that is its part.
@@ -161,11 +161,32 @@ impl Me {
         }
     }
 
+    /// Applies each document to writes and reads at once, even while [`Self::live`] is busy with a drain.
+    async fn place(&self) {
+        let mut was_removed = false;
+        loop {
+            let current = self.current.document();
+            let is_removed = self.current.is_removed();
+            if is_removed && !was_removed {
+                self.membership.gate.shut.store(true, Ordering::Release);
+                tracing::warn!(
+                    "this node was drained or removed and only routes requests; `narthex tools ring join {}` adds it to the ring again",
+                    self.group.id()
+                );
+            }
+            was_removed = is_removed;
+            self.membership.place(Arc::clone(&current), Some(self.group.id())).await;
+            self.current.changed(&current).await;
+        }
+    }
+
     /// Follows the document.
     async fn live(&self) {
-        let mut was_removed = false;
-        let (mut placed, mut was_here, mut told) = (0, false, None);
+        let (mut was_here, mut told) = (false, None);
         loop {
+            self.membership
+                .wait_placed(self.current.document().epoch, PAUSE * 10)
+                .await;
             let current = self.current.document();
             let here = current.member(self.group.id());
             let here = here.map(|member| (member.address == self.membership.address, &member.address));
@@ -181,19 +202,6 @@ impl Me {
                     .shut_out("another process has taken the place of this one in the ring");
             }
             was_here |= here.is_some_and(|(is_here, _)| is_here);
-            let is_removed = self.current.is_removed();
-            if is_removed && !was_removed {
-                self.membership.gate.shut.store(true, Ordering::Release);
-                tracing::warn!(
-                    "this node was drained or removed and only routes requests; `narthex tools ring join {}` adds it to the ring again",
-                    self.group.id()
-                );
-            }
-            was_removed = is_removed;
-            if current.epoch != placed {
-                self.membership.place(Arc::clone(&current), Some(self.group.id())).await;
-                placed = current.epoch;
-            }
             let again = match self.state(&current) {
                 Some(State::Joining) => self.activate().await,
                 Some(State::Leaving) => self.leave(&mut told).await,
@@ -286,7 +294,7 @@ impl Me {
     async fn propose(&self, command: Command, what: &str) -> bool {
         match self.group.propose(command).await {
             Ok(epoch) => {
-                self.current.wait_for(epoch, PAUSE * 10).await;
+                self.membership.wait_placed(epoch, PAUSE * 10).await;
                 false
             }
             Err(error) => {
