@@ -12,7 +12,7 @@ export NARTHEX_BIN ?= $(abspath $(TARGET)/release/narthex)
 # Tests compile in a quarter of the time so. Cargo keeps our crates apart from those of other verbs, which compile them once more.
 QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 
-.PHONY: help test peers verify fix build e2e cluster compose differential dist bench speed gate model crash s3s buckets fuzz
+.PHONY: help test peers verify fix build e2e cluster compose differential interop dist bench speed gate model crash s3s buckets fuzz
 
 help: ## list the verbs
 	@grep -hE '^[a-z0-9]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9]+):.*## /\1\t/' | expand -t 10
@@ -65,6 +65,9 @@ speed: ## what single parts cost: chunks, commit, replay, cut, memory through a 
 
 differential: build ## thousands of generated queries to Narthex and to each Prometheus at hand (NARTHEX_PEERS names a folder of newer ones)
 	$(CARGO) test --release -p loadtest --test differential -- --ignored --nocapture --test-threads 1
+
+interop: build ## Narthex with real Thanos components (NARTHEX_PEERS names a folder with thanos and prometheus-3.14; see docs/thanos.md)
+	$(CARGO) test --release -p loadtest --test interop -- --include-ignored --test-threads 2
 
 fuzz: ## queries mutilated by the hundred thousand; where cargo-fuzz is, also five minutes with coverage to guide it
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-40} $(CARGO) test --release -p promql --test anything
