@@ -18,9 +18,9 @@ use model::env::Env;
 use proto::grpc::{Routes, security::Security};
 use querier::http::WholeQuery;
 use receiver::Receiver;
-use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
+use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
     sync::{Semaphore, watch},
     time::timeout,
@@ -112,7 +112,16 @@ pub async fn serve(listener: TcpListener, front: Front, web: Arc<Web>, env: Env,
 
 /// Serves one connection over TLS.
 async fn speak_tls(acceptor: TlsAcceptor, stream: TcpStream, peer: SocketAddr, front: Front, watcher: Watcher) {
-    match timeout(HEADER_TIME_MAX, acceptor.accept(stream)).await {
+    let handshake = async {
+        let mut first = [0];
+        stream.peek(&mut first).await?;
+        if first[0].is_ascii_uppercase() {
+            refuse_plain_http(stream).await?;
+            return Err(io::Error::other("the client sent plain HTTP"));
+        }
+        acceptor.accept(stream).await
+    };
+    match timeout(HEADER_TIME_MAX, handshake).await {
         Ok(Ok(stream)) => {
             let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
             let certificate = shown.map(|shown| PeerCertificate(shown.as_ref().into()));
@@ -121,6 +130,30 @@ async fn speak_tls(acceptor: TlsAcceptor, stream: TcpStream, peer: SocketAddr, f
         Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
         Err(_) => tracing::debug!("TLS handshake took too long"),
     }
+}
+
+/// The response to plain HTTP on a TLS listener. A TLS alert would reach the user as garbage.
+const USE_HTTPS: &str = "This server uses TLS; connect with https://.\n";
+
+/// Responds with 426, which names the cause, or with 503 to a POST: a sender drops its samples after a 4xx.
+async fn refuse_plain_http(mut stream: TcpStream) -> io::Result<()> {
+    let status = if stream.read_u8().await? == b'P' {
+        "503 Service Unavailable"
+    } else {
+        "426 Upgrade Required"
+    };
+    let head = format!(
+        "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {}",
+        USE_HTTPS.len()
+    );
+    stream
+        .write_all(format!("{head}\r\n\r\n{USE_HTTPS}").as_bytes())
+        .await?;
+    stream.shutdown().await?;
+    // Closing with unread input would reset the connection before the client has the response.
+    tokio::io::copy(&mut stream.take(1 << 20), &mut tokio::io::sink())
+        .await
+        .map(drop)
 }
 
 /// Serves one connection to its end.
@@ -182,7 +215,6 @@ pub fn serve_rpc(
 mod tests {
     use super::*;
     use axum::{body::Bytes, routing::post};
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     /// What a server answers to somebody who says only `words`, and after how long.
     async fn hear(words: &str) -> (String, Duration) {

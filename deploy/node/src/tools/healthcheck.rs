@@ -44,12 +44,16 @@ impl Healthcheck {
             }
             None => {
                 let place = ready_place(self.http_address);
-                match client.get(format!("http://{place}")).send().await {
-                    // It is there and speaks something else: TLS, if its web configuration says so.
-                    Err(error) if !error.is_connect() && !error.is_timeout() => {
-                        client.get(format!("https://{place}")).send().await
-                    }
-                    answer => answer,
+                let plain = client.get(format!("http://{place}")).send().await;
+                // A TLS listener responds with 426, or in earlier versions with something other than HTTP.
+                let needs_tls = match &plain {
+                    Ok(response) => response.status() == reqwest::StatusCode::UPGRADE_REQUIRED,
+                    Err(error) => !error.is_connect() && !error.is_timeout(),
+                };
+                if needs_tls {
+                    client.get(format!("https://{place}")).send().await
+                } else {
+                    plain
                 }
             }
         };

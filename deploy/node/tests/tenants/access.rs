@@ -279,6 +279,14 @@ async fn a_reload_revokes_access_but_never_opens_it() {
         assert_eq!(status(get(&server, "/api/v1/labels").bearer_auth("agent")).await, 403);
         assert_eq!(status(server.write("m").bearer_auth("revoked")).await, 204);
     }
+    let plain = server.url("/api/v1/write").replace("https", "http");
+    assert_eq!(
+        (
+            status(server.client.get(&plain)).await,
+            status(server.client.post(&plain)).await
+        ),
+        (426, 503)
+    );
     file(dir, "web.yml", &kept);
     super::eventually("the token is revoked", || async {
         status(server.write("m").bearer_auth("revoked")).await == 401
