@@ -91,7 +91,7 @@ impl Current {
         let polled = self.group.poll(&known, super::sample(peers, limit, &self.env)).await;
         let confirmed = polled != Polled::Unconfirmed;
         if let Polled::Newer(document) = polled {
-            self.polled.send_replace(Arc::new(document));
+            self.polled.send_replace(document.into());
             if self.is_removed()
                 && let Err(error) = storage::file::replace(&*self.env.fs, &self.path, &self.document().to_json())
             {

@@ -1,7 +1,7 @@
 use super::{super::message::SeriesResult, *};
 use model::{
     sample::SampleBuffer,
-    select::{BLOCK_ID, Chunk, LabelList, Samples},
+    select::{BLOCK_ID, Chunk, LabelList, ReadySet, Samples},
 };
 
 /// A bucket of two blocks without a series.

@@ -21,7 +21,7 @@ pub enum Polled {
     /// None of the members that responded has a newer document.
     Current,
     /// The newest document among the responses.
-    Newer(Document),
+    Newer(Box<Document>),
 }
 
 impl Group {
@@ -53,7 +53,7 @@ impl Group {
                 if document.may_be_ring_of(known.founder) && document.check().is_ok() =>
             {
                 match document.epoch > known.epoch {
-                    true => Polled::Newer(document),
+                    true => Polled::Newer(Box::new(document)),
                     false => Polled::Current,
                 }
             }
