@@ -223,9 +223,10 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_label_value_is_skipped_with_a_warning() {
+    fn an_invalid_label_value_is_escaped() {
         let list = label_list_from_wire(prost::Message::decode(&b"\x0a\x01\xff\x0a\x01a"[..]).unwrap());
-        assert_eq!((list.items, list.warnings.len()), (vec!["a".to_owned()], 1));
+        assert_eq!(list.items, [&*escape_invalid_utf8(b"\xff"), "a"]);
+        assert!(list.warnings.is_empty());
     }
 
     #[test]
