@@ -92,6 +92,16 @@ impl Relabel {
         self.0.is_empty()
     }
 
+    /// Whether any rule can drop a series.
+    pub fn can_drop(&self) -> bool {
+        self.0.iter().any(|rule| {
+            matches!(
+                rule.action,
+                Action::Keep | Action::Drop | Action::KeepEqual | Action::DropEqual
+            )
+        })
+    }
+
     /// The labels after all rules; `None` when one of them drops the series.
     pub fn apply(&self, labels: Labels) -> Option<Labels> {
         if self.0.is_empty() {

@@ -6,6 +6,9 @@ mod aside;
 mod background;
 mod labels;
 mod translate;
+mod check;
+
+pub(crate) use check::check;
 
 use crate::{
     admin::{self, Admin},

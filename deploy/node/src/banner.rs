@@ -20,7 +20,7 @@ pub fn say(line: impl Display) {
 }
 
 /// What `--log.level` lets through. A word that is no level would be taken for a module, so that `warning` silenced everything.
-fn filter(text: &str) -> anyhow::Result<EnvFilter> {
+pub(crate) fn filter(text: &str) -> anyhow::Result<EnvFilter> {
     let is_word = |part: &&str| part.chars().all(|c| c.is_ascii_alphabetic());
     for word in text.split(',').map(str::trim).filter(is_word) {
         if word.parse::<LevelFilter>().is_err() {
@@ -48,6 +48,20 @@ pub fn start_logging(settings: &Settings) -> anyhow::Result<()> {
         lines.with_target(false).init()
     }
     Ok(())
+}
+
+/// Sends warnings and errors of a tool to standard error.
+pub(crate) fn start_tool_logging() {
+    let lines = tracing_subscriber::fmt()
+        .with_env_filter(format!("{QUIET},warn"))
+        .with_writer(std::io::stderr);
+    // Fails only if logging has already started.
+    let _ = lines
+        .log_internal_errors(false)
+        .with_ansi(false)
+        .with_target(false)
+        .without_time()
+        .try_init();
 }
 
 /// The block that a Prometheus user pastes.

@@ -1,7 +1,10 @@
 //! The command line: serving without a word, everything else as a subcommand.
 
+mod arguments;
+
 use crate::{assemble, banner, env, role::Role, serve, settings, settings::Settings, tools};
 use anyhow::{Context, anyhow};
+use arguments::Arguments;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use model::env::Env;
 use std::{ffi::OsString, io, net::SocketAddr, panic, process::ExitCode};
@@ -45,10 +48,13 @@ enum Command {
 
 #[derive(Debug, Subcommand)]
 enum Check {
-    /// Read a settings file as `--config.file` would, and say what is wrong with it
+    /// Validate a settings file and the files it refers to, as start-up would
     Config {
         /// The file
         file: std::path::PathBuf,
+        /// Role that will use the file; default: all roles in one process
+        #[arg(long, value_parser = ["receive", "store", "query"])]
+        role: Option<String>,
     },
 }
 
@@ -56,28 +62,49 @@ enum Check {
 pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode> {
     // One TLS stack for everything in the process; an error means that it was installed before, which is as good.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let arguments: Vec<OsString> = arguments.collect();
-    let command = CommandLine::command();
-    // A subcommand has flags of its own; only the serving process reads a settings file.
-    let serving = arguments
-        .get(1)
-        .is_none_or(|first| first.to_string_lossy().starts_with('-') || settings::is_role(first));
-    let arguments = if serving {
-        settings::with_config_file(&command, arguments)?
-    } else {
-        arguments
+    let arguments = match arguments::parse(CommandLine::command(), arguments.collect()) {
+        Ok(arguments) => arguments,
+        Err(error) => error.downcast::<clap::Error>()?.exit(),
     };
-    let matches = command.args_override_self(true).get_matches_from(arguments);
-    let parsed = CommandLine::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    match parsed.command {
-        None => serve(Role::All, parsed.settings),
-        Some(Command::Receive(settings)) => serve(Role::Receive, *settings),
-        Some(Command::Store(settings)) => serve(Role::Store, *settings),
-        Some(Command::Query(settings)) => serve(Role::Query, *settings),
-        Some(Command::Tools(tool)) => tool.run(&runtime()?),
-        Some(Command::Healthcheck(healthcheck)) => runtime()?.block_on(healthcheck.run()),
-        Some(Command::Check(Check::Config { file })) => check_config(&file),
+    let parsed = CommandLine::from_arg_matches(&arguments.matches).unwrap_or_else(|error| error.exit());
+    let start_tool = || {
+        banner::start_tool_logging();
+        warn(&arguments.warnings);
+        runtime()
+    };
+    let (role, settings) = match parsed.command {
+        None => (Role::All, parsed.settings),
+        Some(Command::Receive(settings)) => (Role::Receive, *settings),
+        Some(Command::Store(settings)) => (Role::Store, *settings),
+        Some(Command::Query(settings)) => (Role::Query, *settings),
+        Some(Command::Tools(tool)) => return tool.run(&start_tool()?),
+        Some(Command::Healthcheck(healthcheck)) => return start_tool()?.block_on(healthcheck.run()),
+        Some(Command::Check(Check::Config { file, role })) => {
+            let role = role.as_deref().and_then(Role::named).unwrap_or(Role::All);
+            return start_tool()?.block_on(async { check_config(role, &file) });
+        }
+    };
+    banner::start_logging(&settings)?;
+    serve(role, effective(role, settings, &arguments))
+}
+
+fn warn(warnings: &[String]) {
+    for warning in warnings {
+        tracing::warn!("{warning}");
     }
+}
+
+/// The settings that a server runs with. Logs a warning for each one that has no effect.
+fn effective(role: Role, mut settings: Settings, arguments: &Arguments) -> Settings {
+    warn(&arguments.warnings);
+    warn(&settings::unknown_variables(&CommandLine::command()));
+    for flag in &arguments.given {
+        if let Some(reason) = settings.why_unused(role, flag) {
+            tracing::warn!("--{flag} has no effect: {reason}");
+        }
+    }
+    settings.override_labels();
+    settings
 }
 
 /// Serves. Where writes are taken, questions have threads of their own: requests to write would wait behind them otherwise.
@@ -141,7 +168,6 @@ fn start_questions() -> anyhow::Result<Runtime> {
 
 /// Serves until SIGTERM or SIGINT.
 async fn run_server(role: Role, settings: Settings, env: Env) -> anyhow::Result<ExitCode> {
-    banner::start_logging(&settings)?;
     let stop = CancellationToken::new();
     let listener = listen(settings.http_address, "--http.address").await?;
     let rpc_listener = listen(settings.grpc_address, "--grpc.address").await?;
@@ -215,15 +241,16 @@ fn stop_on_signal(stop: CancellationToken) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn check_config(file: &std::path::Path) -> anyhow::Result<ExitCode> {
-    let arguments = vec!["narthex".into(), format!("--config.file={}", file.display()).into()];
-    let arguments = settings::with_config_file(&CommandLine::command(), arguments)?;
-    if let Err(error) = CommandLine::command()
-        .args_override_self(true)
-        .try_get_matches_from(arguments)
-    {
-        anyhow::bail!("{}: {}", file.display(), error.to_string().trim_end());
-    }
+fn check_config(role: Role, file: &std::path::Path) -> anyhow::Result<ExitCode> {
+    let arguments = vec!["narthex".into(), "--config.file".into(), file.into()];
+    let arguments =
+        arguments::parse(CommandLine::command(), arguments).map_err(|error| match error.downcast::<clap::Error>() {
+            Ok(usage) => anyhow!("{}: {}", file.display(), usage.to_string().trim_end()),
+            Err(error) => error,
+        })?;
+    let settings = effective(role, Settings::from_arg_matches(&arguments.matches)?, &arguments);
+    let env = env::real(tokio::runtime::Handle::current());
+    assemble::check(role, &settings, &env).with_context(|| file.display().to_string())?;
     banner::say(format_args!("{}: ok", file.display()));
     Ok(ExitCode::SUCCESS)
 }
@@ -243,7 +270,7 @@ mod tests {
         let file = dir.path().join("narthex.yml");
         #[expect(clippy::disallowed_methods, reason = "test input")]
         std::fs::write(&file, "data: {dri: /x}\n").unwrap();
-        let error = format!("{:#}", check_config(&file).unwrap_err());
+        let error = format!("{:#}", check_config(Role::All, &file).unwrap_err());
         assert!(error.contains("data.dri") && error.contains("data.dir"), "{error}");
     }
 

@@ -4,7 +4,7 @@
 //!
 //! - The target type decides what a scalar means, so `no` and `0123` stay text in a string field.
 //! - A blank value is the type's zero value: `None`, `""`, `0`, `false`, or an empty list or map.
-//! - Enum variants match in any case. Anchors and merge keys (`<<`) work.
+//! - Enum variants match in any case. Anchors and merge keys (`<<`) work. Fields with `bytes` in their name take units.
 //! - Every struct rejects unknown keys and suggests the nearest known one.
 //! - Errors give the line and key but never a value, which could be a secret. Hold credentials in [`Secret`].
 //!
@@ -16,11 +16,17 @@ mod scalar;
 mod node;
 mod decode;
 mod secret;
+mod file;
+mod body;
+mod relabel;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use body::json_body;
 pub use error::{Error, nearest};
+pub(crate) use file::{check_complete, read, read_stream};
 pub use node::{DOCUMENT_BYTES_MAX, Node};
+pub(crate) use relabel::{block_selector, relabel_rules};
 pub use scalar::{ByteSize, parse_bool, parse_bytes, parse_integer};
 pub use secret::Secret;
 

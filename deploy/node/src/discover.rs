@@ -3,7 +3,10 @@
 //! A file or name that cannot be read keeps its last result, and responses warn that endpoints may be missing. A name that
 //! never resolved stays in the list under its own name, so that the querier reports it as failed.
 
-use crate::settings::Settings;
+use crate::{
+    config::{self, Node},
+    settings::Settings,
+};
 use anyhow::Context;
 use futures::future::BoxFuture;
 use hickory_resolver::{TokioResolver, proto::rr::RData};
@@ -11,7 +14,6 @@ use model::env::{Env, Fs};
 use proto::thanos::ClientTls;
 use querier::{EndpointSet, EndpointSettings};
 use receiver::ring::thanos::glob::Glob;
-use serde::Deserialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
@@ -19,9 +21,6 @@ use std::{
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-/// Larger files of endpoints are refused.
-const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Most files that one pattern may match.
 const FILES_MAX: usize = 1000;
@@ -101,6 +100,9 @@ enum Spec {
 impl Spec {
     fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim();
+        if text.contains('@') {
+            return Err("an endpoint is HOST:PORT, without a user or password".to_owned());
+        }
         if let Some(name) = text.strip_prefix("dnssrv+").or_else(|| text.strip_prefix("dnssrvnoa+")) {
             return match name {
                 "" => Err(format!(
@@ -117,7 +119,7 @@ impl Spec {
             .rsplit_once(':')
             .and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
         match parts {
-            Some((host, port)) if !host.is_empty() && !host.contains(['/', ' ', '@']) => Ok(match dns {
+            Some((host, port)) if !host.is_empty() && !host.contains(['/', ' ']) => Ok(match dns {
                 true => Spec::Addresses(host.to_owned(), port),
                 false => Spec::Plain(place.to_owned()),
             }),
@@ -126,12 +128,11 @@ impl Spec {
     }
 }
 
-/// A file of endpoints: addresses, or groups of them as Prometheus writes them.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum Listed {
-    Address(String),
-    Group { targets: Vec<String> },
+/// The last valid content of an endpoint file.
+#[derive(Default)]
+struct Listed {
+    text: String,
+    specs: Vec<Spec>,
 }
 
 /// Looks for endpoints.
@@ -142,7 +143,7 @@ pub struct Discovery {
     dns: Arc<dyn Resolve>,
     /// What each name and each file gave last.
     names: BTreeMap<Spec, Vec<String>>,
-    listed: BTreeMap<PathBuf, Vec<Spec>>,
+    listed: BTreeMap<PathBuf, Listed>,
     /// Consecutive failed lookups of each name.
     failures: BTreeMap<Spec, u32>,
     /// Why the last round may have missed endpoints.
@@ -170,7 +171,7 @@ impl Discovery {
     pub async fn addresses(&mut self) -> BTreeSet<String> {
         self.gaps.clear();
         self.read_files();
-        let listed = self.listed.values().flatten();
+        let listed = self.listed.values().flat_map(|listed| &listed.specs);
         let specs: BTreeSet<Spec> = self.fixed.iter().chain(listed).cloned().collect();
         self.names.retain(|spec, _| specs.contains(spec));
         self.failures.retain(|spec, _| specs.contains(spec));
@@ -214,9 +215,8 @@ impl Discovery {
             self.listed.retain(|path, _| paths.contains(path));
         }
         for path in &paths {
-            match read_list(&*self.fs, path) {
-                Ok(specs) => drop(self.listed.insert(path.clone(), specs)),
-                Err(error) => failed.push((path, error)),
+            if let Err(error) = self.listed.entry(path.clone()).or_default().reload(&*self.fs, path) {
+                failed.push((path, error));
             }
         }
         for (path, error) in failed {
@@ -280,25 +280,62 @@ fn expand(fs: &dyn Fs, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-fn read_list(fs: &dyn Fs, path: &Path) -> anyhow::Result<Vec<Spec>> {
-    let size = fs.size(path)?;
-    anyhow::ensure!(
-        size <= FILE_BYTES_MAX,
-        "the file has {size} bytes, more than {FILE_BYTES_MAX}"
-    );
-    let text = String::from_utf8(fs.read(path)?).context("the file is not UTF-8")?;
-    let listed: Vec<Listed> = serde_saphyr::from_str(&text).context("parse the file")?;
-    let addresses = listed.into_iter().flat_map(|item| match item {
-        Listed::Address(address) => vec![address],
-        Listed::Group { targets } => targets,
-    });
-    let specs = addresses.map(|text| Spec::parse(&text));
-    specs.collect::<Result<_, String>>().map_err(anyhow::Error::msg)
+impl Listed {
+    /// Reads a list of addresses or of Prometheus target groups. An error leaves the previous content.
+    fn reload(&mut self, fs: &dyn Fs, path: &Path) -> anyhow::Result<()> {
+        let text = config::read(fs, path)?;
+        if text == self.text {
+            return Ok(());
+        }
+        config::check_complete(&self.text, &text)?;
+        let spec = |node: &Node| Spec::parse(node.text()?).map_err(|message| node.error(message));
+        let mut specs = Vec::new();
+        for item in Node::parse(&text)?.items()? {
+            if item.text().is_ok() {
+                specs.push(spec(item)?);
+                continue;
+            }
+            let targets = item.get("targets");
+            match item.check_keys(&["targets", "labels"]) {
+                Err(error) if targets.is_blank() => return Err(error.into()),
+                Err(error) => tracing::warn!(file = %path.display(), "ignored: {error}"),
+                Ok(()) => {}
+            }
+            if !item.get("labels").entries().is_ok_and(<[_]>::is_empty) {
+                tracing::warn!(file = %path.display(), "{}", item.error("labels of endpoints have no effect"));
+            }
+            for target in targets.items()? {
+                specs.push(spec(target)?);
+            }
+        }
+        *self = Self { text, specs };
+        Ok(())
+    }
+}
+
+/// Validates endpoints and endpoint files without resolving names. A missing file may appear later, so it is a warning.
+pub(crate) fn check(settings: &Settings, fs: &dyn Fs) -> anyhow::Result<()> {
+    for text in &settings.endpoints {
+        Spec::parse(text).map_err(anyhow::Error::msg).context("--endpoint")?;
+    }
+    for pattern in &settings.endpoint_files {
+        let mut paths = expand(fs, pattern).unwrap_or_default();
+        paths.retain(|path| fs.size(path).is_ok());
+        if paths.is_empty() {
+            tracing::warn!("--endpoint.file {} matches no readable file", pattern.display());
+        }
+        for path in paths {
+            Listed::default()
+                .reload(fs, &path)
+                .with_context(|| format!("endpoint file {}", path.display()))?;
+        }
+    }
+    Ok(())
 }
 
 /// How the settings want endpoints to be spoken to.
 pub fn endpoint_settings(settings: &Settings, fs: &dyn Fs) -> anyhow::Result<EndpointSettings> {
-    let read = |path: &PathBuf| fs.read(path).with_context(|| format!("read {}", path.display()));
+    let read = |path: &PathBuf| config::read(fs, path).map(String::into_bytes);
     let certificate = settings.endpoint_tls_cert.as_ref().map(read).transpose()?;
     let key = settings.endpoint_tls_key.as_ref().map(read).transpose()?;
     let tls = ClientTls {

@@ -7,6 +7,7 @@ mod fewest;
 mod kept;
 
 use crate::{
+    config::Node,
     ring::Membership,
     watch::{self, SettingsFiles},
 };
@@ -22,7 +23,6 @@ use prometheus_client::{
     metrics::{MetricType, gauge::ConstGauge},
 };
 use receiver::limits::LimitSource;
-use serde_json::Value;
 use std::{
     collections::HashMap,
     fmt,
@@ -129,50 +129,35 @@ impl LimitSource for LimitBook {
 }
 
 fn parse(text: &str) -> anyhow::Result<LimitsFile> {
-    if text.trim().is_empty() {
-        return Ok(LimitsFile::default());
-    }
-    let value: Value = serde_saphyr::from_str(text).context("parse YAML")?;
-    let mut file = LimitsFile::default();
-    let Value::Object(sections) = value else {
-        ensure!(value.is_null(), "the file holds no sections process, default, tenants");
-        return Ok(file);
+    let root = Node::parse(text)?;
+    root.check_keys(&["process", "default", "tenants"])?;
+    let mut file = LimitsFile {
+        process: limits(&root.get("process"), &PROCESS_KEYS).context("process")?,
+        default: limits(&root.get("default"), &Limits::KEYS).context("default")?,
+        tenants: HashMap::new(),
     };
-    for (section, value) in sections {
-        match section.as_str() {
-            "process" => file.process = limits(&value, &PROCESS_KEYS).context("process")?,
-            "default" => file.default = limits(&value, &Limits::KEYS).context("default")?,
-            "tenants" => {
-                let tenants = value
-                    .as_object()
-                    .context("tenants: a map from tenant to limits is wanted")?;
-                for (id, value) in tenants {
-                    let tenant = Tenant::new(id).with_context(|| format!("tenants: {id:?}"))?;
-                    let limits = limits(value, &Limits::KEYS).with_context(|| format!("tenants: {id}"))?;
-                    file.tenants.insert(tenant, limits);
-                }
-            }
-            other => anyhow::bail!("unknown section {other:?}; there are process, default and tenants"),
-        }
+    for (id, value) in root.get("tenants").entries().context("tenants")? {
+        let tenant = Tenant::new(id.text()?)
+            .map_err(|error| id.error(error))
+            .context("tenants")?;
+        // Otherwise a limit with too little indentation would be reported as a tenant.
+        ensure!(
+            !Limits::KEYS.contains(&tenant.as_str()) || value.entries().is_ok(),
+            id.error(format_args!("{tenant} must be indented below a tenant"))
+        );
+        let limits = limits(value, &Limits::KEYS).with_context(|| format!("tenants: {tenant}"))?;
+        file.tenants.insert(tenant, limits);
     }
     Ok(file)
 }
 
-fn limits(value: &Value, keys: &[&str]) -> anyhow::Result<Limits> {
-    let map = value.as_object().context("a map of limits is wanted")?;
-    for (key, value) in map {
-        ensure!(
-            key != "shard_size",
-            "shard_size places series, which all nodes must agree on: set it in the ring (POST /api/v1/cluster/ring/limits)"
-        );
-        ensure!(
-            keys.contains(&key.as_str()),
-            "unknown limit {key:?}; there are {}",
-            keys.join(", ")
-        );
-        ensure!(value.is_u64(), "{key} is {value}, which is no whole number from 0");
-    }
-    Ok(serde_json::from_value(value.clone())?)
+fn limits(node: &Node, keys: &[&str]) -> anyhow::Result<Limits> {
+    ensure!(
+        node.get("shard_size").is_blank(),
+        "shard_size places series, which all nodes must agree on: set it in the ring (POST /api/v1/cluster/ring/limits)"
+    );
+    node.check_keys(keys)?;
+    Ok(node.decode()?)
 }
 
 /// Shows how near tenants are to their limit of active series.
@@ -237,19 +222,25 @@ mod tests {
         let [acme, other] = ["acme", "other"].map(|id| Tenant::new(id).unwrap());
         assert_eq!((book.series_of(&acme), book.series_of(&other)), (Some(0), Some(7)));
         assert_eq!(book.limits(&acme).request_samples_max, Some(5));
+        assert_eq!(parse("tenants:\ndefault:\n").unwrap(), LimitsFile::default());
+        let sized = parse("tenants: {007: {request_bytes_max: 2MB}}").unwrap();
+        assert_eq!(
+            sized.tenants[&Tenant::new("007").unwrap()].request_bytes_max,
+            Some(2 << 20)
+        );
         assert_eq!(parse("").unwrap(), LimitsFile::default());
     }
 
     #[test]
     fn mistakes_are_named() {
         for (text, phrase) in [
-            ("tenant: {}", "unknown section"),
-            ("default: {series: 1}", "unknown limit \"series\""),
+            ("tenant: {}", "did you mean \"tenants\""),
+            ("default: {series: 1}", "unknown key \"series\""),
             ("default: {active_series_max: -1}", "active_series_max"),
-            ("process: {request_bytes_max: 1}", "unknown limit"),
+            ("process: {request_bytes_max: 1}", "unknown key"),
             ("tenants: {a/b: {}}", "tenants"),
             ("default: {shard_size: 3}", "ring"),
-            ("- 1", "sections"),
+            ("- 1", "expected a map"),
             ("default: [", "YAML"),
         ] {
             let error = format!("{:#}", parse(text).unwrap_err());

@@ -24,7 +24,7 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
-use storage::bucket::{FolderBucket, Selector, SelectorRule};
+use storage::bucket::{FolderBucket, Selector};
 
 /// Thanos's objstore document.
 #[derive(Debug, Deserialize)]
@@ -135,8 +135,7 @@ pub fn selector(settings: &StoreSettings, env: &Env) -> anyhow::Result<Selector>
         (None, Some(path)) => watch::read(env, path)?,
         (None, None) => return Ok(Selector::default()),
     };
-    let rules: Vec<SelectorRule> = serde_saphyr::from_str(&text).context("parse the relabel rules of the selector")?;
-    Selector::new(rules).map_err(|reason| anyhow::anyhow!(reason))
+    crate::config::block_selector(&text).context("the relabel rules of the selector")
 }
 
 /// Reads the `config` of a type; one that is missing is empty.

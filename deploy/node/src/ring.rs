@@ -507,6 +507,12 @@ async fn open_group(
     group.with_context(|| format!("open the ring's database in {shown}"))
 }
 
+/// Validates the ring settings without opening a ring.
+pub(crate) fn check(settings: &Settings, env: &Env) -> anyhow::Result<()> {
+    advertised(settings, settings.grpc_address)?;
+    file::check(settings, env).context("ring file")
+}
+
 /// Where others reach this node: as the settings say, or else where it listens.
 fn advertised(settings: &Settings, listening: SocketAddr) -> anyhow::Result<String> {
     if let Some(address) = &settings.cluster_advertise {

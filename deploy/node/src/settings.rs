@@ -5,15 +5,18 @@ mod file;
 mod store;
 mod tenancy;
 mod values;
+mod unused;
 
+pub(crate) use file::merge;
 pub use file::{is_role, with_config_file};
 pub use store::StoreSettings;
 pub use tenancy::TenancySettings;
+pub(crate) use unused::unknown_variables;
 pub use values::listening;
 
 use clap::Args;
-use std::{net::SocketAddr, path::PathBuf, time::Duration};
-use values::{duration, label, origin, positive, some_time};
+use std::{collections::HashSet, fmt, net::SocketAddr, path::PathBuf, time::Duration};
+use values::{duration, label, one_of, origin, positive, some_time};
 
 /// What [`Settings::enable_feature`] takes. Those that Prometheus still knows by name and has switched on for good are taken as well, so that
 /// a command line moves over as it is.
@@ -36,7 +39,7 @@ const FEATURES: [&str; 12] = [
 pub(crate) const QUERY_SAMPLES_MAX_DEFAULT: usize = 50_000_000;
 
 /// Settings of a serving process.
-#[derive(Debug, Clone, Args)]
+#[derive(Clone, Args)]
 pub struct Settings {
     /// YAML file with settings; each key is also a flag and a NARTHEX_… variable
     #[arg(
@@ -97,7 +100,7 @@ pub struct Settings {
     pub log_level: String,
 
     /// How log lines look: text or json
-    #[arg(long = "log.format", env = "NARTHEX_LOG_FORMAT", value_name = "FORMAT", default_value = "text", value_parser = ["text", "json"], help_heading = "General")]
+    #[arg(long = "log.format", env = "NARTHEX_LOG_FORMAT", value_name = "FORMAT", default_value = "text", value_parser = one_of(&["text", "json"]), ignore_case = true, help_heading = "General")]
     pub log_format: String,
 
     /// Bucket in Thanos's objstore YAML; default: type FILESYSTEM in DATA_DIR/bucket
@@ -114,7 +117,9 @@ pub struct Settings {
     #[arg(
         long = "objstore.config",
         env = "NARTHEX_OBJSTORE_CONFIG",
+        hide_env_values = true,
         value_name = "YAML",
+        allow_hyphen_values = true,
         help_heading = "Bucket"
     )]
     pub objstore_config: Option<String>,
@@ -129,7 +134,7 @@ pub struct Settings {
 
     /// When an acknowledged sample is on disk: `every-write` (before the answer), `interval` (a power loss takes up to 100 ms),
     /// `never` (left to the kernel)
-    #[arg(long = "wal.sync", env = "NARTHEX_WAL_SYNC", value_name = "POLICY", default_value = "every-write", value_parser = ["every-write", "interval", "never"], help_heading = "Writing")]
+    #[arg(long = "wal.sync", env = "NARTHEX_WAL_SYNC", value_name = "POLICY", default_value = "every-write", value_parser = one_of(&["every-write", "interval", "never"]), ignore_case = true, help_heading = "Writing")]
     pub wal_sync: String,
 
     /// Largest accepted request body in bytes, compressed and decompressed
@@ -214,7 +219,8 @@ pub struct Settings {
         env = "NARTHEX_RING_ALGORITHM",
         value_name = "NAME",
         default_value = "hashmod",
-        value_parser = ["hashmod", "ketama"],
+        value_parser = one_of(&["hashmod", "ketama"]),
+        ignore_case = true,
         help_heading = "Cluster"
     )]
     pub ring_algorithm: String,
@@ -302,7 +308,7 @@ pub struct Settings {
     pub query_replica_labels: Vec<String>,
 
     /// How the series of a pair become one: `gaps` (one replica speaks, the others fill its gaps) or `penalty` (as Thanos does)
-    #[arg(long = "query.dedup", env = "NARTHEX_QUERY_DEDUP", value_name = "ALGORITHM", default_value = "gaps", value_parser = ["gaps", "penalty"], help_heading = "Querying")]
+    #[arg(long = "query.dedup", env = "NARTHEX_QUERY_DEDUP", value_name = "ALGORITHM", default_value = "gaps", value_parser = one_of(&["gaps", "penalty"]), ignore_case = true, help_heading = "Querying")]
     pub query_dedup: String,
 
     /// Accept PromQL functions and aggregations that Prometheus calls experimental
@@ -317,7 +323,8 @@ pub struct Settings {
         env = "NARTHEX_ENABLE_FEATURE",
         value_name = "NAME",
         value_delimiter = ',',
-        value_parser = FEATURES,
+        value_parser = one_of(&FEATURES),
+        ignore_case = true,
         help_heading = "Querying"
     )]
     pub enable_feature: Vec<String>,
@@ -417,7 +424,22 @@ pub struct Settings {
     pub tenancy: TenancySettings,
 }
 
+/// Leaves out the bucket configuration, which may hold credentials.
+impl fmt::Debug for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.shown()).finish()
+    }
+}
+
 impl Settings {
+    /// Keeps the last value of each label, so that a flag overrides the file.
+    pub(crate) fn override_labels(&mut self) {
+        let mut seen = HashSet::new();
+        self.labels.reverse();
+        self.labels.retain(|(name, _)| seen.insert(name.clone()));
+        self.labels.reverse();
+    }
+
     /// Names and values as the status pages show them. The text of a bucket configuration may hold keys and is left out.
     pub fn shown(&self) -> Vec<(String, String)> {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string()).unwrap_or_default();

@@ -1,6 +1,7 @@
 //! What the settings say about tenants, put in place: the guard before all routes, and what becomes of series.
 
 use crate::{
+    config,
     settings::TenancySettings,
     watch::{self, SettingsFiles},
     web::{Field, Guard, Tenancy, Web, strip_path_tenant},
@@ -8,11 +9,7 @@ use crate::{
 use anyhow::{Context, ensure};
 use axum::{Router, extract::Request, middleware};
 use model::{env::Env, tenant::DEFAULT_TENANT};
-use receiver::{
-    Receiver,
-    relabel::{Relabel, RelabelRule},
-    shape::Shaping,
-};
+use receiver::{Receiver, shape::Shaping};
 use std::sync::Arc;
 use tower::util::MapRequest;
 
@@ -57,6 +54,16 @@ pub fn guard(router: Router, settings: &TenancySettings, web: &Arc<Web>, env: &E
 
 /// Tells the receiver what becomes of series, now and when the file with the rules changes.
 pub fn shape(receiver: &Arc<Receiver>, settings: &TenancySettings, files: &SettingsFiles) -> anyhow::Result<()> {
+    let receiver = Arc::clone(receiver);
+    follow_shaping(settings, files, move |shaping| receiver.shape_by(shaping))
+}
+
+/// Passes the relabel rules and the tenant label to `install`, now and after each reload.
+pub(crate) fn follow_shaping(
+    settings: &TenancySettings,
+    files: &SettingsFiles,
+    install: impl Fn(Shaping) + Send + Sync + 'static,
+) -> anyhow::Result<()> {
     let tenant_label = settings.series_label.clone();
     if let Some(name) = &tenant_label {
         ensure!(
@@ -66,28 +73,20 @@ pub fn shape(receiver: &Arc<Receiver>, settings: &TenancySettings, files: &Setti
     }
     let Some(path) = settings.relabel_config_file.clone() else {
         if tenant_label.is_some() {
-            receiver.shape_by(Shaping {
+            install(Shaping {
                 tenant_label,
                 ..Shaping::default()
             });
         }
         return Ok(());
     };
-    let (receiver, shown) = (Arc::clone(receiver), path.display().to_string());
+    let shown = path.display().to_string();
     let apply = move |text: &str| {
-        let relabel = rules(text).with_context(|| shown.clone())?;
+        let relabel = config::relabel_rules(text).with_context(|| shown.clone())?;
         let tenant_label = tenant_label.clone();
-        receiver.shape_by(Shaping { relabel, tenant_label });
+        install(Shaping { relabel, tenant_label });
         Ok(())
     };
     let read = move |env: &Env| watch::read(env, &path);
     files.follow("relabelling", read, apply)
-}
-
-fn rules(text: &str) -> anyhow::Result<Relabel> {
-    if text.trim().is_empty() {
-        return Ok(Relabel::default());
-    }
-    let rules: Vec<RelabelRule> = serde_saphyr::from_str(text).context("a list of relabel_configs is wanted")?;
-    Relabel::new(rules).map_err(anyhow::Error::msg)
 }

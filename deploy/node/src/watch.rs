@@ -1,7 +1,8 @@
 //! Files that an operator may change while the process runs: read at the start, and again when they change.
 //!
-//! What cannot work stops the start; later it is an error in the log, and what was there before stays.
+//! An invalid file stops start-up. Later, an invalid, emptied or truncated file is logged and the last good settings stay.
 
+use crate::config;
 use anyhow::Context;
 use model::env::Env;
 use prometheus_client::{
@@ -14,19 +15,12 @@ use tokio_util::sync::CancellationToken;
 /// How often a file is looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// Larger files are refused.
-const FILE_BYTES_MAX: u64 = 16 << 20;
+/// A changed file must stay the same for this long, so that a write in progress is not applied.
+const SETTLE: Duration = Duration::from_millis(250);
 
-/// Reads a file of text.
+/// Reads a text file of at most [`config::DOCUMENT_BYTES_MAX`].
 pub fn read(env: &Env, path: &Path) -> anyhow::Result<String> {
-    let shown = path.display();
-    let size = env.fs.size(path).with_context(|| format!("read {shown}"))?;
-    anyhow::ensure!(
-        size <= FILE_BYTES_MAX,
-        "{shown} has {size} bytes, more than the {FILE_BYTES_MAX} that are read"
-    );
-    let bytes = env.fs.read(path).with_context(|| format!("read {shown}"))?;
-    String::from_utf8(bytes).with_context(|| format!("{shown} is not UTF-8"))
+    config::read(&*env.fs, path)
 }
 
 /// Follows such files until the process ends, and shows in its metrics whether their last change could be used.
@@ -63,15 +57,23 @@ impl SettingsFiles {
         usable.set(1);
         let (world, stop) = (self.env.clone(), self.stop.clone());
         let watch = async move {
-            let mut known = Ok(text);
+            let read = || read(&world).map_err(|error| format!("{error:#}"));
+            let (mut known, mut in_use) = (Ok(text.clone()), text);
             loop {
                 tokio::select! { () = world.clock.sleep(LOOK_EVERY) => {}, () = stop.cancelled() => return }
-                let found = read(&world).map_err(|error| format!("{error:#}"));
+                let found = read();
                 if found == known {
                     continue;
                 }
+                world.clock.sleep(SETTLE).await;
+                if read() != found {
+                    continue;
+                }
                 let applied = match &found {
-                    Ok(text) => apply(text).map_err(|error| format!("{error:#}")),
+                    Ok(text) => config::check_complete(&in_use, text)
+                        .and_then(|()| apply(text))
+                        .map(|()| in_use.clone_from(text))
+                        .map_err(|error| format!("{error:#}")),
                     Err(error) => Err(error.clone()),
                 };
                 usable.set(applied.is_ok().into());

@@ -68,19 +68,19 @@ pub struct Compaction {
     /// 1 for a block cut from a head, then one more with each compaction.
     pub level: u32,
     /// The level-1 blocks whose samples are in it; a level-1 block names itself.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub sources: Vec<Ulid>,
     /// Whether the block is empty and can go.
     #[serde(skip_serializing_if = "is_false")]
     pub deletable: bool,
     /// The blocks that it was directly made of.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub parents: Vec<BlockParent>,
     /// Whether compacting it failed before.
     #[serde(skip_serializing_if = "is_false")]
     pub failed: bool,
     /// What else a compactor should know, such as `from-out-of-order`.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub hints: Vec<String>,
     /// Keys not known here.
     #[serde(flatten)]
@@ -107,16 +107,17 @@ pub struct ThanosMeta {
     #[serde(skip_serializing_if = "is_zero_u32")]
     pub version: u32,
     /// External labels: which stream of blocks this one belongs to.
+    #[serde(deserialize_with = "nullable")]
     pub labels: BTreeMap<String, String>,
     /// Resolution of the samples.
     pub downsample: Downsample,
     /// What made the block, such as `receive` or `compactor`.
     pub source: String,
     /// Names of the chunk segments.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub segment_files: Vec<String>,
     /// Files of the block, sorted by path.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub files: Vec<BlockFile>,
     /// Sizes that help a reader to ask for the right ranges.
     pub index_stats: IndexSizes,
@@ -250,9 +251,20 @@ fn is_false(flag: &bool) -> bool {
     !*flag
 }
 
+/// Go writes an empty map or list as `null`.
+fn nullable<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(deserializer: D) -> Result<T, D::Error> {
+    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn null_collections_are_empty() {
+        let thanos: ThanosMeta = serde_json::from_str(r#"{"labels": null, "files": null}"#).unwrap();
+        assert_eq!(thanos, ThanosMeta::default());
+    }
 
     #[test]
     fn what_others_wrote_is_kept() {

@@ -5,9 +5,12 @@
 
 use crate::block::BlockMeta;
 use md5::{Digest as _, Md5};
-use model::matcher::{MatchOp, Matcher};
+use model::{
+    label::Labels,
+    matcher::{MatchOp, Matcher},
+};
 use serde::Deserialize;
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt, panic::RefUnwindSafe, sync::Arc};
 
 /// A rule as it is written in YAML.
 #[derive(Debug, Clone, Deserialize)]
@@ -60,9 +63,27 @@ fn anything() -> String {
 #[derive(Debug, Clone, Default)]
 pub struct Selector {
     rules: Vec<(SelectorRule, Matcher)>,
+    filter: Option<Filter>,
+}
+
+#[derive(Clone)]
+struct Filter(Arc<dyn Fn(Labels) -> bool + Send + Sync + RefUnwindSafe>);
+
+impl fmt::Debug for Filter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Filter")
+    }
 }
 
 impl Selector {
+    /// Selects the blocks whose external labels and `__block_id` pass `filter`.
+    pub fn from_filter(filter: impl Fn(Labels) -> bool + Send + Sync + RefUnwindSafe + 'static) -> Self {
+        Self {
+            rules: Vec::new(),
+            filter: Some(Filter(Arc::new(filter))),
+        }
+    }
+
     /// Checks rules; says which one is wrong, and why.
     pub fn new(rules: Vec<SelectorRule>) -> Result<Self, String> {
         let check = |(number, rule): (usize, SelectorRule)| {
@@ -79,7 +100,7 @@ impl Selector {
             Ok((rule, matcher))
         };
         let rules = rules.into_iter().enumerate().map(check).collect::<Result<_, _>>()?;
-        Ok(Self { rules })
+        Ok(Self { rules, filter: None })
     }
 
     /// Whether the block is minded.
@@ -90,6 +111,11 @@ impl Selector {
             .map(|thanos| thanos.labels.clone())
             .unwrap_or_default();
         labels.insert("__block_id".to_owned(), meta.ulid.to_string());
+        if let Some(Filter(filter)) = &self.filter {
+            labels.retain(|_, value| !value.is_empty());
+            // A block with invalid labels is selected, so that the gateway reports it.
+            return Labels::new(labels).ok().is_none_or(&**filter);
+        }
         for (rule, matcher) in &self.rules {
             let values: Vec<&str> = rule
                 .source_labels

@@ -3,7 +3,7 @@
 use super::{
     error::Error,
     node::{Node, Value},
-    scalar::{parse_bool, parse_integer},
+    scalar::{parse_bool, parse_bytes, parse_integer},
 };
 use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, IntoDeserializer, MapAccess, SeqAccess, Visitor};
 use std::{iter::Enumerate, slice::Iter};
@@ -92,12 +92,18 @@ impl<'de> Deserializer<'de> for Decoder<'_> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_map(Entries(self.0.entries()?.iter()))
+        visitor.visit_map(Entries {
+            rest: self.0.entries()?.iter(),
+            of_struct: false,
+        })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(self, _: &str, keys: &[&str], visitor: V) -> Result<V::Value, Error> {
         self.0.check_keys(keys)?;
-        self.deserialize_map(visitor)
+        visitor.visit_map(Entries {
+            rest: self.0.entries()?.iter(),
+            of_struct: true,
+        })
     }
 
     fn deserialize_enum<V: Visitor<'de>>(self, _: &str, variants: &[&str], visitor: V) -> Result<V::Value, Error> {
@@ -129,13 +135,16 @@ impl<'de> SeqAccess<'de> for Items<'_> {
     }
 }
 
-struct Entries<'n>(Iter<'n, (Node, Node)>);
+struct Entries<'n> {
+    rest: Iter<'n, (Node, Node)>,
+    of_struct: bool,
+}
 
 impl<'de> MapAccess<'de> for Entries<'_> {
     type Error = Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
-        let Some((key, _)) = self.0.as_slice().first() else {
+        let Some((key, _)) = self.rest.as_slice().first() else {
             return Ok(None);
         };
         seed.deserialize(Decoder(key))
@@ -144,9 +153,14 @@ impl<'de> MapAccess<'de> for Entries<'_> {
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
-        let (key, value) = self.0.next().ok_or_else(|| Error::new("value without a key"))?;
+        let (key, value) = self.rest.next().ok_or_else(|| Error::new("value without a key"))?;
         let name = key.text()?;
-        seed.deserialize(Decoder(value))
+        let mut value = value.clone();
+        if self.of_struct && name.contains("bytes") && !value.is_blank() {
+            let bytes = parse_bytes(value.text()?).map_err(|message| key.error(message).under_key(name))?;
+            value = Node::scalar(&bytes.to_string(), true, value.line);
+        }
+        seed.deserialize(Decoder(&value))
             .map_err(|error| error.at(key.line).under_key(name))
     }
 }

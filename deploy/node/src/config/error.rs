@@ -47,7 +47,7 @@ impl Error {
         self
     }
 
-    pub(super) fn under_key(mut self, key: &str) -> Self {
+    pub(crate) fn under_key(mut self, key: &str) -> Self {
         self.path = format!(".{}{}", if is_name(key) { key } else { "?" }, self.path);
         self
     }

@@ -66,7 +66,7 @@ impl Node {
         Ok(root)
     }
 
-    fn scalar(text: &str, plain: bool, line: usize) -> Self {
+    pub(super) fn scalar(text: &str, plain: bool, line: usize) -> Self {
         let text = text.into();
         Self {
             value: Value::Scalar { text, plain },
@@ -134,6 +134,19 @@ impl Node {
     /// An error at this value's line.
     pub fn error(&self, message: impl fmt::Display) -> Error {
         Error::new(message).at(self.line)
+    }
+
+    /// This value as a document of its own, on one line. It may contain secrets.
+    pub(crate) fn to_yaml(&self) -> String {
+        let entry = |(key, value): &(Node, Node)| format!("{}: {}", key.to_yaml(), value.to_yaml());
+        let is_literal = |text: &str| text.parse::<bool>().is_ok() || text.parse::<serde_json::Number>().is_ok();
+        match &self.value {
+            _ if self.is_blank() => "null".to_owned(),
+            Value::Scalar { text, plain: true } if is_literal(text) => text.to_string(),
+            Value::Scalar { text, .. } => serde_json::Value::from(&**text).to_string(),
+            Value::List(items) => format!("[{}]", items.iter().map(Self::to_yaml).collect::<Vec<_>>().join(", ")),
+            Value::Map(entries) => format!("{{{}}}", entries.iter().map(entry).collect::<Vec<_>>().join(", ")),
+        }
     }
 
     fn height(&self) -> usize {

@@ -70,6 +70,10 @@ async fn names_keep_their_last_answer_and_files_are_read_again() {
     write("nonsense: [");
     assert_eq!(shown(discovery.addresses().await), "10.0.0.1:2 [::2]:2 a:1 c:3 d:4 e:5");
     assert_eq!(discovery.gaps, [r#"endpoint file "/endpoints.yml" cannot be read"#]);
+    for damaged in ["", "- c:3\n- targets:", "- target: [c:3]"] {
+        write(damaged);
+        assert_eq!(shown(discovery.addresses().await), "10.0.0.1:2 [::2]:2 a:1 c:3 d:4 e:5");
+    }
     write("[]");
     assert_eq!(shown(discovery.addresses().await), "10.0.0.1:2 [::2]:2 a:1");
     assert_eq!(discovery.gaps, [r#"endpoint name "h" cannot be resolved"#]);

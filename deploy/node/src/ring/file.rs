@@ -7,6 +7,7 @@
 
 use super::Membership;
 use crate::{
+    config::Node,
     settings::Settings,
     watch::{self, SettingsFiles},
 };
@@ -69,14 +70,58 @@ pub(super) fn follow(
     files.follow("ring file", move |env| watch::read(env, &path), apply)
 }
 
-fn place(membership: &Membership, text: &str, defaults: Defaults, note: &Path) -> anyhow::Result<()> {
+pub(super) fn check(settings: &Settings, env: &Env) -> anyhow::Result<()> {
+    if let Some(path) = &settings.ring_file {
+        parse(&watch::read(env, path)?, Defaults::of(settings)?)?;
+    }
+    Ok(())
+}
+
+fn parse(text: &str, defaults: Defaults) -> anyhow::Result<Rings> {
     let rings = Rings::from_json(text, defaults.algorithm, defaults.copies)?;
-    membership.ingester.set_tenant_labels(rings.labels_by_tenant());
-    // 48 bits fit.
-    membership.file_hash.set(config_hash(text) as i64);
     for warning in rings.warnings() {
         tracing::warn!(warning, "in the ring file");
     }
+    if let Ok(root) = Node::parse(text) {
+        warn_of_unknown_keys("", &root);
+    }
+    Ok(rings)
+}
+
+/// Unknown keys are not errors here: Thanos ignores them, and both may read the same file.
+fn warn_of_unknown_keys(parent: &str, node: &Node) {
+    let known: &[&str] = match parent {
+        "" => &[
+            "hashring",
+            "tenants",
+            "tenant_matcher_type",
+            "endpoints",
+            "algorithm",
+            "external_labels",
+            "shuffle_sharding_config",
+        ],
+        "endpoints" => &["address", "az"],
+        "shuffle_sharding_config" => &["shard_size", "cache_size", "zone_awareness_disabled", "overrides"],
+        "overrides" => &["shard_size", "tenants", "tenant_matcher_type"],
+        _ => return,
+    };
+    for item in node.items().unwrap_or_default() {
+        warn_of_unknown_keys(parent, item);
+    }
+    for (key, value) in node.entries().unwrap_or_default() {
+        let name = key.text().unwrap_or_default();
+        match known.iter().find(|known| known.eq_ignore_ascii_case(name)) {
+            Some(name) => warn_of_unknown_keys(name, value),
+            None => tracing::warn!("ignored in the ring file: {}", key.unknown_key(name, value, known)),
+        }
+    }
+}
+
+fn place(membership: &Membership, text: &str, defaults: Defaults, note: &Path) -> anyhow::Result<()> {
+    let rings = parse(text, defaults)?;
+    membership.ingester.set_tenant_labels(rings.labels_by_tenant());
+    // 48 bits fit.
+    membership.file_hash.set(config_hash(text) as i64);
     let own = rings.nodes().iter().position(|node| node.address == membership.address);
     if own.is_none() {
         tracing::warn!(

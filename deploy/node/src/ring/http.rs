@@ -1,9 +1,10 @@
 //! The ring over HTTP: JSON for tools, a page of text for people, and the changes that an operator makes.
 
 use super::{Membership, bucket::Shared};
+use crate::config::{self, Node};
 use axum::{
     Extension, Json, Router,
-    extract::{Path, State},
+    extract::{Path, Request, State},
     http::StatusCode,
     response::{IntoResponse, Response},
     routing::{get, post},
@@ -200,11 +201,15 @@ async fn accept_loss(membership: &Membership) -> Response {
     }
 }
 
-async fn change(
-    State(membership): State<Arc<Membership>>,
-    Path(change): Path<String>,
-    Json(wish): Json<Wish>,
-) -> Response {
+async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<String>, request: Request) -> Response {
+    let body = match config::json_body(request).await {
+        Ok(body) => body,
+        Err((status, text)) => return refused(status, &text),
+    };
+    let wish: Wish = match body.decode() {
+        Ok(wish) => wish,
+        Err(error) => return refused(StatusCode::UNPROCESSABLE_ENTITY, &error.to_string()),
+    };
     if change == "accept-loss" && membership.has_ring() {
         return accept_loss(&membership).await;
     }
@@ -228,11 +233,35 @@ async fn change(
         Ok(epoch) => {
             // So that the answer shows it; it is agreed on even when it does not show in time.
             membership.wait_placed(epoch, std::time::Duration::from_secs(5)).await;
-            Json(json!({"status": "success", "data": shown(&membership).await})).into_response()
+            let mut response = json!({"status": "success", "data": shown(&membership).await});
+            let warnings = unused_keys(&change, &body);
+            if !warnings.is_empty() {
+                response["warnings"] = warnings.into();
+            }
+            Json(response).into_response()
         }
         Err(error @ ProposeError::Refused(_)) => refused(StatusCode::CONFLICT, &error.to_string()),
         Err(error @ ProposeError::NotAgreed { .. }) => refused(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
     }
+}
+
+/// Warnings about keys that belong to another kind of change.
+fn unused_keys(change: &str, body: &Node) -> Vec<String> {
+    let used: &[&str] = match change {
+        "remove" => &["member", "force"],
+        "weight" => &["member", "weight"],
+        "replication-factor" => &["replication_factor"],
+        "limits" => &["tenant", "limits"],
+        _ => &["member"],
+    };
+    let keys = body
+        .entries()
+        .unwrap_or_default()
+        .iter()
+        .filter_map(|(key, _)| key.text().ok());
+    keys.filter(|key| !used.contains(key))
+        .map(|key| format!("{key} has no effect on {change}"))
+        .collect()
 }
 
 /// Errs when it can be told at once that samples would be missing after a change that need not be.

@@ -1,185 +1,206 @@
-//! The settings file: its keys become flags that stand before those of the command line.
+//! The settings file: its keys become flags that precede those of the command line, so one parser checks both.
 
-use crate::role::Role;
-use anyhow::{Context, bail};
-use clap::Command;
-use serde_json::Value;
+use super::Settings;
+use crate::{
+    config::{self, Error, Node},
+    role::Role,
+};
+use anyhow::Context;
+use clap::{Arg, ArgAction, Args as _, Command};
 use std::{
+    collections::BTreeMap,
     ffi::{OsStr, OsString},
     path::PathBuf,
 };
+
+/// Most values that one key may list.
+const VALUES_MAX: usize = 10_000;
 
 /// Whether a word of the command line names a role, which takes the same settings as a process of all roles.
 pub fn is_role(word: &OsStr) -> bool {
     word.to_str().is_some_and(|word| Role::named(word).is_some())
 }
 
-/// Turns the settings file that `arguments` or the environment name into flags that stand before `arguments`, so that one parser
-/// checks both. Keys whose variable is set are left out, since variables win over the file.
+/// Inserts the settings of `--config.file` into `arguments`, leaving out those that a variable overrides and those that
+/// the subcommand does not have.
 pub fn with_config_file(command: &Command, arguments: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
-    let Some(path) = config_file_of(&arguments) else {
+    merge(command, arguments, &mut Vec::new())
+}
+
+/// [`with_config_file`], with warnings about values that have no effect.
+pub(crate) fn merge(
+    mut command: &Command,
+    mut arguments: Vec<OsString>,
+    warnings: &mut Vec<String>,
+) -> anyhow::Result<Vec<OsString>> {
+    let mut start = arguments.len().min(1);
+    while let Some(subcommand) = arguments.get(start).and_then(|word| command.find_subcommand(word)) {
+        (command, start) = (subcommand, start + 1);
+    }
+    let asks_help = arguments
+        .get(start)
+        .is_some_and(|word| ["help", "--help", "-h"].iter().any(|help| word == help));
+    let from_env = |key: &str| std::env::var_os(flag(command, key)?.get_env()?);
+    let paths = values_of(&arguments, "config.file");
+    let path = paths.first().cloned().or_else(|| from_env("config.file"));
+    let Some(path) = path
+        .map(PathBuf::from)
+        .filter(|_| !asks_help && flag(command, "config.file").is_some())
+    else {
         return Ok(arguments);
     };
-    let shown = path.display();
-    #[expect(clippy::disallowed_methods, reason = "settings are read before there is an Env")]
-    let bytes = std::fs::read(&path).with_context(|| format!("read the settings file {shown}"))?;
-    let text = String::from_utf8(bytes).with_context(|| format!("the settings file {shown} is not UTF-8"))?;
-    let value: Value = serde_saphyr::from_str(&text).with_context(|| format!("parse the settings file {shown}"))?;
-    let pairs =
-        flattened(&value, &|key| takes_yaml(command, key)).with_context(|| format!("the settings file {shown}"))?;
-    // A role stands before its flags.
-    let begin = 1 + usize::from(arguments.get(1).is_some_and(|first| is_role(first)));
-    let mut merged: Vec<OsString> = arguments.iter().take(begin).cloned().collect();
-    for (key, value) in pairs {
-        let known = command.get_arguments().find(|arg| arg.get_long() == Some(&key));
-        let Some(arg) = known.filter(|_| key != "config.file") else {
-            bail!("{shown}: unknown key {key:?}{}", suggestion(command, &key));
-        };
-        if arg
-            .get_env()
-            .is_some_and(|variable| std::env::var_os(variable).is_some())
-        {
+    if paths.len() > 1 {
+        warnings.push("--config.file is repeated; only the first file is read".to_owned());
+    }
+    let read = config::read_stream(&path).and_then(|text| Ok(parse(&text)?));
+    let mut flags = Vec::new();
+    for (key, values) in read.with_context(|| format!("settings file {}", path.display()))? {
+        let Some(arg) = flag(command, &key) else { continue };
+        // `X` and `X-file` are two forms of one setting.
+        let twin = key
+            .strip_suffix("-file")
+            .map_or_else(|| format!("{key}-file"), str::to_owned);
+        if from_env(&key).or(from_env(&twin)).is_some() || !values_of(&arguments, &twin).is_empty() {
             continue;
         }
-        merged.push(format!("--{key}={value}").into());
+        if values.len() > 1 && !matches!(arg.get_action(), ArgAction::Append) {
+            warnings.push(format!("{key} takes one value; only the last in its list is used"));
+        }
+        flags.extend(values.iter().map(|value| format!("--{key}={value}").into()));
     }
-    merged.extend(arguments.into_iter().skip(begin));
-    Ok(merged)
+    arguments.splice(start..start, flags);
+    Ok(arguments)
 }
 
-/// The path that `--config.file` or its variable names.
-fn config_file_of(arguments: &[OsString]) -> Option<PathBuf> {
-    let mut arguments = arguments.iter().skip(1);
-    while let Some(argument) = arguments.next() {
-        if argument == "--config.file" {
-            return arguments.next().map(PathBuf::from);
-        }
-        if let Some(path) = argument.to_str().and_then(|text| text.strip_prefix("--config.file=")) {
-            return Some(path.into());
-        }
-    }
-    std::env::var_os("NARTHEX_CONFIG_FILE").map(PathBuf::from)
+fn flag<'c>(command: &'c Command, long: &str) -> Option<&'c Arg> {
+    command.get_arguments().find(|arg| arg.get_long() == Some(long))
 }
 
-/// Whether a flag wants a document.
-fn takes_yaml(command: &Command, key: &str) -> bool {
-    let named = command.get_arguments().find(|arg| arg.get_long() == Some(key));
-    let wants = named.and_then(|arg| arg.get_value_names());
-    wants.is_some_and(|names| names.iter().any(|name| name == "YAML"))
+/// The values that the command line gives to a flag.
+fn values_of(arguments: &[OsString], long: &str) -> Vec<OsString> {
+    let value = |(index, word): (usize, &OsString)| match word.to_str()?.strip_prefix("--")?.strip_prefix(long)? {
+        "" => arguments.get(index + 1).cloned(),
+        rest => rest.strip_prefix('=').map(OsString::from),
+    };
+    arguments.iter().enumerate().filter_map(value).collect()
 }
 
-/// Nested keys with dots between them, each with its value; a list gives its key once for each item. What stands under a key that
-/// `takes_yaml` is its value as a whole.
-fn flattened(value: &Value, takes_yaml: &dyn Fn(&str) -> bool) -> anyhow::Result<Vec<(String, String)>> {
-    let mut keys: Vec<(String, &Value)> = Vec::new();
-    match value {
-        Value::Null => {}
-        Value::Object(map) => flatten("", map, takes_yaml, &mut keys),
-        _ => bail!("holds no keys at its top level"),
-    }
-    let mut pairs = Vec::new();
-    for (index, (key, value)) in keys.iter().enumerate() {
-        if keys[..index].iter().any(|(other, _)| other == key) {
-            bail!("key {key:?} stands there twice, once with dots and once nested");
-        }
-        match value {
-            Value::Array(items) if !takes_yaml(key) => {
-                for item in items {
-                    pairs.push((key.clone(), text_of(key, item)?));
-                }
-            }
-            Value::Array(_) | Value::Object(_) => pairs.push((key.clone(), value.to_string())),
-            _ => pairs.push((key.clone(), text_of(key, value)?)),
-        }
-    }
-    Ok(pairs)
+/// Values by flag name.
+type Flags = BTreeMap<String, Vec<String>>;
+
+fn parse(text: &str) -> Result<Flags, Error> {
+    let mut flags = Flags::new();
+    flatten(
+        &Settings::augment_args(Command::new("narthex")),
+        "",
+        &Node::parse(text)?,
+        &mut flags,
+    )?;
+    Ok(flags)
 }
 
-fn flatten<'v>(
-    prefix: &str,
-    map: &'v serde_json::Map<String, Value>,
-    takes_yaml: &dyn Fn(&str) -> bool,
-    keys: &mut Vec<(String, &'v Value)>,
-) {
-    for (key, value) in map {
-        let path = format!("{prefix}{key}");
-        match value {
-            Value::Object(map) if !takes_yaml(&path) => flatten(&format!("{path}."), map, takes_yaml, keys),
-            _ => keys.push((path, value)),
+fn flatten(schema: &Command, prefix: &str, map: &Node, flags: &mut Flags) -> Result<(), Error> {
+    let known = schema.get_arguments().filter_map(Arg::get_long);
+    let known: Vec<&str> = known.filter(|long| *long != "config.file").collect();
+    for (key, value) in map.entries()? {
+        let name = format!("{prefix}{}", key.text()?);
+        let section = format!("{name}.");
+        if value.entries().is_ok() && known.iter().any(|long| long.starts_with(&section)) {
+            flatten(schema, &section, value, flags)?;
+            continue;
+        }
+        let Some(arg) = flag(schema, &name).filter(|_| known.contains(&&*name)) else {
+            return Err(key.unknown_key(&name, value, &known));
+        };
+        let values = values(arg, value).map_err(|error| error.under_key(&name))?;
+        if !values.is_empty() && flags.insert(name.clone(), values).is_some() {
+            return Err(key.error(format_args!("{name} is set twice, once with dots and once nested")));
         }
     }
+    Ok(())
 }
 
-/// A single value as the command line would have it.
-fn text_of(key: &str, value: &Value) -> anyhow::Result<String> {
-    match value {
-        Value::Null => bail!("key {key:?} has no value"),
-        Value::String(text) => Ok(text.clone()),
-        Value::Bool(_) | Value::Number(_) => Ok(value.to_string()),
-        Value::Array(_) | Value::Object(_) => bail!("key {key:?} takes single values, not {value}"),
-    }
-}
-
-/// `; did you mean …?` when a known key is near.
-fn suggestion(command: &Command, key: &str) -> String {
-    let near = command.get_arguments().filter_map(|arg| arg.get_long());
-    let best = near
-        .map(|long| (strsim::jaro_winkler(long, key), long))
-        .max_by(|a, b| a.0.total_cmp(&b.0));
-    match best {
-        Some((likeness, long)) if likeness > 0.8 => format!("; did you mean {long:?}?"),
-        _ => "; `narthex --help` lists the keys".to_owned(),
+/// A key's values as the command line would have them; none if it is blank.
+fn values(arg: &Arg, value: &Node) -> Result<Vec<String>, Error> {
+    let kind = arg
+        .get_value_names()
+        .and_then(<[_]>::first)
+        .map_or("", |name| name.as_str());
+    let is_bool = arg.get_value_parser().type_id() == clap::value_parser!(bool).type_id();
+    let single = |node: &Node| {
+        let text = node.text()?;
+        let normalized = match kind {
+            _ if is_bool => config::parse_bool(text).map(|value| value.to_string()),
+            "COUNT" | "WEIGHT" => config::parse_integer(text).map(|value| value.to_string()),
+            _ => Ok(text.to_owned()),
+        };
+        normalized.map_err(|message| node.error(message))
+    };
+    let pair = |(name, value): &(Node, Node)| Ok(format!("{}={}", name.text()?, value.text()?));
+    let values: Vec<String> = match (value.items(), value.entries()) {
+        _ if kind == "YAML" && value.text().is_err() => vec![value.to_yaml()],
+        (Ok(items), _) => items.iter().map(single).collect::<Result<_, _>>()?,
+        (_, Ok(entries)) if kind == "NAME=VALUE" || entries.is_empty() => {
+            entries.iter().map(pair).collect::<Result<_, _>>()?
+        }
+        _ => vec![single(value)?],
+    };
+    match values.len() <= VALUES_MAX {
+        true => Ok(values),
+        false => Err(value.error(format_args!("list exceeds the limit of {VALUES_MAX} values"))),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::Settings;
-    use clap::Args;
 
-    fn pairs(text: &str) -> anyhow::Result<Vec<(String, String)>> {
-        let value: Value = serde_saphyr::from_str(text).unwrap();
-        let command = Settings::augment_args(Command::new("narthex"));
-        let mut pairs = flattened(&value, &|key| takes_yaml(&command, key))?;
-        pairs.sort();
-        Ok(pairs)
+    #[test]
+    fn keys_become_flags() {
+        for (text, key, expected) in [
+            ("data: {dir: /x}", "data.dir", &["/x"][..]),
+            ("label: [a=b, c=d]", "label", &["a=b", "c=d"]),
+            ("label: {a: 1.10}", "label", &["a=1.10"]),
+            ("query.concurrency: 3_000", "query.concurrency", &["3000"]),
+            ("endpoint: {tls: Yes}", "endpoint.tls", &["true"]),
+            ("cluster: {zone: no}", "cluster.zone", &["no"]),
+            ("tenant: {default: 0123}", "tenant.default", &["0123"]),
+            (
+                "objstore: {config: {a: {b: 0123, c: true, d: }}}",
+                "objstore.config",
+                &[r#"{"a": {"b": "0123", "c": true, "d": null}}"#],
+            ),
+            (
+                "selector.relabel-config: [{action: drop}]",
+                "selector.relabel-config",
+                &[r#"[{"action": "drop"}]"#],
+            ),
+        ] {
+            assert_eq!(parse(text).unwrap()[key], expected, "{text}");
+        }
+        assert!(
+            parse("data:\nquery: {timeout: }\nobjstore.config:\n")
+                .unwrap()
+                .is_empty()
+        );
     }
 
     #[test]
-    fn nested_keys_become_dotted_ones() {
-        let pairs = pairs("data: {dir: /x}\nlabel: [a=b, c=d]\nquery.concurrency: 3\n").unwrap();
-        let expected = [
-            ("data.dir", "/x"),
-            ("label", "a=b"),
-            ("label", "c=d"),
-            ("query.concurrency", "3"),
-        ];
-        assert_eq!(pairs, expected.map(|(key, value)| (key.to_owned(), value.to_owned())));
-    }
-
-    #[test]
-    fn documents_can_stand_in_the_file_as_they_are() {
-        let pairs = pairs(
-            "objstore: {config: {type: S3, config: {bucket: b}}}\nselector.relabel-config: [{action: drop}]\nendpoint: {timeout: 10s}\n",
-        )
-        .unwrap();
-        let expected = [
-            ("endpoint.timeout", "10s"),
-            ("objstore.config", r#"{"config":{"bucket":"b"},"type":"S3"}"#),
-            ("selector.relabel-config", r#"[{"action":"drop"}]"#),
-        ];
-        assert_eq!(pairs, expected.map(|(key, value)| (key.to_owned(), value.to_owned())));
-    }
-
-    #[test]
-    fn a_key_that_is_given_in_two_ways_is_an_error() {
-        let error = pairs("query: {timeout: 1m}\nquery.timeout: 2m\n")
-            .unwrap_err()
-            .to_string();
-        assert!(error.contains("query.timeout") && error.contains("twice"), "{error}");
-        let error = pairs("label: [{region: eu}]\n").unwrap_err().to_string();
-        assert!(error.contains("single values"), "{error}");
-        assert!(pairs("data:\n").unwrap_err().to_string().contains("no value"));
+    fn mistakes_are_named() {
+        for (text, phrase) in [
+            (
+                "query: {timeout: 1m}\nquery.timeout: 2m\n",
+                "query.timeout is set twice",
+            ),
+            ("label: [{region: eu}]\n", "label: expected a single value"),
+            (
+                "data: {dri: /x}",
+                "unknown key \"data.dri\"; did you mean \"data.dir\"?",
+            ),
+            ("config.file: other.yml", "unknown key"),
+        ] {
+            let error = parse(text).unwrap_err().to_string();
+            assert!(error.contains(phrase), "{error}");
+        }
     }
 }

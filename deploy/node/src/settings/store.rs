@@ -1,6 +1,7 @@
 //! What can be set about the store gateway.
 
 use super::values::{duration, time_bound};
+use crate::config::parse_bytes;
 use clap::Args;
 use std::{path::PathBuf, time::Duration};
 use storage::gateway::TimeBound;
@@ -25,7 +26,7 @@ pub struct StoreSettings {
     #[arg(long = "store.show-tenant-label", env = "NARTHEX_STORE_SHOW_TENANT_LABEL", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Bucket")]
     pub store_show_tenant_label: Option<bool>,
 
-    /// YAML file with relabel rules (keep, drop, keepequal, dropequal, hashmod) over the external labels of blocks and `__block_id`;
+    /// YAML file with relabel rules over the external labels of blocks and `__block_id`;
     /// only blocks that pass are served, so that several stores share a bucket
     #[arg(
         long = "selector.relabel-config-file",
@@ -41,6 +42,7 @@ pub struct StoreSettings {
         long = "selector.relabel-config",
         env = "NARTHEX_SELECTOR_RELABEL_CONFIG",
         value_name = "YAML",
+        allow_hyphen_values = true,
         help_heading = "Bucket"
     )]
     pub selector_relabel_config: Option<String>,
@@ -54,11 +56,12 @@ pub struct StoreSettings {
     #[arg(long = "store.ignore-deletion-marks-delay", env = "NARTHEX_STORE_IGNORE_DELETION_MARKS_DELAY", value_name = "DURATION", default_value = "10m", value_parser = duration, help_heading = "Bucket")]
     pub store_ignore_deletion_marks_delay: Duration,
 
-    /// Memory for parts of blocks read before, in bytes
+    /// Memory for parts of blocks read before, such as 250MB
     #[arg(
         long = "store.cache-memory-bytes",
         env = "NARTHEX_STORE_CACHE_MEMORY_BYTES",
         value_name = "BYTES",
+        value_parser = parse_bytes,
         default_value_t = 128 << 20,
         help_heading = "Bucket"
     )]
@@ -69,6 +72,7 @@ pub struct StoreSettings {
         long = "store.cache-disk-bytes",
         env = "NARTHEX_STORE_CACHE_DISK_BYTES",
         value_name = "BYTES",
+        value_parser = parse_bytes,
         default_value_t = 1 << 30,
         help_heading = "Bucket"
     )]
@@ -81,6 +85,7 @@ pub struct StoreSettings {
         long = "store.query-memory-bytes",
         env = "NARTHEX_STORE_QUERY_MEMORY_BYTES",
         value_name = "BYTES",
+        value_parser = parse_bytes,
         default_value_t = 16 << 20,
         help_heading = "Bucket"
     )]
@@ -122,6 +127,7 @@ pub struct StoreSettings {
         long = "store.query-bytes-max",
         env = "NARTHEX_STORE_QUERY_BYTES_MAX",
         value_name = "BYTES",
+        value_parser = parse_bytes,
         default_value_t = 8 << 30,
         help_heading = "Bucket"
     )]

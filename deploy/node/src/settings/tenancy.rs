@@ -1,5 +1,6 @@
 //! Settings about who sends: TLS and credentials, how a request names its tenant, what tenants may use, relabelling.
 
+use super::values::one_of;
 use anyhow::Context;
 use clap::Args;
 use model::tenant::Tenant;
@@ -56,7 +57,8 @@ pub struct TenancySettings {
         long = "tenant.certificate-field",
         env = "NARTHEX_TENANT_CERTIFICATE_FIELD",
         value_name = "FIELD",
-        value_parser = ["organization", "organizationalUnit", "commonName"],
+        value_parser = one_of(&["organization", "organizationalUnit", "commonName"]),
+        ignore_case = true,
         help_heading = "Tenants"
     )]
     pub certificate_field: Option<String>,

@@ -1,10 +1,20 @@
 //! How values of settings are written.
 
+use crate::config::parse_bytes;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use std::{
     net::{Ipv4Addr, SocketAddr, ToSocketAddrs as _},
     time::Duration,
 };
 use storage::gateway::TimeBound;
+
+/// Accepts one of `names`. With `ignore_case`, returns it in its listed spelling.
+pub(super) fn one_of(names: &'static [&'static str]) -> impl TypedValueParser<Value = String> {
+    PossibleValuesParser::new(names).map(|text| {
+        let listed = names.iter().find(|name| name.eq_ignore_ascii_case(&text));
+        listed.map_or(text, |name| (*name).to_owned())
+    })
+}
 
 /// Checks a regular expression for origins.
 pub(super) fn origin(text: &str) -> Result<String, String> {
@@ -57,9 +67,9 @@ pub(super) fn time_bound(text: &str) -> Result<TimeBound, String> {
         .map_err(|_| format!("{text:?} is neither a time such as 2026-01-31T00:00:00Z nor a span such as -30d"))
 }
 
-/// Parses a number of which 0 would refuse everything.
+/// Parses a size of which 0 would refuse everything.
 pub(super) fn positive(text: &str) -> Result<usize, String> {
-    match text.parse() {
+    match usize::try_from(parse_bytes(text)?) {
         Ok(0) => Err("0 would refuse everything; leave it out for the default".to_owned()),
         Ok(number) => Ok(number),
         Err(error) => Err(format!("{error}")),

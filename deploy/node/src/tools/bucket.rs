@@ -1,7 +1,7 @@
 //! `narthex tools bucket ls|inspect|verify|mark` and `narthex tools block inspect|verify`: what lies in a bucket, whether it is whole,
 //! and what is to become of it.
 
-use crate::{banner::say, env, objstore, watch};
+use crate::{banner::say, config::Secret, env, objstore, watch};
 use anyhow::Context;
 use clap::{Args, Subcommand, ValueEnum};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -66,8 +66,13 @@ pub struct Options {
     )]
     config_file: Option<PathBuf>,
     /// The text of that YAML itself
-    #[arg(long = "objstore.config", env = "NARTHEX_OBJSTORE_CONFIG", value_name = "YAML")]
-    config: Option<String>,
+    #[arg(
+        long = "objstore.config",
+        env = "NARTHEX_OBJSTORE_CONFIG",
+        value_name = "YAML",
+        allow_hyphen_values = true
+    )]
+    config: Option<Secret>,
     /// Data folder of the process whose bucket it is, when that has none of its own configured
     #[arg(
         long = "data.dir",
@@ -77,7 +82,7 @@ pub struct Options {
     )]
     data_dir: PathBuf,
     /// How to print
-    #[arg(short, long, value_enum, default_value_t = Output::Table)]
+    #[arg(short, long, value_enum, ignore_case = true, default_value_t = Output::Table)]
     output: Output,
 }
 
@@ -97,7 +102,7 @@ pub struct Mark {
     #[command(flatten)]
     options: Options,
     /// Which mark
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     marker: Marker,
     /// Block to mark (repeatable)
     #[arg(long, required = true, value_name = "ULID")]
@@ -261,7 +266,7 @@ impl BlockTool {
 
 fn open_bucket(options: &Options, env: &Env) -> anyhow::Result<Arc<dyn ObjectStore>> {
     let text = match (&options.config, &options.config_file) {
-        (Some(text), _) => text.clone(),
+        (Some(text), _) => text.expose().to_owned(),
         (None, Some(path)) => watch::read(env, path)?,
         (None, None) => return Ok(objstore::open_own(&options.data_dir, env)?.store),
     };

@@ -33,9 +33,9 @@ pub struct Import {
     #[arg(long = "prometheus.data", value_name = "DIR")]
     prometheus_data: PathBuf,
 
-    /// Whose samples they will be
-    #[arg(long = "import.tenant", value_name = "TENANT", default_value = model::tenant::DEFAULT_TENANT)]
-    tenant: String,
+    /// Tenant of the imported samples; default: --tenant.default
+    #[arg(long = "import.tenant", value_name = "TENANT")]
+    tenant: Option<String>,
 
     /// External label `replica` of the new blocks; another one for each Prometheus
     #[arg(long = "import.replica", value_name = "NAME", default_value = "import")]
@@ -45,14 +45,40 @@ pub struct Import {
     settings: Settings,
 }
 
+/// Whether a flag affects the import. The other server settings are accepted with a warning.
+pub(crate) fn uses(flag: &str) -> bool {
+    let used = [
+        "prometheus.",
+        "import.",
+        "objstore.",
+        "config.file",
+        "data.dir",
+        "label",
+        "tenant.default",
+    ];
+    used.iter().any(|prefix| flag.starts_with(prefix))
+}
+
 impl Import {
     /// Writes the blocks, uploads them, tells what became of each. Code 1 when something could not be read.
     pub async fn run(self) -> anyhow::Result<ExitCode> {
         let env = env::real(tokio::runtime::Handle::current());
-        let tenant = Tenant::new(&self.tenant).context("--import.tenant")?;
+        let tenant = match &self.tenant {
+            Some(id) => Tenant::new(id).context("--import.tenant")?,
+            None => self.settings.tenancy.default_tenant()?,
+        };
         let mut labels: BTreeMap<String, String> = self.settings.labels.iter().cloned().collect();
-        labels.insert("replica".to_owned(), self.replica.clone());
-        labels.insert("tenant_id".to_owned(), tenant.as_str().to_owned());
+        for (name, value, flag) in [
+            ("replica", &*self.replica, "--import.replica"),
+            ("tenant_id", tenant.as_str(), "--import.tenant"),
+        ] {
+            if labels
+                .insert(name.to_owned(), value.to_owned())
+                .is_some_and(|given| given != value)
+            {
+                tracing::warn!("--label {name} has no effect on `import`; use {flag}");
+            }
+        }
         let _lock = keep_stopped(&*env.fs, &self.prometheus_data)?;
         let bucket = objstore::open(&self.settings, &env)?;
         let folder = self.settings.data_dir.join(WORK_DIR);

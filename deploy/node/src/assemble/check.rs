@@ -1,0 +1,78 @@
+//! A dry run of start-up: calls the same loaders, but opens no listener and writes nothing.
+
+use super::{labels, translate};
+use crate::{
+    banner, between,
+    config::Node,
+    discover,
+    limits::LimitBook,
+    objstore, ring,
+    role::Role,
+    settings::Settings,
+    tenancy,
+    watch::{self, SettingsFiles},
+};
+use anyhow::Context;
+use axum::Router;
+use model::env::Env;
+use prometheus_client::registry::Registry;
+use std::{io, sync::Arc};
+use tokio_util::sync::CancellationToken;
+
+/// Validates the settings and every file they refer to.
+pub(crate) fn check(role: Role, settings: &Settings, env: &Env) -> anyhow::Result<()> {
+    let stop = CancellationToken::new();
+    stop.cancel();
+    let files = SettingsFiles::new(env.clone(), stop, &mut Registry::default());
+    let tenants = &settings.tenancy;
+    banner::filter(&settings.log_level)?;
+    labels::visible(settings)?;
+    if let Some(path) = &tenants.limits_file {
+        Arc::<LimitBook>::default().follow_file(path.clone(), &files)?;
+    }
+    between::open(role, settings, &files)?;
+    let _ = tenancy::guard(Router::new(), tenants, &tenancy::open_web(tenants, &files)?, env)?;
+    discover::endpoint_settings(settings, &*env.fs)?;
+    if role.queries() {
+        discover::check(settings, &*env.fs)?;
+    }
+    if role.ingests() {
+        ring::check(settings, env)?;
+        tenancy::follow_shaping(tenants, &files, drop)?;
+    }
+    if role.reads_bucket(settings.objstore_config.is_some() || settings.objstore_config_file.is_some()) {
+        translate::gateway(settings, env)?;
+        check_bucket(role, settings, env)?;
+        if let Err(error) = env.fs.list(&settings.data_dir)
+            && error.kind() == io::ErrorKind::NotADirectory
+        {
+            return Err(error).context("--data.dir");
+        }
+    }
+    Ok(())
+}
+
+fn check_bucket(role: Role, settings: &Settings, env: &Env) -> anyhow::Result<()> {
+    let text = match (&settings.objstore_config, &settings.objstore_config_file) {
+        (Some(text), _) => text.clone(),
+        (None, Some(path)) => watch::read(env, path).context("--objstore.config-file")?,
+        (None, None) => return Ok(()),
+    };
+    let Err(error) = objstore::open_document(&text, env) else {
+        return Ok(());
+    };
+    // A receiver creates a missing bucket directory.
+    let is_missing = error
+        .downcast_ref::<io::Error>()
+        .is_some_and(|error| error.kind() == io::ErrorKind::NotFound);
+    match role.ingests()
+        && is_missing
+        && Node::parse(&text)?
+            .get("type")
+            .text()?
+            .eq_ignore_ascii_case("filesystem")
+    {
+        true => Ok(()),
+        false => Err(error),
+    }
+}

@@ -1,0 +1,97 @@
+//! Argument handling common to all subcommands: the settings file, and keeping secrets out of help and usage errors.
+
+use crate::{
+    settings::{self, Settings},
+    tools::import,
+};
+use clap::{
+    Arg, ArgMatches, Args as _, Command,
+    error::{ContextKind, ContextValue, ErrorKind},
+    parser::ValueSource,
+};
+use std::ffi::OsString;
+
+/// A parsed command line, merged with the environment and the settings file.
+pub(super) struct Arguments {
+    pub(super) matches: ArgMatches,
+    /// Flags of the subcommand that are set in any of the three ways.
+    pub(super) given: Vec<String>,
+    /// To be logged once logging has started.
+    pub(super) warnings: Vec<String>,
+}
+
+/// Usage errors and requests for help are returned as [`clap::Error`].
+pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Result<Arguments> {
+    let mut command = prepare(command, &Settings::augment_args(Command::new("narthex"))).args_override_self(true);
+    let mut warnings = Vec::new();
+    let arguments = settings::merge(&command, arguments, &mut warnings)?;
+    let matches = command.try_get_matches_from_mut(arguments).map_err(redact)?;
+    let (mut leaf, mut values) = (&command, &matches);
+    while let Some((name, inner)) = values.subcommand()
+        && let Some(subcommand) = leaf.find_subcommand(name)
+    {
+        (leaf, values) = (subcommand, inner);
+    }
+    let ids = values
+        .ids()
+        .filter(|id| values.value_source(id.as_str()) != Some(ValueSource::DefaultValue));
+    let given = ids.filter_map(|id| leaf.get_arguments().find(|arg| arg.get_id() == id)?.get_long());
+    let given: Vec<String> = given.map(str::to_owned).collect();
+    let tool = leaf.get_name();
+    let unused = given.iter().filter(|flag| ignores(tool, flag));
+    warnings.extend(unused.map(|flag| format!("--{flag} has no effect on `{tool}`")));
+    Ok(Arguments {
+        matches,
+        given,
+        warnings,
+    })
+}
+
+/// Whether a tool accepts `flag` only because it shares a group of flags with other subcommands.
+fn ignores(tool: &str, flag: &str) -> bool {
+    match tool {
+        "import" => !import::uses(flag),
+        "mark" => flag == "output",
+        "recover" => flag == "server",
+        _ => false,
+    }
+}
+
+/// Hides the values of variables from help, and adds `--config.file` to tools that share a setting with `server`.
+fn prepare(mut command: Command, server: &Command) -> Command {
+    let is_file = |arg: &Arg| arg.get_long() == Some("config.file");
+    let is_shared =
+        |arg: &Arg| arg.get_env().is_some() && server.get_arguments().any(|other| other.get_env() == arg.get_env());
+    if command.get_arguments().any(is_shared) && !command.get_arguments().any(is_file) {
+        let file = server.get_arguments().find(|arg| is_file(arg));
+        command = command.args(file.map(|arg| arg.clone().id("settings_file")));
+    }
+    let name = command.get_name().to_owned();
+    let adjust = |arg: Arg| {
+        let hide = arg.is_hide_set() || arg.get_long().is_some_and(|flag| ignores(&name, flag));
+        let has_value = arg.get_action().takes_values();
+        arg.hide(hide).hide_env_values(has_value)
+    };
+    command
+        .mut_args(adjust)
+        .mut_subcommands(|subcommand| prepare(subcommand, server))
+}
+
+/// Usage errors quote the offending argument. Hides it if it could be a document or a URL with a password.
+fn redact(error: clap::Error) -> clap::Error {
+    let quoted = match error.kind() {
+        ErrorKind::UnknownArgument => ContextKind::InvalidArg,
+        ErrorKind::InvalidSubcommand | ErrorKind::ArgumentConflict => ContextKind::InvalidSubcommand,
+        _ => ContextKind::InvalidValue,
+    };
+    match error.get(quoted) {
+        Some(ContextValue::String(value)) if value.contains(['@', '{', '\n']) || value.contains(": ") => {
+            let text = error
+                .to_string()
+                .replace(&format!("{value:?}"), "<hidden>")
+                .replace(value, "<hidden>");
+            clap::Error::raw(error.kind(), text.trim_start_matches("error: "))
+        }
+        _ => error,
+    }
+}

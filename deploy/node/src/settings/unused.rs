@@ -1,0 +1,68 @@
+//! Finds settings that are given but have no effect. They are warnings, so that all roles can share one file.
+
+use super::Settings;
+use crate::{config, role::Role};
+use clap::Command;
+
+impl Settings {
+    /// Why the flag `name` has no effect on a server with these settings; `None` if it has one.
+    pub(crate) fn why_unused(&self, role: Role, name: &str) -> Option<&'static str> {
+        let under = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix));
+        let has_bucket = self.objstore_config.is_some() || self.objstore_config_file.is_some();
+        let for_receivers = under(&[
+            "wal.",
+            "write.",
+            "ring.",
+            "cluster.",
+            "limits.",
+            "label",
+            "tenant.series-label",
+            "web.enable-admin-api",
+        ]);
+        let for_queriers = under(&["query.", "endpoint", "enable-feature", "web.cors.", "cluster.join"]);
+        Some(match name {
+            // Every role serves the StoreAPI.
+            "store.concurrency" | "store.show-tenant-label" | "query.partial-response" | "query.replica-label" => {
+                return None;
+            }
+            _ if for_queriers && !role.queries() => "this role does not evaluate queries",
+            _ if for_receivers && !for_queriers && !role.ingests() => "this role does not ingest samples",
+            _ if under(&["store.", "selector."]) && !role.reads_bucket(has_bucket) => "no bucket is configured",
+            _ if under(&["endpoint.tls-"]) && !self.endpoint_tls => "--endpoint.tls is off",
+            "ring.algorithm" if self.ring_file.is_none() => "there is no --ring.file",
+            "cluster.zone" | "cluster.weight" if self.ring_file.is_some() => "--ring.file decides placement",
+            "tenant.certificate-field" if self.tenancy.web_config_file.is_none() => {
+                "client certificates need --web.config.file"
+            }
+            _ => return None,
+        })
+    }
+}
+
+/// Warnings about `NARTHEX_` variables that neither `command` nor any subcommand reads.
+pub(crate) fn unknown_variables(command: &Command) -> Vec<String> {
+    const PREFIX: &str = "NARTHEX_";
+    let (mut known, mut commands) = (Vec::new(), vec![command]);
+    while let Some(command) = commands.pop() {
+        known.extend(
+            command
+                .get_arguments()
+                .filter_map(|arg| arg.get_env()?.to_str()?.strip_prefix(PREFIX)),
+        );
+        commands.extend(command.get_subcommands());
+    }
+    let names = std::env::vars_os().filter_map(|(name, _)| Some(name.to_str()?.strip_prefix(PREFIX)?.to_owned()));
+    // Kubernetes sets these for every service whose name starts with "narthex".
+    let is_service_link = |name: &str| name.split('_').any(|word| word == "PORT" || word == "SERVICE");
+    names
+        .filter(|name| !known.contains(&name.as_str()) && !is_service_link(name))
+        .map(|name| {
+            let hint = config::nearest(&name, &known).map(|near| format!("; did you mean {PREFIX}{near}?"));
+            format!(
+                "variable {PREFIX}{} is not a setting{}",
+                name.escape_debug(),
+                hint.unwrap_or_default()
+            )
+        })
+        .collect()
+}
