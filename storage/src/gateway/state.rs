@@ -24,6 +24,8 @@ pub struct AsideBlock {
     pub transient: bool,
     /// What lay in the bucket when it was tried.
     pub(super) listing: BlockListing,
+    /// Whether no request can name its tenant, so that no response lacks its data.
+    pub(super) foreign: bool,
 }
 
 impl AsideBlock {
@@ -36,6 +38,7 @@ impl AsideBlock {
             range,
             transient: failure.transient,
             listing,
+            foreign: false,
         }
     }
 }
@@ -126,7 +129,8 @@ impl State {
     /// What an answer to `tenant` over `range` may lack.
     pub(super) fn warnings(&self, tenant: &Tenant, range: TimeRange) -> Vec<String> {
         let concerns = |block: &AsideBlock| {
-            block.tenant.as_ref().is_none_or(|owner| owner == tenant)
+            !block.foreign
+                && block.tenant.as_ref().is_none_or(|owner| owner == tenant)
                 && block.range.is_none_or(|held| held.overlaps(range))
         };
         // A tenant must not learn what another's block says, so a block of unknown owner is named without its reason.

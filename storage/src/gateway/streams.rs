@@ -44,6 +44,15 @@ impl<'a> Streams<'a> {
         Ok((tenant, visible.map_err(|error| invalid(&error))?))
     }
 
+    /// Whether the block belongs to a tenant whose id Thanos allows and Narthex does not, such as `team:a`.
+    pub(super) fn is_foreign(&self, meta: &BlockMeta) -> bool {
+        let id = meta
+            .thanos
+            .as_ref()
+            .and_then(|thanos| thanos.labels.get(&self.settings.tenant_label));
+        id.is_some_and(|id| !id.is_empty() && Tenant::new(id).is_err())
+    }
+
     fn is_copy_label(&self, thanos: &ThanosMeta, name: &String) -> bool {
         self.settings.replica_labels.contains(name)
             && match &*thanos.source {

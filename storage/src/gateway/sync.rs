@@ -299,7 +299,12 @@ impl Shared {
         }
         let owner = match owner {
             Ok(owner) => owner,
-            Err(failure) => return Verdict::Aside(AsideBlock::new(failure, listing, None)),
+            Err(failure) => {
+                return Verdict::Aside(AsideBlock {
+                    foreign: streams.is_foreign(&block.meta),
+                    ..AsideBlock::new(failure, listing, None)
+                });
+            }
         };
         match segment_sizes(&listing) {
             Ok(segments) => Verdict::Served(Arc::new(RemoteBlock::new(Arc::clone(block), owner, segments))),

@@ -278,6 +278,8 @@ fn a_tenant_sees_its_own_blocks_only() {
     assert_eq!((report.blocks, report.aside), (3, 1));
     let tenants: Vec<String> = world.gateway.tenants().iter().map(Tenant::to_string).collect();
     assert_eq!(tenants, ["a", "b", "default-tenant"]);
+    let (_, warnings) = world.read("a", vec![], TimeRange::ALL).unwrap();
+    assert!(warnings.is_empty(), "{warnings:?}");
     let jobs = |tenant: &str| {
         let select = world.gateway.tenant(&Tenant::new(tenant).unwrap());
         block_on(select.label_values("job".into(), vec![], TimeRange::ALL, 0))
