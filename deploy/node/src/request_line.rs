@@ -48,7 +48,7 @@ pub(crate) fn without_empty_parts(uri: &Uri) -> Option<Uri> {
 /// So many bytes of a first line are left to the library; the rest of a longer address is not.
 const LINE_BYTES: usize = 60_000;
 
-/// A rest that is longer is left to the library as well, which refuses it.
+/// A longer rest is discarded, and [`check_length`] rejects the request.
 const REST_BYTES_MAX: usize = 1 << 20;
 
 /// Rests that may wait for their requests, and their total size. Both exceed what the library reads ahead of a client
@@ -61,6 +61,23 @@ const PREFACE_BYTES: usize = 24;
 
 /// Stands where an address was cut, with a number behind it: no text has this character.
 const CUT: &str = "%00cut";
+
+/// Replaces a rest that exceeds [`REST_BYTES_MAX`]. It ends up in the query even if the cut is in the path.
+const TOO_LONG: &str = "?%00long";
+
+/// Fails for a request whose URL exceeded the limit.
+pub(crate) fn check_length(uri: &Uri) -> std::result::Result<(), String> {
+    match uri
+        .path_and_query()
+        .is_some_and(|target| target.as_str().ends_with(TOO_LONG))
+    {
+        true => Err(format!(
+            "request line exceeds the limit of {} bytes",
+            LINE_BYTES + REST_BYTES_MAX
+        )),
+        false => Ok(()),
+    }
+}
 
 /// What was cut off long addresses of a connection.
 #[derive(Clone, Default)]
@@ -187,18 +204,21 @@ impl<S> Escaping<S> {
             if self.passed < LINE_BYTES || self.has_ended {
                 self.passed += 1;
                 passes.push(byte);
+            } else if byte == b' ' && self.rest.len() > REST_BYTES_MAX {
+                (self.has_ended, self.rest) = (true, Vec::new());
+                passes.extend(format!("{TOO_LONG} ").bytes());
             } else if byte == b' ' {
                 self.has_ended = true;
                 self.cuts += 1;
                 let (number, bytes) = (self.cuts, std::mem::take(&mut self.rest));
                 self.rests.add(Rest { number, bytes });
                 passes.extend(format!("{CUT}{} ", self.cuts).bytes());
-            } else {
+            } else if self.rest.len() <= REST_BYTES_MAX {
                 self.rest.push(byte);
             }
         }
-        // What stands behind the last space is no address, and what is far too long is none for anybody.
-        if (is_last && !self.has_ended) || self.rest.len() > REST_BYTES_MAX {
+        // What stands behind the last space is no address.
+        if is_last && !self.has_ended {
             self.has_ended = true;
             passes.append(&mut self.rest);
         }

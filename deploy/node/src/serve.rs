@@ -1,10 +1,16 @@
 //! Serves a router on a listener, and gRPC on another: HTTP/1.1 and HTTP/2 on one port, bounded in connections and header time, and stopped gently.
 
 use crate::{
-    request_line::{Escaping, without_empty_parts},
+    request_line::{Escaping, check_length, without_empty_parts},
     web::{PeerCertificate, Web, is_cross_site},
 };
-use axum::{Router, body::Body, extract::ConnectInfo, http::Request, response::Response};
+use axum::{
+    Router,
+    body::Body,
+    extract::ConnectInfo,
+    http::Request,
+    response::{IntoResponse as _, Response},
+};
 use futures::{FutureExt as _, future::BoxFuture};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
@@ -175,6 +181,11 @@ where
     let stream = Escaping::new(stream, HEADER_TIME_MAX);
     let rests = stream.rests();
     let service = service_fn(move |mut request: Request<Incoming>| {
+        if let Err(error) = check_length(request.uri()) {
+            let body = serde_json::json!({"status": "error", "errorType": "bad_data", "error": error});
+            let response = (http::StatusCode::URI_TOO_LONG, axum::Json(body)).into_response();
+            return std::future::ready(Ok(response)).left_future();
+        }
         if let Some(query) = rests.query_of(request.uri()) {
             request.extensions_mut().insert(WholeQuery(query.into()));
         }
@@ -185,7 +196,7 @@ where
             *request.uri_mut() = uri;
         }
         let request = request.map(|body| Body::new(TimeoutBody::new(BODY_SILENCE_MAX, body)));
-        front.answer(request, peer).map(Ok::<_, Infallible>)
+        front.answer(request, peer).map(Ok::<_, Infallible>).right_future()
     });
     let connection = builder.serve_connection(TokioIo::new(stream), service).into_owned();
     if let Err(error) = watcher.watch(connection).await {
