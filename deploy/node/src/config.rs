@@ -24,7 +24,7 @@ mod tests;
 
 pub(crate) use body::json_body;
 pub use error::{Error, nearest};
-pub(crate) use file::{check_complete, read, read_stream};
+pub(crate) use file::{check_complete, is_document, read, read_stream};
 pub use node::{DOCUMENT_BYTES_MAX, Node};
 pub(crate) use relabel::{block_selector, relabel_rules};
 pub use scalar::{ByteSize, parse_bool, parse_bytes, parse_integer};

@@ -1,6 +1,7 @@
 //! Argument handling common to all subcommands: the settings file, and keeping secrets out of help and usage errors.
 
 use crate::{
+    config,
     settings::{self, Settings},
     tools::import,
 };
@@ -9,7 +10,7 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
     parser::ValueSource,
 };
-use std::ffi::OsString;
+use std::{ffi::OsString, path::PathBuf};
 
 /// A parsed command line, merged with the environment and the settings file.
 pub(super) struct Arguments {
@@ -31,6 +32,19 @@ pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Resul
         && let Some(subcommand) = leaf.find_subcommand(name)
     {
         (leaf, values) = (subcommand, inner);
+    }
+    // Errors quote paths, so a document must not get as far as being opened as one.
+    for arg in leaf.get_arguments() {
+        let mut paths = values
+            .try_get_many::<PathBuf>(arg.get_id().as_str())
+            .ok()
+            .flatten()
+            .into_iter()
+            .flatten();
+        anyhow::ensure!(
+            !paths.any(|path| config::is_document(path)),
+            "{arg} takes a path, not the content of a file"
+        );
     }
     let ids = values
         .ids()

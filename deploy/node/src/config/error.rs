@@ -41,6 +41,11 @@ impl Error {
         })
     }
 
+    pub(super) fn with_hint(mut self, hint: impl fmt::Display) -> Self {
+        self.message = format!("{}; {hint}", self.message);
+        self
+    }
+
     /// Sets the line, unless a nested value already did.
     pub(super) fn at(mut self, line: usize) -> Self {
         self.line.get_or_insert(line);

@@ -7,6 +7,7 @@ use std::{io::Read as _, path::Path};
 
 /// Reads a text file of at most [`DOCUMENT_BYTES_MAX`], in UTF-8 or, with a byte order mark, UTF-16.
 pub(crate) fn read(fs: &dyn Fs, path: &Path) -> anyhow::Result<String> {
+    ensure!(!is_document(path), "expected a path, not the content of a file");
     let read = || {
         let size = fs.size(path)?;
         check_size(size)?;
@@ -30,6 +31,12 @@ pub(crate) fn read_stream(path: &Path) -> anyhow::Result<String> {
     file.take(DOCUMENT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
     check_size(bytes.len() as u64)?;
     decode(&bytes)
+}
+
+/// Whether `path` is a document or key given in place of a file name, which errors must not quote.
+pub(crate) fn is_document(path: &Path) -> bool {
+    let text = path.to_string_lossy();
+    (text.contains('\n') || text.starts_with('{') && text.contains(':')) && !path.exists()
 }
 
 fn check_size(bytes: u64) -> anyhow::Result<()> {

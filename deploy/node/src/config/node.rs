@@ -19,6 +19,13 @@ const NODE_BYTES: usize = 32;
 /// Nesting limit, aliases included.
 const DEPTH_MAX: usize = 64;
 
+const PASTED_SPACE: &str = "a non-breaking space where YAML needs a plain one";
+
+/// Text copied from a web page often has this invisible mistake.
+fn has_pasted_space(line: &str) -> bool {
+    line.contains(":\u{a0}") || line.trim_start_matches([' ', '-']).starts_with('\u{a0}')
+}
+
 /// A value in a document. Cloning is cheap, and `Debug` shows no content.
 #[derive(Clone)]
 pub struct Node {
@@ -56,7 +63,11 @@ impl Node {
             bytes: 0,
         };
         let mut root = Self::scalar("", true, 1);
-        while let Some(document) = builder.next(0)? {
+        let explain = |error: Error| match text.lines().position(has_pasted_space) {
+            Some(index) => error.with_hint(format_args!("line {} has {PASTED_SPACE}", index + 1)),
+            None => error,
+        };
+        while let Some(document) = builder.next(0).map_err(explain)? {
             if root.is_blank() {
                 root = document;
             } else if !document.is_blank() {
@@ -102,6 +113,9 @@ impl Node {
         match &self.value {
             Value::Map(entries) => Ok(entries),
             _ if self.is_blank() => Ok(&[]),
+            Value::Scalar { text, .. } if has_pasted_space(text) => {
+                Err(self.error(format_args!("found {PASTED_SPACE}")))
+            }
             _ => Err(self.error("expected a map of `key: value` pairs")),
         }
     }

@@ -97,6 +97,9 @@ fn errors_locate_the_mistake() {
     ] {
         assert_eq!(error(text), expected);
     }
+    for text in ["zone:\u{a0}a", "zone:\u{a0}a\ncount: 1"] {
+        assert!(error(text).contains("non-breaking space"), "{}", error(text));
+    }
 }
 
 #[test]

@@ -49,6 +49,10 @@ pub(crate) fn merge(
     else {
         return Ok(arguments);
     };
+    anyhow::ensure!(
+        !config::is_document(&path),
+        "--config.file takes a path, not the content of a file"
+    );
     if paths.len() > 1 {
         warnings.push("--config.file is repeated; only the first file is read".to_owned());
     }

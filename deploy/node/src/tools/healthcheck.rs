@@ -14,7 +14,7 @@ use std::{
 #[derive(Debug, Args)]
 pub struct Healthcheck {
     /// What to ask; default: /-/ready on the port of --http.address
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", value_parser = super::server::server)]
     url: Option<String>,
 
     /// Where the process listens, as it was told itself

@@ -4,6 +4,8 @@
     reason = "a test that starts processes and waits for them"
 )]
 
+mod configuration;
+
 use std::{
     io::{Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
