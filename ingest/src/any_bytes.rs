@@ -3,7 +3,7 @@
 //! answers, takes samples and cuts.
 
 use crate::{
-    ends::{End, Ends, identity},
+    state::ended_series::{End, Ends, identity},
     support::*,
     wal::{
         format::{FileKind, RecordHeader, RecordKind, SEGMENT_HEADER_BYTES, SegmentHeader},

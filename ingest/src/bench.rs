@@ -6,7 +6,7 @@ mod gate;
 mod join;
 mod tenants;
 
-use crate::{commit::commit, core::Core, ingester::Ingester, settings::IngestSettings};
+use crate::{commit::commit, ingester::Ingester, settings::IngestSettings, state::Core};
 use futures::future::BoxFuture;
 use model::{
     env::{Clock, Env, Fs as _, Rng, Spawn},

@@ -8,16 +8,17 @@ mod order;
 mod floats;
 mod others;
 mod series;
+pub(crate) mod out_of_order;
+pub(crate) mod delete;
 
 use crate::{
-    core::{Acceptable, Committer, Core},
     head::{
         chunk::FLAG_FREE,
         late::LateValue,
         shard::{Shard, place, shard_of},
     },
-    late::{self, Judged, LateStep},
     lock::{Mutex, MutexGuard},
+    state::{Acceptable, Committer, Core},
     wal::{format::RecordKind, log::Log},
 };
 use model::{
@@ -25,6 +26,7 @@ use model::{
     time::{SECONDS, Timestamp},
     verdict::{Reason, Verdict},
 };
+use out_of_order::{Judged, LateStep};
 use std::{ops::Range, sync::Arc};
 
 /// No slot: a series that came by labels and was not taken in.
@@ -232,7 +234,7 @@ impl Step<'_> {
             return Some(late.sample(&mut shard, place, at, value));
         }
         // Too old to be stored; but it may repeat one of this batch that was stored by now.
-        let verdict = late::known(&shard, place, at, &value).unwrap_or(exception.verdict);
+        let verdict = out_of_order::known(&shard, place, at, &value).unwrap_or(exception.verdict);
         Some(Judged::Verdict(verdict))
     }
 

@@ -1,21 +1,22 @@
 //! The ingester as the node sees it: opened on a data folder, takes batches, answers queries.
 
 use crate::{
-    blocks::{LocalBlock, LocalBlocks, read_series},
     commit::{Committed, Doubt, commit, commit_late},
-    core::{Core, ReplayState},
-    cut::CutBlock,
     head::{Head, HeadMemory, extras::Extras, shard::is_same_histogram},
     lock::Mutex,
-    maintain::{CutError, Maintenance},
+    maintenance::{CutError, Maintenance, cut::CutBlock, snapshot::remove_unfinished},
     metrics::Metrics,
     replay::replay,
-    replica,
-    select::AllTenants,
+    select::{
+        AllTenants,
+        stats::{self, HeadStats},
+    },
     settings::{IngestSettings, SyncPolicy, TenantLabels},
-    snapshot::remove_unfinished,
-    spill,
-    stats::{self, HeadStats},
+    state::{
+        Core, ReplayState,
+        local_blocks::{LocalBlock, LocalBlocks, read_series},
+        replica_label, spill,
+    },
     wal::{Wal, log::Log, tombstones::Deletion, writer::Writer},
 };
 use futures::{executor::block_on, future::BoxFuture};
@@ -132,7 +133,7 @@ impl Ingester {
         env.fs.sync_dir(&dir).map_err(io)?;
         let replica = match &settings.replica {
             Some(name) => name.clone(),
-            None => replica::name(&env, &dir),
+            None => replica_label::name(&env, &dir),
         };
         if is_new {
             // The folder itself must survive as well. Who may not look into a folder above has not made it just now.

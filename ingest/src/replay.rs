@@ -5,13 +5,16 @@
 //! dropped and counted, never guessed. Records that the last run wrote but perhaps never synced come back to be written once more: they may be known only to
 //! the page cache, and whoever sends their samples again must not be told more than is true.
 
+mod series_table;
+mod decode;
+mod floats;
+mod checkpoint;
+mod apply;
+mod files;
+
 use crate::{
-    core::Core,
-    decode::{Decoder, Step},
-    rebuild::Rebuild,
     settings::SyncPolicy,
-    sources::{Source, Sources, sources},
-    spill::spill,
+    state::{Core, spill::spill},
     wal::{
         format::{FileKind, SEGMENT_HEADER_BYTES},
         log::Part,
@@ -19,6 +22,9 @@ use crate::{
         writer::SegmentInfo,
     },
 };
+use apply::Rebuild;
+use decode::{Decoder, Step};
+use files::{Source, Sources, sources};
 use std::{io, ops::Range, path::Path, sync::atomic::Ordering};
 
 /// Bytes of records that are decoded in one stretch: several scrapes of a hundred thousand series, so that a shard stays in the cache

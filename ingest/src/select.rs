@@ -12,10 +12,11 @@ mod first;
 mod head;
 mod join;
 mod ordered;
+pub(crate) mod stats;
 
-use crate::{
-    blocks::{LocalBlock, Pin},
-    core::Core,
+use crate::state::{
+    Core,
+    local_blocks::{LocalBlock, Pin},
 };
 use first::FirstTexts;
 use futures::future::BoxFuture;
@@ -37,7 +38,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
-use storage::{chunk::read_joined, join::JOINED_SERIES_MAX};
+use storage::{chunk::read_joined, hash_join::JOINED_SERIES_MAX};
 
 /// Series handed out in one go.
 const BATCH_SERIES: usize = 256;

@@ -2,12 +2,16 @@
 //! (`grpc.health.v1.Health`), which load balancers and container platforms ask.
 
 pub mod security;
-pub mod ask;
+pub mod unary;
 pub mod push_client;
 pub mod push_server;
 mod raw;
 mod snappy;
 pub mod thanos_write;
+pub mod batch_pool;
+
+// Released module paths.
+pub use unary as ask;
 
 pub use tonic::service::Routes;
 

@@ -16,8 +16,10 @@ pub mod push;
 #[cfg(feature = "grpc")]
 pub mod exposition;
 #[cfg(feature = "grpc")]
-pub mod spare;
-#[cfg(feature = "grpc")]
 pub mod grpc;
 #[cfg(feature = "grpc")]
 pub mod thanos;
+
+// Released module paths.
+#[cfg(feature = "grpc")]
+pub use grpc::batch_pool as spare;

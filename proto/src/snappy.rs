@@ -8,7 +8,7 @@
 //!
 //! Source of the format: `format_description.txt` of google/snappy.
 
-use model::processor::on_this;
+use model::cpu::on_this;
 use std::hint::select_unpredictable;
 
 /// Bytes that are copied at a time: no copy and no literal of one byte's length is longer.

@@ -5,18 +5,17 @@
 //! may be declared so; then as many of them may fail as a write quorum allows, and the answer is still complete. Who is silent while
 //! the others have everything is not waited for.
 
-mod lone;
-mod silence;
+mod single;
+mod grace_period;
 mod unordered;
+mod peeked;
 
 use crate::{
-    exemplar::merge_exemplars,
-    merge::{MergedSet, OnFailure},
+    merge::{MergedSet, OnFailure, exemplar::merge_exemplars, stragglers::answers},
     metrics::SourceMetrics,
-    patience::answers,
 };
 use futures::future::BoxFuture;
-use lone::LoneSource;
+use grace_period::Silence;
 use model::{
     env::Clock,
     matcher::Matcher,
@@ -27,7 +26,7 @@ use model::{
 };
 use parking_lot::RwLock;
 use prometheus_client::registry::Registry;
-use silence::Silence;
+use single::LoneSource;
 use std::{
     collections::{BTreeMap, HashSet},
     sync::Arc,

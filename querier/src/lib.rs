@@ -7,25 +7,22 @@
 pub mod settings;
 pub mod metrics;
 pub mod status;
-pub mod union;
-mod penalty;
-pub mod replica;
-mod exemplar;
-mod reading;
-mod patience;
 pub mod merge;
-mod peeked;
+pub mod dedup;
 pub mod fanout;
 pub mod endpoint;
-pub mod gate;
-mod evaluate;
-mod querier;
+pub mod service;
 pub mod http;
 
+pub use dedup::Reading;
 pub use endpoint::{Endpoint, EndpointSet, EndpointSettings};
 pub use fanout::{Fanout, Policy, Source, Spare};
 pub use promql::engine::SAMPLE_BYTES;
-pub use querier::Querier;
-pub use reading::Reading;
+pub use service::Querier;
 pub use settings::{Dedup, QuerierSettings};
 pub use status::StatusProvider;
+
+// Released module paths.
+pub use dedup::gap_fill as replica;
+pub use merge::union;
+pub use service::gate;

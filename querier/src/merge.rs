@@ -3,13 +3,18 @@
 //! Called by the fan-out over sources, and by the API when a request has several selectors. Memory holds one batch of each input
 //! and one of the output, however large the answer is. An input that is not sorted is an error, since it would give series twice.
 
-use crate::{patience::answers, union::UnionSamples};
+pub mod union;
+pub(crate) mod exemplar;
+pub(crate) mod stragglers;
+
 use futures::future::BoxFuture;
 use model::{
     label::Labels,
     select::{Samples, SelectError, Series, SeriesSet},
 };
 use std::{cmp::Ordering, collections::BinaryHeap, collections::binary_heap::PeekMut, vec};
+use stragglers::answers;
+use union::UnionSamples;
 
 /// Series in a batch of the merged answer: large enough to hide the cost of a call, small enough to stream.
 const BATCH_SERIES: usize = 512;

@@ -9,24 +9,22 @@
 
 pub mod settings;
 mod metrics;
-mod budget;
 pub mod limits;
-mod negotiate;
 mod rejections;
-mod admit;
-pub mod relabel;
-pub mod shape;
+pub mod series;
 pub mod ring;
-mod resolve;
-mod gather;
+mod decode;
 pub mod replicate;
-pub mod reach;
-mod tally;
-mod answer;
 mod write;
-pub mod thanos;
-pub mod http;
+pub mod api;
 
-pub use answer::WriteAnswer;
 pub use settings::{LabelLimits, ReceiverSettings};
+pub use write::response::WriteAnswer;
 pub use write::{Receiver, WriteRequest};
+
+// Released module paths.
+pub use api::http;
+pub use api::thanos;
+pub use replicate::transport as reach;
+pub use series::relabel;
+pub use series::rewrite as shape;

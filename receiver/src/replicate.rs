@@ -11,6 +11,7 @@ pub mod quorum;
 mod round;
 mod shared;
 mod view;
+pub mod transport;
 
 pub use part::Part;
 pub use view::{Connect, Peer, Pushed};
@@ -28,7 +29,7 @@ use model::{
 };
 use parking_lot::RwLock;
 use prometheus_client::registry::Registry;
-use proto::spare::Spares;
+use proto::grpc::batch_pool::Spares;
 use round::Round;
 use shared::Shared;
 use std::{

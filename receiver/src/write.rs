@@ -3,19 +3,27 @@
 //! The HTTP layer calls [`Receiver::write`], and so do tests, without a socket. It is safe to drop the future at any
 //! await: what was pushed is stored or not, and the sender, which got no answer, sends it again.
 
+pub(crate) mod budget;
+mod outcome;
+pub(crate) mod response;
+
 use crate::{
-    answer::WriteAnswer,
-    budget::{Budget, Reservation},
-    gather::{Broken, Request, Slice, symbols::SymbolTable, v1, v2},
+    decode::{
+        Broken, Request, Slice,
+        headers::{self, Refusal, Version},
+        symbols::SymbolTable,
+        v1, v2,
+    },
     limits::{Allowance, LimitMetrics, LimitSource, TenantLimits, TooMuch},
     metrics::{KindLabel, Metrics, ReasonId, ReasonLabel, RequestLabels},
-    negotiate::{self, Refusal, Version},
     rejections::RejectionLog,
-    resolve::{Resolver, Routes},
+    series::{
+        cache::{Resolver, Routes},
+        rewrite::Shaping,
+    },
     settings::ReceiverSettings,
-    shape::Shaping,
-    tally::{Tally, Written},
 };
+use budget::{Budget, Reservation};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use http::{HeaderMap, StatusCode};
@@ -23,9 +31,11 @@ use model::env::Env;
 use model::push::{Push, PushError, WriteOutcome};
 use model::tenant::Tenant;
 use model::time::Timestamp;
+use outcome::{Tally, Written};
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use proto::compression::{CompressionError, Decompressor, Encoding};
+use response::WriteAnswer;
 use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 /// Scratch memory that is kept for requests to come, and how much of it each may keep.
@@ -176,7 +186,7 @@ impl Receiver {
         let begun = self.env.clock.monotonic();
         self.resolver.age(begun);
         let mut tally = Tally::default();
-        let version = negotiate::version(&request.headers);
+        let version = headers::version(&request.headers);
         let result = match &version {
             Ok(version) => {
                 let processed = AssertUnwindSafe(self.process(*version, &request, &mut tally)).catch_unwind();
@@ -197,7 +207,7 @@ impl Receiver {
 
     /// The answer to a request that never came to its end: too large, too slow, or one too many.
     pub(crate) fn answer_unread(&self, headers: &HeaderMap, answer: WriteAnswer) -> WriteAnswer {
-        let version = negotiate::version(headers).unwrap_or(Version::V1);
+        let version = headers::version(headers).unwrap_or(Version::V1);
         let answer = answer.understood_by(headers).with_written(version, Written::default());
         self.observe(version.as_str(), &answer, &Tally::default());
         answer
@@ -209,8 +219,8 @@ impl Receiver {
     }
 
     async fn process(&self, version: Version, request: &WriteRequest, tally: &mut Tally) -> Result<(), Stop> {
-        let tenant = negotiate::tenant(&request.headers, request.tenant.as_deref())?;
-        let encoding = negotiate::encoding(&request.headers)?;
+        let tenant = headers::tenant(&request.headers, request.tenant.as_deref())?;
+        let encoding = headers::encoding(&request.headers)?;
         let allowance = self.limits.allowance(&tenant, &self.settings.labels);
         self.admit_request(&tenant, &allowance, request.body.len())?;
         let received = self.env.clock.now();

@@ -4,6 +4,7 @@
 
 mod file;
 mod removal;
+pub mod incremental_sync;
 
 use file::DiskFile;
 use model::env::{Entry, File, Fs, Mapped};

@@ -5,16 +5,18 @@
 
 pub mod disk;
 pub mod file;
-pub mod paced;
 mod cursor;
 pub mod chunk;
 mod sink;
 pub mod index;
-pub mod join;
-mod gaps;
+pub mod hash_join;
+mod warnings;
 pub mod block;
 pub mod prometheus;
 pub mod external;
 pub mod bucket;
-mod metrics;
 pub mod gateway;
+
+// Released module paths.
+pub use disk::incremental_sync as paced;
+pub use hash_join as join;

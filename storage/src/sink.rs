@@ -1,6 +1,6 @@
 //! A file written front to back in large pieces, by a writer that must know where it is.
 
-use crate::{chunk::put_uvarint, paced::Paced};
+use crate::{chunk::put_uvarint, disk::incremental_sync::Paced};
 use model::env::{File, Fs};
 use std::{io, path::Path};
 

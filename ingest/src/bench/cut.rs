@@ -59,7 +59,7 @@ async fn memory_through_a_cut(dir: &Path, count: usize, steps: u64) {
     }
     drop((refs, order));
     // What maintenance does every quarter of a minute.
-    crate::spill::spill(ingester.core());
+    crate::state::spill::spill(ingester.core());
     eprintln!(
         "{shape}: filled, resident {}, peak {}",
         per_series(resident() - before),

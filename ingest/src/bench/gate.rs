@@ -3,9 +3,9 @@
 use super::{BATCH, BEGIN, labels, open, register, scrape, value};
 use crate::{
     commit,
-    core::Core,
     head::chunk::{Blocks, Hot},
     ingester::Ingester,
+    state::Core,
     wal::floats::{FloatsEncoder, FloatsScratch},
 };
 use model::{

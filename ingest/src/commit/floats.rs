@@ -1,14 +1,16 @@
 //! The floats of a batch: the loop that every sample passes under the commit lock.
 
-use super::{Committed, ShardWalk, Step, is_series, note, open};
+use super::{
+    Committed, ShardWalk, Step, is_series, note, open,
+    out_of_order::{Judged, LateStep},
+};
 use crate::{
-    core::Committer,
     head::{
         chunk::NEVER,
         late::LateValue,
         shard::{SHARD_SLOTS, Shard, place, shard_of},
     },
-    late::{Judged, LateStep},
+    state::Committer,
     wal::{floats::FloatsEncoder, format::RecordKind, log::Log},
 };
 use model::{

@@ -1,15 +1,17 @@
 //! Histograms, exemplars and metadata of a batch, which are few beside its floats.
 
-use super::{Committed, NOT_TAKEN, ShardWalk, Step, note, open};
+use super::{
+    Committed, NOT_TAKEN, ShardWalk, Step, note, open,
+    out_of_order::{Judged, LateStep},
+};
 use crate::{
-    core::{Committer, TenantState},
     head::{
         chunk::NEVER,
         extras::StoredExemplar,
         late::LateValue,
         shard::{Shard, place},
     },
-    late::{Judged, LateStep},
+    state::{Committer, TenantState},
     wal::{
         format::RecordKind,
         histograms::put_histogram,

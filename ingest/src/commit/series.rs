@@ -2,11 +2,13 @@
 
 use super::{Columns, Committed, NOT_TAKEN, Step, TOO_MANY};
 use crate::{
-    core::Committer,
-    ends::{End, Ends, identity},
     head::{
         postings::NewSeries,
         shard::{place, shard_of},
+    },
+    state::{
+        Committer,
+        ended_series::{End, Ends, identity},
     },
     wal::{format::RecordKind, log::Log, payload::SymbolsEncoder},
 };

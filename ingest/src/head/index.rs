@@ -11,9 +11,9 @@ use super::{
 use crate::codec::{Cursor, put_uvarint};
 use hashbrown::HashMap;
 use model::{
+    cpu::prefetch::prefetch,
     label::{Labels, LabelsBuilder},
     matcher::Matcher,
-    near::prefetch,
     slots::SlotTable,
     tenant::Tenant,
 };

@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 use model::{
-    near::{prefetch, prefetch_all},
+    cpu::prefetch::{prefetch, prefetch_all},
     select::Chunk,
     time::{TimeRange, Timestamp},
 };

@@ -17,8 +17,8 @@ use super::{
     sealed::{ChunkInfo, Sealed, SealedChunks},
 };
 use model::{
+    cpu::prefetch::prefetch,
     histogram::Histogram,
-    near::prefetch,
     sample::SampleBuffer,
     select::Chunk,
     time::{TimeRange, Timestamp, block_start},

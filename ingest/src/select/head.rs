@@ -5,19 +5,18 @@
 
 use super::BATCH_SERIES;
 use crate::{
-    blocks::Pin,
-    core::Core,
     head::{
         lookup::{Found, Selection},
         projection::Projection,
         shard::{FETCHED, Shard, place, shard_of},
     },
     lock::Mutex,
+    state::{Core, local_blocks::Pin},
 };
 use bytes::Bytes;
 use model::{
+    cpu::give_way,
     identity::Identity,
-    processor::give_way,
     sample::SampleBuffer,
     select::{Chunk, Samples, SelectError, SelectRequest, Series},
     tenant::Tenant,

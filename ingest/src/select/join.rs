@@ -4,13 +4,13 @@
 //! whether what it asks for was cut or not. Series of blocks are held until the head's have passed, then come those of blocks alone.
 
 use super::{BATCH_SERIES, Joined, damaged, head::HeadSeries};
-use crate::blocks::LocalBlock;
+use crate::state::local_blocks::LocalBlock;
 use futures::future::BoxFuture;
 use model::select::{
     Account, IdentifiedBatch, IdentifiedSet, Select as _, SelectError, SelectRequest, Series, SeriesSet,
 };
 use std::sync::Arc;
-use storage::join::{JoinTable, hold};
+use storage::hash_join::{JoinTable, hold};
 use tokio::task::yield_now;
 use ulid::Ulid;
 

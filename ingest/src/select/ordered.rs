@@ -3,7 +3,7 @@
 //! For who asked for that order; others are served by identities (`join.rs`), which takes fewer texts.
 
 use super::{BATCH_SERIES, Joined, damaged, head::HeadSeries};
-use crate::blocks::LocalBlock;
+use crate::state::local_blocks::LocalBlock;
 use futures::future::BoxFuture;
 use model::select::{Samples, Select as _, SelectError, SelectRequest, Series, SeriesSet};
 use std::{collections::VecDeque, sync::Arc};

@@ -19,7 +19,7 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
-use storage::paced::Paced;
+use storage::disk::incremental_sync::Paced;
 
 /// A segment as others see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

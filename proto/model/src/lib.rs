@@ -21,7 +21,10 @@ pub mod verdict;
 pub mod push;
 pub mod select;
 pub mod admin;
-pub mod near;
 pub mod slots;
-pub mod processor;
+pub mod cpu;
 pub mod env;
+
+// Released module paths.
+pub use cpu as processor;
+pub use cpu::prefetch as near;

@@ -4,7 +4,7 @@
 //! word itself, so neither a look-up nor a larger table has to visit slots, which lie elsewhere. With a million series a table is in no
 //! cache; those of libraries wait for memory twice for each entry, and cannot be told what will be asked next.
 
-use crate::near::prefetch;
+use crate::cpu::prefetch::prefetch;
 
 /// An entry that nothing is in. No slot has the number in its lower half.
 const EMPTY: u64 = u64::MAX;

@@ -2,13 +2,13 @@
 //!
 //! The taker is the ingester itself. So what one node forwarded can never be forwarded again: there is no way to say it.
 
-use super::raw::{Raw, unimplemented};
-use crate::{
-    push::{
-        ClientMessage, MESSAGE_BYTES_MAX, PROTOCOL_VERSION, PushRequest, read_client_message, write_hello,
-        write_outcome, write_pong,
-    },
-    spare::Spares,
+use super::{
+    batch_pool::Spares,
+    raw::{Raw, unimplemented},
+};
+use crate::push::{
+    ClientMessage, MESSAGE_BYTES_MAX, PROTOCOL_VERSION, PushRequest, read_client_message, write_hello, write_outcome,
+    write_pong,
 };
 use bytes::Bytes;
 use futures::{

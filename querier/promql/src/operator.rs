@@ -39,9 +39,9 @@ use crate::{
     query::{Cancel, QueryError},
 };
 use model::{
+    cpu::{give_way_at_times, on_this},
     histogram::{Histogram, ResetHint},
     label::Labels,
-    processor::{give_way_at_times, on_this},
     sample::{STALE_NAN_BITS, SampleBuffer, is_stale},
     select::Series,
     time::TimeRange,

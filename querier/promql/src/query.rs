@@ -1,7 +1,7 @@
 //! What a query is, how it may end, and how it is stopped: the nouns of [`crate::engine`].
 
 use crate::{ast::ParserOptions, value::Value};
-use model::{processor::give_way, select::SelectError, time::Timestamp};
+use model::{cpu::give_way, select::SelectError, time::Timestamp};
 use std::{
     any::Any,
     sync::{

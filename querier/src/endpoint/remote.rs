@@ -5,7 +5,7 @@ use super::{
     health::{EndpointStatus, Health},
     scope::{Scope, scope},
 };
-use crate::union::UnionSamples;
+use crate::merge::union::UnionSamples;
 use futures::future::{BoxFuture, Either, select};
 use model::{
     env::Env,

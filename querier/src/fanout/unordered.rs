@@ -4,19 +4,15 @@
 //! at. Else series are merged in the order of their labels, which the first source, having what is new, sorts at a cost; unless the
 //! others have nothing, which is often so: what is asked about is not in the bucket yet.
 
-use super::{Failures, TenantFanout};
-use crate::{
-    merge::{MergedSet, OnFailure as _},
-    peeked::Peeked,
-    union::UnionSamples,
-};
+use super::{Failures, TenantFanout, peeked::Peeked};
+use crate::merge::{MergedSet, OnFailure as _, union::UnionSamples};
 use futures::future::{BoxFuture, join_all};
 use model::select::{Account, IdentifiedBatch, IdentifiedSet, SelectError, SelectRequest, Series, SeriesSet};
 use std::{
     hash::{BuildHasher as _, RandomState},
     sync::Arc,
 };
-use storage::join::{JOINED_SERIES_MAX, JoinTable, hold};
+use storage::hash_join::{JOINED_SERIES_MAX, JoinTable, hold};
 
 /// Series of the joined answer that are given out together when no source has them in a batch.
 const BATCH_SERIES: usize = 512;

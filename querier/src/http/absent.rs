@@ -8,7 +8,7 @@ use super::{
     lookup::selectors,
     params::{Asked, atoi},
 };
-use crate::querier::Querier;
+use crate::service::Querier;
 use ::http::StatusCode;
 use axum::extract::State;
 use promql::{format::quote, parse::parse_selector};

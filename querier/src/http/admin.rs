@@ -5,7 +5,7 @@ use super::{
     lookup::selectors,
     params::Asked,
 };
-use crate::querier::Querier;
+use crate::service::Querier;
 use ::http::StatusCode;
 use axum::{
     extract::State,

@@ -1,7 +1,7 @@
 //! The envelope of every answer: `status`, `data`, `errorType`, `error`, `warnings`, `infos`, in this order, empty ones left out.
 
 use super::json::Json;
-use crate::{gate::Full, querier::Late};
+use crate::service::{Late, gate::Full};
 use ::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::{
     body::Body,

@@ -11,7 +11,7 @@ use super::{
     lookup::{select_any, selectors_that},
     params::Asked,
 };
-use crate::querier::Querier;
+use crate::service::Querier;
 use ::http::header;
 use axum::{
     extract::State,

@@ -1,7 +1,7 @@
 //! What surrounds every call: cross-origin headers, answers to OPTIONS, metrics.
 
 use super::catalogue::Call;
-use crate::querier::Querier;
+use crate::service::Querier;
 use ::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::{
     extract::{Request, State},

@@ -8,9 +8,8 @@ use super::{
     stream::{self, Torn},
 };
 use crate::{
-    evaluate::READ_AT_ONCE_MAX,
     merge::{FailAlways, MergedSet},
-    querier::{Late, Querier},
+    service::{Late, Querier, evaluate::READ_AT_ONCE_MAX},
 };
 use ::http::StatusCode;
 use axum::{

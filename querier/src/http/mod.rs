@@ -25,7 +25,7 @@ mod openapi;
 
 pub use params::WholeQuery;
 
-use crate::querier::Querier;
+use crate::service::Querier;
 use answer::{ApiError, ErrorKind};
 use axum::{
     Router,

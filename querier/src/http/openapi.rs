@@ -1,7 +1,7 @@
 //! The OpenAPI document: the catalogue of calls, written as YAML.
 
 use super::catalogue::{Answered, CALLS, Call, ERROR, Kind, Parameter, Sent, Shape, Verb};
-use crate::{querier::Querier, status::OtherCall};
+use crate::{service::Querier, status::OtherCall};
 use ::http::header;
 use axum::{
     extract::State,

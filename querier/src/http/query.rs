@@ -9,9 +9,9 @@ use super::{
     stream,
     time::NANOSECONDS,
 };
-use crate::{
+use crate::service::{
+    Querier,
     evaluate::{EvaluateError, Evaluated, Spent},
-    querier::Querier,
 };
 use ::http::StatusCode;
 use axum::{body::Body, extract::State, response::Response};

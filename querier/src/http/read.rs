@@ -9,7 +9,7 @@ use super::{
     result::PIECE_BYTES,
     stream::{self, Torn},
 };
-use crate::{gate::Permit, querier::Querier};
+use crate::service::{Querier, gate::Permit};
 use ::http::{HeaderValue, header};
 use axum::{
     body::{Body, Bytes, to_bytes},

@@ -5,8 +5,8 @@
 
 use super::json::Json;
 use model::{
+    cpu::{give_way, give_way_at_times},
     histogram::Histogram,
-    processor::{give_way, give_way_at_times},
     time::Timestamp,
 };
 use promql::format::number::{write_fixed, write_short_timestamp};

@@ -13,7 +13,7 @@ use super::{
     params::{Asked, atoi, unescape_name},
     stream,
 };
-use crate::querier::{Late, Querier};
+use crate::service::{Late, Querier};
 use ::http::header;
 use axum::{
     extract::State,

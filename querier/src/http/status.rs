@@ -6,7 +6,7 @@ use super::{
     params::{Asked, atoi},
     time::format_rfc3339,
 };
-use crate::{querier::Querier, status::PROMETHEUS_VERSION};
+use crate::{service::Querier, status::PROMETHEUS_VERSION};
 use axum::extract::State;
 use promql::ast::Function;
 use std::sync::Arc;

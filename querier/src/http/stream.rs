@@ -3,7 +3,7 @@
 //! A few pieces wait at most. A client that stops reading, or reads too slowly, gets a broken answer after the time for sending, and
 //! what was left of the result is freed; one that leaves ends the writing at once.
 
-use crate::querier::Querier;
+use crate::service::Querier;
 use axum::body::Body;
 use bytes::Bytes;
 use futures::{

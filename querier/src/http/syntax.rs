@@ -5,7 +5,7 @@ use super::{
     lookup::parsed,
     params::Asked,
 };
-use crate::querier::Querier;
+use crate::service::Querier;
 use axum::extract::State;
 use promql::{ast::Expr, print};
 use std::sync::Arc;

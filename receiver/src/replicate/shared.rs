@@ -10,7 +10,7 @@ use model::{
     push::{Push, PushError, SeriesRef, WriteBatch, WriteOutcome},
     time::Timestamp,
 };
-use proto::spare::Spares;
+use proto::grpc::batch_pool::Spares;
 use std::sync::{
     Arc,
     atomic::{AtomicBool, AtomicUsize, Ordering},

@@ -3,8 +3,8 @@
 use super::{Block, Tombstones, open::Inner};
 use crate::{
     chunk::{decode_run, encode_samples},
-    gaps::{A_CHUNK, Gaps},
     index::{ChunkRef, FoundSeries, Scan},
+    warnings::{A_CHUNK, Gaps},
 };
 use futures::future::BoxFuture;
 use model::{

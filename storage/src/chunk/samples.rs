@@ -2,7 +2,7 @@
 
 use super::{ChunkError, decode, decode_run, elect};
 use model::{
-    near::prefetch,
+    cpu::prefetch::prefetch,
     sample::SampleBuffer,
     select::{Chunk, Samples, SelectError},
     time::TimeRange,

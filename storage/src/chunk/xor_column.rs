@@ -12,7 +12,7 @@ use super::{
 };
 use crate::cursor::Cursor;
 use model::{
-    processor::on_this,
+    cpu::on_this,
     sample::SampleBuffer,
     time::{TimeRange, Timestamp},
 };

@@ -5,14 +5,14 @@
 
 use super::{
     Shared,
-    lanes::{JoinedSeries, Lanes, Next, limit},
     memory::Held,
+    merge::{JoinedSeries, Lanes, Next, limit},
     remote::{ChunkWant, RemoteBlock},
     view::View,
 };
 use crate::{
     chunk::{ChunkSamples, distinct},
-    gaps::Gaps,
+    warnings::Gaps,
 };
 use futures::{TryStreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use model::{

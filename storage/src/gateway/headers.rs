@@ -3,7 +3,7 @@
 //! A header on disk is what makes a block ready; an open one is mapped, or in memory when it is small. So many are open at once as fit
 //! into a bound, and the one that was not used for longest is closed first.
 
-use super::{Shared, copy::Copy, failure::Failure};
+use super::{Shared, cache_file::Copy, failure::Failure};
 use crate::{
     block::INDEX_FILE,
     bucket::{BucketError, ManifestBlock, block_object},

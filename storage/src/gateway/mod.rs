@@ -9,16 +9,16 @@ mod fetch;
 mod settings;
 mod failure;
 mod cache;
-mod patience;
+mod circuit_breaker;
 mod reads;
-mod copy;
+mod cache_file;
 mod headers;
 mod memory;
-mod turns;
+mod admission;
 mod remote;
-mod lane;
+mod block_cursor;
 mod order;
-mod lanes;
+mod merge;
 mod view;
 mod batch;
 mod freshness;
@@ -27,16 +27,19 @@ mod streams;
 mod sync;
 mod select;
 mod undeleted;
+mod metrics;
 
 pub use settings::{GatewaySettings, TimeBound};
 pub use state::{AsideBlock, Hidden};
 pub use sync::SyncReport;
 
-use crate::{block::BlockMeta, bucket::BucketError, metrics::GatewayMetrics};
+use crate::{block::BlockMeta, bucket::BucketError};
+use admission::Turns;
 use cache::Cache;
 use freshness::Freshness;
 use headers::Headers;
 use memory::Memory;
+use metrics::GatewayMetrics;
 use model::{
     env::Env,
     label::Labels,
@@ -55,7 +58,6 @@ use std::{
     sync::{Arc, atomic::AtomicU64},
 };
 use sync::Ledger;
-use turns::Turns;
 use ulid::Ulid;
 
 /// Serves the blocks of a bucket. Clones share everything.

@@ -4,7 +4,7 @@
 //! labels are the beginning of another's comes first by itself, and behind the other when the other's next name sorts before an
 //! external label. So it is held back until the last of those has passed.
 
-use super::lane::Part;
+use super::block_cursor::Part;
 use model::label::Labels;
 use std::collections::VecDeque;
 

@@ -4,8 +4,7 @@
 //! second time, and a third; whoever answers first wins. Hedges are paid from an allowance that grows with every read, so a store
 //! that is slow as a whole is not asked twice for everything.
 
-use super::{patience::Patience, settings::GatewaySettings};
-use crate::metrics::GatewayMetrics;
+use super::{circuit_breaker::Patience, metrics::GatewayMetrics, settings::GatewaySettings};
 use bytes::Bytes;
 use futures::{
     StreamExt as _,

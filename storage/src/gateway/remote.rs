@@ -8,8 +8,8 @@ use super::{
 use crate::{
     block::{BlockMeta, FrameError, INDEX_FILE, read_frame, select_error},
     bucket::{ManifestBlock, block_object, chunks_object},
-    gaps::{A_CHUNK, Gaps},
     index::{ChunkRef, EntryRange, Index, IndexError, SeriesBytes, is_entry_intact},
+    warnings::{A_CHUNK, Gaps},
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};

@@ -7,16 +7,16 @@
 use super::{
     Shared,
     batch::RemoteSet,
-    lane::Lane,
-    lanes::{Lanes, is_large},
+    block_cursor::Lane,
+    merge::{Lanes, is_large},
     remote::RemoteBlock,
     view::View,
 };
 use crate::{
     block::label_list,
     external::rewrite_matchers,
-    gaps::Gaps,
     index::{Index, IndexError},
+    warnings::Gaps,
 };
 use futures::{StreamExt as _, future::BoxFuture};
 use model::{

@@ -6,7 +6,7 @@
 
 use super::{
     Shared,
-    copy::Copy,
+    cache_file::Copy,
     failure::Failure,
     remote::RemoteBlock,
     state::{AsideBlock, Hidden, State},

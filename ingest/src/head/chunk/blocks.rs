@@ -1,6 +1,6 @@
 //! Memory for the bits of open chunks: small blocks that are chained.
 
-use model::near::prefetch;
+use model::cpu::prefetch::prefetch;
 
 /// A block that is not there.
 pub(super) const NO_BLOCK: u32 = u32::MAX;

@@ -4,7 +4,7 @@ use super::Shard;
 use crate::head::sealed::{ChunkInfo, Sealed};
 use bytes::Bytes;
 use model::{
-    near::prefetch,
+    cpu::prefetch::prefetch,
     select::Chunk,
     time::{TimeRange, Timestamp},
 };

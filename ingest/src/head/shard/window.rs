@@ -3,7 +3,7 @@
 use super::Shard;
 use crate::head::chunk::FLAG_FREE;
 use model::{
-    near::prefetch,
+    cpu::prefetch::prefetch,
     time::{TimeRange, Timestamp},
 };
 use std::collections::HashSet;

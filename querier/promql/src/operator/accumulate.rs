@@ -12,9 +12,9 @@ use crate::{
 };
 use hashbrown::{HashMap, hash_map::Entry};
 use model::{
+    cpu::on_this,
     histogram::{Histogram, arithmetic::IncompatibleSchemas, compensated::kahan_add},
     label::Labels,
-    processor::on_this,
 };
 use std::sync::Arc;
 

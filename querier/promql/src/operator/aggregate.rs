@@ -22,7 +22,7 @@ use crate::{
     plan::{Aggregate, Grid, Instant, Kind, Yield},
     query::QueryError,
 };
-use model::{label::Labels, processor::give_way_at_times, select::Series};
+use model::{cpu::give_way_at_times, label::Labels, select::Series};
 
 /// Series that are evaluated before they are accumulated. Waking threads for few cells costs more than the cells, and many cells leave
 /// the caches before they are accumulated.

@@ -17,9 +17,7 @@ use crate::{
     value::{MatrixSeries, Point, Value, VectorSample},
 };
 use hashbrown::HashSet;
-use model::{
-    histogram::Histogram, label::Labels, processor::give_way_at_times, sample::HistogramSample, time::Timestamp,
-};
+use model::{cpu::give_way_at_times, histogram::Histogram, label::Labels, sample::HistogramSample, time::Timestamp};
 use std::sync::Arc;
 
 type TimedHistogram = (Timestamp, Arc<Histogram>);

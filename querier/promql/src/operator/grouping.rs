@@ -4,8 +4,8 @@ use crate::operator::column::Column;
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
 use model::{
+    cpu::give_way_at_times,
     label::{Labels, METRIC_NAME},
-    processor::give_way_at_times,
 };
 use smallvec::SmallVec;
 use std::hash::{BuildHasher, Hasher};

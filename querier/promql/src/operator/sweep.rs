@@ -14,7 +14,7 @@ use crate::{
     operator::column::Cells,
     plan::{Grid, Shift},
 };
-use model::{processor::on_this, time::Timestamp};
+use model::{cpu::on_this, time::Timestamp};
 
 /// A series of floats, ascending by time.
 #[derive(Debug, Clone, Copy)]

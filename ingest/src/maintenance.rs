@@ -1,0 +1,564 @@
+//! The background loop that cuts, uploads and truncates.
+//!
+//! One round runs at a time, and each step enables the next: cut a block, upload it, drop its samples from the head,
+//! write a checkpoint, delete WAL segments, delete the local block. Any step may fail or be interrupted; the next round
+//! resumes.
+
+mod symbol_order;
+pub(crate) mod cut;
+mod series_gc;
+mod rewrite;
+pub(crate) mod snapshot;
+mod ship;
+mod local_retention;
+
+use crate::{
+    checkpoint,
+    commit::delete,
+    lock::Mutex,
+    settings::SyncPolicy,
+    state::{Core, local_blocks::LocalBlock, millis, spill},
+    wal::{Wal, format::FileKind, tombstones::Deletion},
+};
+use cut::{CutBlock, Job};
+use futures::future::{self, Either};
+use model::{
+    admin::{AdminError, Deleted},
+    tenant::Tenant,
+};
+use rewrite::rewrite;
+use snapshot::snapshot;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use storage::{block::sync_folders, bucket::ObjectStore};
+use symbol_order::Ranks;
+use tokio::sync::{oneshot, watch};
+
+/// Readers that do not know a block keep the head from forgetting its samples for so long after it is in the bucket. No query takes longer.
+const READERS_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// Readers of the bucket have found a block so long after it came there.
+const FOUND_WITHIN: Duration = Duration::from_secs(5 * 60);
+
+/// Pause after an image that failed: each try begins a segment.
+const IMAGE_PAUSE: Duration = Duration::from_secs(60);
+
+/// So many windows are cut together at most, which bounds what is marked and not written, and how long the disk is busy with it.
+const TOGETHER_MAX: usize = 256;
+
+/// Fewer windows are cut one by one: to make them durable together would also write what others left in the page cache.
+const TOGETHER_MIN: usize = 8;
+
+/// Pause after a bucket did not answer whether it has a block.
+const BUCKET_PAUSE: Duration = Duration::from_secs(5 * 60);
+
+/// Why not everything was cut and uploaded.
+#[derive(Debug, thiserror::Error)]
+pub enum CutError {
+    /// The ingester is starting or ending.
+    #[error("{0}")]
+    NotReady(String),
+    /// Some blocks could not be written or uploaded. They are tried again in the background; nothing is lost.
+    #[error("not everything was cut and uploaded: {}", failures.join("; "))]
+    Incomplete {
+        /// What failed, and why.
+        failures: Vec<String>,
+        /// The blocks that are in the bucket.
+        blocks: Vec<CutBlock>,
+    },
+}
+
+/// The background of an ingester.
+pub(crate) struct Maintenance {
+    core: Arc<Core>,
+    pub(crate) bucket: Arc<dyn ObjectStore>,
+    wal_dir: PathBuf,
+    /// Held for a round.
+    turn: Arc<tokio::sync::Mutex<()>>,
+    /// Whether a round has looked for series that ended: a replay brings back those that were dropped since the last image.
+    has_looked: AtomicBool,
+    /// After a failure, no image is tried before this moment of the monotonic clock.
+    image_not_before: Mutex<Duration>,
+    /// After a failure, the bucket is not looked at before this moment of the monotonic clock.
+    bucket_not_before: Mutex<Duration>,
+    /// Whether the loop runs; it ends before its owner may go.
+    running: watch::Sender<bool>,
+}
+
+impl Maintenance {
+    pub(crate) fn new(core: Arc<Core>, bucket: Arc<dyn ObjectStore>, wal_dir: PathBuf) -> Arc<Self> {
+        Arc::new(Self {
+            core,
+            bucket,
+            wal_dir,
+            turn: Arc::default(),
+            has_looked: AtomicBool::new(false),
+            image_not_before: Mutex::default(),
+            bucket_not_before: Mutex::default(),
+            running: watch::Sender::new(true),
+        })
+    }
+
+    /// Asks the loop to end after the step that it is in.
+    pub(crate) fn close(&self) {
+        self.core.closing.send_replace(true);
+    }
+
+    /// Completes when the loop has ended, and what was asked for beside it.
+    pub(crate) async fn closed(&self) {
+        // An error means that the loop is gone as well.
+        let _ = self.running.subscribe().wait_for(|running| !running).await;
+        drop(self.turn.lock().await);
+    }
+
+    /// Rounds until closed. Runs as a task of its own.
+    pub(crate) async fn run(self: Arc<Self>) {
+        while !self.core.is_closing() {
+            self.pause().await;
+            if !self.core.is_closing() {
+                let _turn = self.turn.lock().await;
+                // What failed is told in the log and tried again.
+                let _ = self.round(false).await;
+            }
+        }
+        self.running.send_replace(false);
+    }
+
+    /// Waits for the next round. A log that becomes long meanwhile gets its image at once: a busy node writes hundreds of megabytes
+    /// between two rounds, and a start would have to read them all.
+    async fn pause(&self) {
+        let pause = self.core.env.clock.sleep(self.core.settings.maintenance_interval);
+        let mut pause = future::select(pause, Box::pin(self.core.closed()));
+        while let Some(wal) = self.core.wal() {
+            // Only the waiting may be given up, never an image that is being written.
+            match future::select(pause, Box::pin(wal.grown_by(self.log_room(wal)))).await {
+                Either::Left(_) => return,
+                Either::Right((_, rest)) => pause = rest,
+            }
+            let _turn = self.turn.lock().await;
+            if self.log_room(wal) == 0 && !(self.wants_image(wal) && self.try_image(wal).await.is_ok()) {
+                break;
+            }
+        }
+        pause.await;
+    }
+
+    /// Cuts and uploads everything that the head holds, and tells when it is in the bucket, as all blocks are then that are here.
+    pub(crate) async fn cut_now(self: &Arc<Self>) -> Result<Vec<CutBlock>, CutError> {
+        let round = self.in_turn(async |this| this.round(true).await);
+        round.await.map_err(CutError::NotReady)?
+    }
+
+    /// Deletes samples in head, log and local blocks, and tells when they are gone for good.
+    pub(crate) async fn delete(self: &Arc<Self>, deletion: Deletion) -> Result<Deleted, AdminError> {
+        let deleted = self.in_turn(async |this| this.delete_everywhere(deletion).await);
+        deleted.await.map_err(AdminError::Unavailable)?
+    }
+
+    async fn delete_everywhere(&self, deletion: Deletion) -> Result<Deleted, AdminError> {
+        let (core, out) = (Arc::clone(&self.core), deletion.clone());
+        let in_head = self
+            .background("delete", move || delete::in_head(&core, &deletion))
+            .await;
+        let (series, sequence) = in_head.flatten().ok_or_else(cut_short)?;
+        let wal = self.core.wal().ok_or_else(cut_short)?;
+        let durable = wal.wait(sequence).await;
+        durable.map_err(|reason| AdminError::Unavailable(reason.to_string()))?;
+        let core = Arc::clone(&self.core);
+        let in_blocks = self.background("delete", move || delete::in_blocks(&core, &out)).await;
+        let in_blocks = in_blocks.ok_or_else(cut_short)?.map_err(AdminError::Storage)?;
+        Ok(Deleted {
+            series: series + in_blocks.series,
+            unreached: in_blocks.unreached,
+        })
+    }
+
+    /// Writes local blocks of a tenant anew that have deleted samples. Those that are in the bucket as well go soon as they are.
+    pub(crate) async fn clean_tombstones(self: &Arc<Self>, tenant: &Tenant) -> Result<(), AdminError> {
+        let tenant = Some(tenant.clone());
+        let rewritten = self.in_turn(async |this| this.rewrite(tenant).await);
+        let failures = rewritten.await.map_err(AdminError::Unavailable)?;
+        match failures.is_empty() {
+            true => Ok(()),
+            false => Err(AdminError::Storage(failures.join("; "))),
+        }
+    }
+
+    /// Copies what is here of a tenant; gives the name of the folder.
+    pub(crate) async fn snapshot(self: &Arc<Self>, tenant: &Tenant, skip_head: bool) -> Result<String, AdminError> {
+        let (core, tenant) = (Arc::clone(&self.core), tenant.clone());
+        let copy = move || snapshot(&core, &tenant, skip_head);
+        let copied = self.in_turn(async |this| this.background("snapshot", copy).await);
+        let copied = copied.await.map_err(AdminError::Unavailable)?;
+        copied.ok_or_else(cut_short)?.map_err(AdminError::Storage)
+    }
+
+    /// Does what somebody asked for when no cut, upload or image is under way, or says why not. It is a task of its own, since who asked
+    /// may go away: the turn must not end while a thread is still at work, nor a cut or a deletion half done.
+    async fn in_turn<F>(self: &Arc<Self>, work: impl FnOnce(Arc<Self>) -> F) -> Result<F::Output, String>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        if self.core.wal().is_none() {
+            return Err(self.core.not_ready());
+        }
+        if self.core.is_closing() {
+            return Err("the ingester is shutting down".into());
+        }
+        let turn = Arc::clone(&self.turn).lock_owned().await;
+        let (work, (tell, told)) = (work(Arc::clone(self)), oneshot::channel());
+        let task = async move {
+            let outcome = work.await;
+            drop(turn);
+            // Who went away learns of it by asking again.
+            let _ = tell.send(outcome);
+        };
+        self.core.env.spawn.task("admin", Box::pin(task));
+        told.await.map_err(|_| "the work was cut short".into())
+    }
+
+    /// Writes blocks anew that have deleted samples and are not in the bucket; gives what failed.
+    async fn rewrite(&self, tenant: Option<Tenant>) -> Vec<String> {
+        let core = Arc::clone(&self.core);
+        let is_meant = move |local: &Arc<LocalBlock>| {
+            tenant.as_ref().is_none_or(|tenant| local.tenant == *tenant)
+                && local.state().shipped.is_none()
+                && !local.state().awaits_start
+                && !local.block.tombstones().is_empty()
+        };
+        let rewritten = self.background("rewrite", move || {
+            let blocks = core.blocks.all().into_iter().filter(is_meant);
+            let failed = |local: Arc<LocalBlock>| rewrite(&core, &local).err();
+            blocks.filter_map(failed).collect()
+        });
+        rewritten.await.unwrap_or_default()
+    }
+
+    /// For who has the turn.
+    async fn round(&self, everything: bool) -> Result<Vec<CutBlock>, CutError> {
+        let Some(wal) = self.core.wal() else {
+            return Err(CutError::NotReady(self.core.not_ready()));
+        };
+        let mut failures = self.cut(everything, wal).await;
+        let is_quiet = !everything && self.unshipped().is_empty() && local_retention::expired(&self.core).is_empty();
+        let confirmed = match is_quiet {
+            true => Ok(Vec::new()),
+            false => self.confirm(everything).await,
+        };
+        let confirmed = confirmed.unwrap_or_else(|reason| {
+            failures.push(reason);
+            Vec::new()
+        });
+        // A bucket knows no tombstones, so deleted samples must not get there.
+        failures.extend(self.rewrite(None).await);
+        let waiting: Vec<_> = self.unshipped();
+        failures.extend(ship::ship(&self.core, &*self.bucket, everything).await);
+        failures.extend(self.let_go(wal, confirmed).await);
+        let in_bucket = waiting.iter().filter(|local| local.state().shipped.is_some());
+        let blocks = in_bucket.map(|local| CutBlock::of(local)).collect();
+        match failures.is_empty() {
+            true => Ok(blocks),
+            false => Err(CutError::Incomplete { failures, blocks }),
+        }
+    }
+
+    fn unshipped(&self) -> Vec<Arc<LocalBlock>> {
+        self.core
+            .blocks
+            .all()
+            .into_iter()
+            .filter(|local| local.state().shipped.is_none())
+            .collect()
+    }
+
+    /// Cuts what is due; gives what failed.
+    async fn cut(&self, everything: bool, wal: &Wal) -> Vec<String> {
+        let core = Arc::clone(&self.core);
+        let due = self.background("cut", move || {
+            let jobs = cut::due(&core, everything);
+            let ranks = (!jobs.is_empty()).then(|| Ranks::new(&core.head));
+            Some((jobs, Arc::new(Mutex::new(ranks?))))
+        });
+        let Some((jobs, ranks)) = due.await.flatten() else {
+            return Vec::new();
+        };
+        let mut failed = BTreeMap::new();
+        for group in jobs.chunks(TOGETHER_MAX) {
+            // Windows of one tenant are cut in order; the other tenants go on.
+            let jobs: Vec<Job> = group
+                .iter()
+                .filter(|job| !failed.contains_key(job.tenant()))
+                .cloned()
+                .collect();
+            if jobs.len() >= TOGETHER_MIN {
+                failed.extend(self.cut_together(jobs, &ranks, wal).await);
+                continue;
+            }
+            for job in jobs {
+                let tenant = job.tenant().clone();
+                if !failed.contains_key(&tenant)
+                    && let Err(reason) = self.cut_window(job, &ranks, wal).await
+                {
+                    failed.insert(tenant, reason);
+                }
+            }
+        }
+        let told = |(tenant, reason)| format!("cut tenant {tenant}: {reason}");
+        failed.into_iter().map(told).collect()
+    }
+
+    /// Cuts windows of many tenants, with one wait for the log and one for the disk; gives what failed.
+    async fn cut_together(&self, jobs: Vec<Job>, ranks: &Arc<Mutex<Ranks>>, wal: &Wal) -> BTreeMap<Tenant, String> {
+        let core = Arc::clone(&self.core);
+        let tenants: BTreeSet<Tenant> = jobs.iter().map(|job| job.tenant().clone()).collect();
+        let cut_short = || {
+            let told = |tenant| (tenant, "the work was cut short".to_owned());
+            tenants.into_iter().map(told).collect()
+        };
+        let mark = |core: &Core, job: Job| (cut::mark(core, &job), job);
+        let marked = self.background("cut", move || -> Vec<_> {
+            jobs.into_iter().map(|job| mark(&core, job)).collect()
+        });
+        let Some(marked) = marked.await else { return cut_short() };
+        let until = marked
+            .iter()
+            .map(|(marking, _)| marking.logged)
+            .max()
+            .unwrap_or_default();
+        let logged = self.secure_log(wal, until).await;
+        let (core, ranks) = (Arc::clone(&self.core), Arc::clone(ranks));
+        let written = self.background("cut", move || match logged {
+            Ok(()) => {
+                let marked = marked.into_iter().map(|(marking, job)| (job, marking));
+                cut::write_together(&core, marked.collect(), &mut ranks.lock())
+            }
+            Err(reason) => {
+                let give_up = |(marking, job): (cut::Marking, Job)| {
+                    cut::give_up(&core, &job, &marking, &reason);
+                    (job.tenant().clone(), reason.to_string())
+                };
+                marked.into_iter().map(give_up).collect()
+            }
+        });
+        written.await.unwrap_or_else(cut_short)
+    }
+
+    async fn cut_window(&self, job: Job, ranks: &Arc<Mutex<Ranks>>, wal: &Wal) -> Result<(), String> {
+        let core = Arc::clone(&self.core);
+        let marked = self.background("cut", move || (cut::mark(&core, &job), job));
+        let (marking, job) = marked.await.ok_or("the work was cut short")?;
+        let logged = self.secure_log(wal, marking.logged).await;
+        let (core, ranks) = (Arc::clone(&self.core), Arc::clone(ranks));
+        let written = self.background("cut", move || match logged {
+            Ok(()) => cut::write(&core, &job, marking, &mut ranks.lock()).map(drop),
+            Err(reason) => {
+                cut::give_up(&core, &job, &marking, &reason);
+                Err(reason.to_string())
+            }
+        });
+        written.await.unwrap_or_else(|| Err("the work was cut short".into()))
+    }
+
+    /// Completes when the disk has the log up to a record. A block that outlives a crash must not hold what the log lost: nobody was told
+    /// of that, its sender may send something else in its place, and the next start would take that for a part of the block. So a weaker
+    /// policy waits here as well.
+    async fn secure_log(&self, wal: &Wal, sequence: u64) -> Result<(), Arc<str>> {
+        if self.core.settings.sync != SyncPolicy::Never {
+            return wal.wait_durable(sequence).await;
+        }
+        wal.wait(sequence).await?;
+        let (core, dir) = (Arc::clone(&self.core), self.wal_dir.clone());
+        let synced = self.background("sync", move || sync_folders(&*core.env.fs, [dir.as_path()]));
+        let synced = synced.await.ok_or("the work was cut short")?;
+        synced.map_err(|error| format!("sync the write-ahead log: {error}").into())
+    }
+
+    /// Forgets, writes an image, and deletes local blocks that the bucket is known to have; gives what failed.
+    async fn let_go(&self, wal: &Arc<Wal>, confirmed: Vec<Arc<LocalBlock>>) -> Vec<String> {
+        let core = Arc::clone(&self.core);
+        let is_first = !self.has_looked.swap(true, Ordering::Relaxed);
+        self.background("forget", move || {
+            let now = core.env.clock.now();
+            // A reader that never ends must not keep the head from ever forgetting.
+            let waited_enough = |local: &LocalBlock| {
+                let shipped = local.state().shipped;
+                shipped.is_some_and(|at| now.saturating_sub(at) > millis(READERS_TIME_MAX))
+            };
+            let safe: Vec<_> = safe_in_memory(&core)
+                .into_iter()
+                .filter(|local| !local.state().forgotten)
+                .filter(|local| core.blocks.is_known_to_readers(local) || waited_enough(local))
+                .collect();
+            for local in core.blocks.all() {
+                local.leave_to_bucket(
+                    &core.external_labels(&local.tenant),
+                    now.saturating_sub(millis(FOUND_WITHIN)),
+                );
+            }
+            cut::forget(&core, &safe);
+            series_gc::drop_idle_series(&core, is_first || !safe.is_empty());
+            spill::spill(&core);
+        })
+        .await;
+        let image = match self.wants_image(wal) {
+            true => self.try_image(wal).await,
+            false => Ok(()),
+        };
+        if !confirmed.is_empty() {
+            let core = Arc::clone(&self.core);
+            self.background("retention", move || local_retention::remove(&core, &confirmed))
+                .await;
+        }
+        image.err().into_iter().collect()
+    }
+
+    /// Asks the bucket whether it has what we think it has; gives the blocks whose copies here may go.
+    async fn confirm(&self, everything: bool) -> Result<Vec<Arc<LocalBlock>>, String> {
+        let core = &self.core;
+        if !everything && core.env.clock.monotonic() < *self.bucket_not_before.lock() {
+            return Ok(Vec::new());
+        }
+        let confirming = local_retention::confirm(core, &*self.bucket, everything);
+        let Either::Left((confirmed, _)) = future::select(Box::pin(confirming), Box::pin(core.closed())).await else {
+            return Ok(Vec::new());
+        };
+        confirmed.map_err(|error| {
+            tracing::warn!(%error, "the bucket does not tell what it has; local blocks stay until it does");
+            *self.bucket_not_before.lock() = core.env.clock.monotonic() + BUCKET_PAUSE;
+            format!("ask the bucket what it has: {error}")
+        })
+    }
+
+    /// Whether an image lets segments go: all blocks are in the bucket and one is news, or the WAL has become too long.
+    fn wants_image(&self, wal: &Wal) -> bool {
+        let is_early = self.core.env.clock.monotonic() < *self.image_not_before.lock();
+        if is_early || self.core.is_closing() || self.core.blocks.need_log() {
+            return false;
+        }
+        let states: Vec<_> = self
+            .core
+            .blocks
+            .all()
+            .iter()
+            .map(|local| local.state())
+            .filter(|s| !s.absorbed)
+            .collect();
+        let all_shipped = states.iter().all(|state| state.shipped.is_some());
+        (!states.is_empty() && all_shipped) || self.log_room(wal) == 0
+    }
+
+    /// So many bytes may be added to the WAL before it is too long. A start reads the image and what came since, so an image much larger
+    /// than the log would cost more than it saves.
+    fn log_room(&self, wal: &Wal) -> u64 {
+        let image = self.core.replay.image_bytes.load(Ordering::Relaxed);
+        let bytes_max = self.core.settings.image_bytes.max(image.saturating_mul(2));
+        bytes_max.saturating_sub(wal.bytes())
+    }
+
+    /// Writes an image; after a failure, none is tried for a while.
+    async fn try_image(&self, wal: &Arc<Wal>) -> Result<(), String> {
+        let written = self.write_image(wal).await;
+        written.map_err(|reason| {
+            self.core.metrics.image_failures.inc();
+            *self.image_not_before.lock() = self.core.env.clock.monotonic() + IMAGE_PAUSE;
+            tracing::warn!(
+                reason,
+                "no head image could be written; the write-ahead log keeps its segments"
+            );
+            format!("head image: {reason}")
+        })
+    }
+
+    async fn write_image(&self, wal: &Arc<Wal>) -> Result<(), String> {
+        let number = wal.roll().await.map_err(|reason| reason.to_string())?;
+        // Blocks that the head does not hold any more, or need not: their samples are left out. The others are in the image.
+        let left_out = |local: &Arc<LocalBlock>| local.state().forgotten || local.state().shipped.is_some();
+        let safe: Vec<_> = self.core.blocks.all().into_iter().filter(left_out).collect();
+        let (core, dir, wal) = (Arc::clone(&self.core), self.wal_dir.clone(), Arc::clone(wal));
+        let written = self.background("image", move || {
+            for local in safe
+                .iter()
+                .filter(|local| local.state().shipped.is_none() && !local.state().absorbed)
+            {
+                // Only this block and the segments have its samples, so it is read once before the segments go.
+                local
+                    .verify()
+                    .map_err(|reason| format!("block {}: {reason}", local.ulid))?;
+            }
+            let bytes = checkpoint::write(&core, &dir, number, &safe).map_err(|error| error.to_string())?;
+            core.metrics.images.inc();
+            safe.iter()
+                .for_each(|local| local.change(|state| state.absorbed = true));
+            delete_segments(&core, &dir, &wal, number).map_err(|error| error.to_string())?;
+            Ok::<u64, String>(bytes)
+        });
+        let bytes = written.await.unwrap_or_else(|| Err("the work was cut short".into()))?;
+        self.core.replay.image_bytes.store(bytes, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Runs work where blocking hurts nobody, behind all who are served; `None` when it was cut short.
+    async fn background<T: Send + 'static>(&self, name: &str, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let result = Arc::new(Mutex::new(None));
+        let out = Arc::clone(&result);
+        self.core
+            .env
+            .spawn
+            .background(name, Box::new(move || *out.lock() = Some(work())))
+            .await;
+        let mut result = result.lock();
+        result.take()
+    }
+}
+
+fn cut_short() -> AdminError {
+    AdminError::Unavailable("the work was cut short, since the ingester is shutting down".into())
+}
+
+/// Blocks whose samples the head need not hold: those in the bucket, and of those that wait the oldest, when a tenant has so many that
+/// memory is at stake. Unshipped ones count only when every byte of them was compared.
+fn safe_in_memory(core: &Core) -> Vec<Arc<LocalBlock>> {
+    let mut waiting: BTreeMap<_, Vec<Arc<LocalBlock>>> = BTreeMap::new();
+    let mut safe = Vec::new();
+    for local in core.blocks.all() {
+        if local.state().shipped.is_some() {
+            safe.push(local);
+        } else {
+            waiting.entry(local.tenant.clone()).or_default().push(local);
+        }
+    }
+    let max = core.settings.unshipped_blocks_in_memory_max;
+    for mut blocks in waiting.into_values() {
+        blocks.truncate(blocks.len().saturating_sub(max));
+        for local in blocks.into_iter().filter(|local| !local.state().forgotten) {
+            match local.verify() {
+                Ok(()) => safe.push(local),
+                Err(reason) => tracing::error!(block = %local.ulid, reason, "an unshipped block is damaged"),
+            }
+        }
+    }
+    safe
+}
+
+/// Deletes the segments that an image replaced, and older images. What cannot be deleted goes with those of the next image.
+fn delete_segments(core: &Core, dir: &std::path::Path, wal: &Wal, number: u64) -> io::Result<()> {
+    let fs = &*core.env.fs;
+    wal.retire_segments(number);
+    let mut deleted = Ok(());
+    for entry in fs.list(dir)?.into_iter().filter(|entry| !entry.is_dir) {
+        let mut kinds = [FileKind::Segment, FileKind::Image, FileKind::Parity].into_iter();
+        let replaced = kinds.find_map(|kind| kind.number_of(&entry.name));
+        if replaced.is_some_and(|replaced| replaced < number) {
+            deleted = fs.remove_file(&dir.join(&entry.name)).and(deleted);
+        }
+    }
+    fs.sync_dir(dir).and(deleted)
+}

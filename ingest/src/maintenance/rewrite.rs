@@ -1,0 +1,133 @@
+//! Rewrites a local block without its deleted samples, to free space and because the bucket has no tombstones.
+//!
+//! The new block names the old one as its parent. If a crash leaves both, start-up removes the old one.
+
+use crate::state::{Core, local_blocks::LocalBlock, new_ulid};
+use futures::executor::block_on;
+use model::{
+    select::{Select as _, SelectError, SelectRequest, Series},
+    time::TimeRange,
+};
+use std::{collections::BTreeSet, sync::Arc};
+use storage::{
+    block::{Block, BlockMeta, BlockParent, BlockWriter},
+    index::{ChunkRef, Scan},
+};
+use ulid::Ulid;
+
+/// Damaged chunks that the log names one by one.
+const NAMED_MAX: u64 = 100;
+
+/// Writes `local` anew and lets the new block take its place. A block that has no sample left just goes. What is damaged is left out where
+/// there is no other copy of it, or it would never get into the bucket.
+pub(crate) fn rewrite(core: &Core, local: &LocalBlock) -> Result<(), String> {
+    let failed = |reason| format!("block {}: {reason}", local.ulid);
+    let meta = successor(local.block.meta(), new_ulid(core));
+    let ulid = meta.ulid;
+    let mut lost = None;
+    let written = match write(core, &local.block, meta.clone()) {
+        Err(_) if local.state().is_only_copy() && local.block.is_damaged() => {
+            lost = Some(tell_lost(local).map_err(failed)?);
+            write(core, &local.block.bearing_damage(), meta).map_err(failed)?
+        }
+        written => written.map_err(failed)?,
+    };
+    let block = match written {
+        true => Some(core.blocks.open_block(ulid)?.0),
+        false => None,
+    };
+    let replaced = core.blocks.replace(local, block, lost.as_deref());
+    replaced.map_err(|error| format!("replace block {}: {error}", local.ulid))
+}
+
+/// What describes the block `ulid` that takes the place of another.
+fn successor(old: &BlockMeta, ulid: Ulid) -> BlockMeta {
+    let mut meta = BlockMeta::new(ulid, old.min_time, old.max_time);
+    meta.thanos.clone_from(&old.thanos);
+    meta.compaction.level = old.compaction.level;
+    meta.compaction.hints.clone_from(&old.compaction.hints);
+    // An image may know the samples by the name of any of them.
+    meta.compaction.parents.clone_from(&old.compaction.parents);
+    meta.compaction.parents.push(BlockParent {
+        ulid: old.ulid,
+        min_time: old.min_time,
+        max_time: old.max_time,
+    });
+    meta
+}
+
+/// Writes what is left of `old`; tells whether that is anything.
+fn write(core: &Core, old: &Block, meta: BlockMeta) -> Result<bool, String> {
+    let mut symbols = BTreeSet::new();
+    each_series(old, true, |series| {
+        for (name, value) in series.labels.iter() {
+            if !symbols.contains(name) {
+                symbols.insert(name.to_owned());
+            }
+            if !symbols.contains(value) {
+                symbols.insert(value.to_owned());
+            }
+        }
+        Ok(())
+    })?;
+    let fs = Arc::clone(&core.env.fs);
+    let writer = BlockWriter::create(fs, core.blocks.folder(), meta, symbols);
+    let mut writer = writer.map_err(|error| error.to_string())?;
+    each_series(old, false, |series| {
+        let chunks = series.samples.chunks().map_err(|error| error.to_string())?;
+        writer
+            .add_series(&series.labels, &chunks)
+            .map_err(|error| error.to_string())
+    })?;
+    Ok(writer.finish().map_err(|error| error.to_string())?.is_some())
+}
+
+/// Goes through what is left of a block.
+fn each_series(
+    block: &Block,
+    labels_only: bool,
+    mut visit: impl FnMut(&Series) -> Result<(), String>,
+) -> Result<(), String> {
+    let text = |error: SelectError| error.to_string();
+    let mut request = SelectRequest::new(Vec::new(), TimeRange::ALL);
+    request.labels_only = labels_only;
+    let mut set = block_on(block.select(request)).map_err(text)?;
+    while let Some(batch) = block_on(set.next()) {
+        batch.map_err(text)?.iter().try_for_each(&mut visit)?;
+    }
+    Ok(())
+}
+
+/// Tells the log what is damaged of the only copy of a block, and sums it up. What was deleted anyway does not count.
+fn tell_lost(local: &LocalBlock) -> Result<String, String> {
+    let (block, tenant) = (local.ulid, &local.tenant);
+    let (index, tombstones) = (local.block.index(), local.block.tombstones());
+    let (mut chunks, mut entries) = (0, 0);
+    let mut damaged_entry = |error| {
+        entries += 1;
+        tracing::error!(%block, %tenant, %error, "the entry of a series is damaged, and its samples are lost");
+        Ok(())
+    };
+    let mut scan = Scan::new(index, &[], TimeRange::ALL, false).map_err(|error| error.to_string())?;
+    loop {
+        let batch = scan.next_batch_of(index, index, 1024, &mut damaged_entry);
+        let batch = batch.map_err(|error| error.to_string())?;
+        if batch.is_empty() {
+            break;
+        }
+        for series in batch {
+            let is_lost =
+                |chunk: &&ChunkRef| !tombstones.cover(series.id, chunk.range()) && local.block.chunk(chunk).is_err();
+            for chunk in series.chunks.iter().filter(is_lost) {
+                chunks += 1;
+                if chunks <= NAMED_MAX {
+                    let (from, to) = (chunk.min_time, chunk.max_time);
+                    tracing::error!(%block, %tenant, series = %series.labels, from, to, "a chunk is damaged, and its samples are lost");
+                }
+            }
+        }
+    }
+    Ok(format!(
+        "there was no other copy, and {chunks} of its chunks and {entries} of its series are damaged; the rest was written anew"
+    ))
+}

@@ -1,0 +1,112 @@
+//! Removes series without samples from the head: ended ones after a cut, and at any time those too old to accept a
+//! sample.
+//!
+//! It runs under the maintenance lock, like cuts, deletions and checkpoints, so a series that is idle at two checks has
+//! not changed in between.
+
+use crate::{
+    head::shard::{SHARD_SLOTS, place, shard_of},
+    state::{
+        Core, TenantState,
+        ended_series::{End, Ends, identity},
+        millis,
+    },
+};
+use model::time::Timestamp;
+use std::collections::BTreeMap;
+
+/// Series that are looked at or dropped under one lock, for which pushes wait.
+const STEP: usize = 256;
+
+/// A series has ended when others are so far ahead of it: as far as PromQL looks back by default.
+const ENDED_AFTER_MS: i64 = 5 * 60 * 1000;
+
+/// What becomes of a tenant's series without samples, by the time of their newest one.
+#[derive(Clone, Copy)]
+struct Bounds {
+    /// Before this nothing is kept.
+    oldest: Timestamp,
+    /// Before this they leave the head.
+    ended: Timestamp,
+}
+
+/// Drops idle series. Those that ended go only `after_cut`: one that keeps repeating its last sample would else go and come each round.
+pub(crate) fn drop_idle_series(core: &Core, after_cut: bool) {
+    let now = core.env.clock.now();
+    let mut all_bounds = Vec::new();
+    for tenant in &mut core.committer.lock().tenants {
+        let oldest = tenant.acceptable(now, &core.settings).min;
+        if tenant.ends.newest().is_some_and(|newest| newest < oldest) {
+            tenant.ends = Ends::default();
+        }
+        let ended = match after_cut {
+            true => ended_before(core, tenant, now).max(oldest),
+            false => oldest,
+        };
+        all_bounds.push(Bounds { oldest, ended });
+    }
+    let (slots, ends) = find(core, &all_bounds);
+    // Before any of them goes, since it may come back at once.
+    for (tenant, more) in ends {
+        let known = core.committer.lock().tenants[tenant].ends.clone();
+        let all = known.with(more, all_bounds[tenant].oldest);
+        core.committer.lock().tenants[tenant].ends = all;
+    }
+    for of_shard in slots.chunk_by(|one, next| shard_of(*one) == shard_of(*next)) {
+        of_shard.chunks(STEP).for_each(|step| remove(core, step, &all_bounds));
+        core.head.with(of_shard[0], |shard, _| shard.shrink());
+    }
+    if core.head.index.read().is_sparse() {
+        core.head.index.write().shrink();
+    }
+}
+
+/// A sender that lags has not ended, unless it is silent for as long as a cut waits for it.
+fn ended_before(core: &Core, tenant: &TenantState, now: Timestamp) -> Timestamp {
+    let time = tenant.time(now);
+    let heard = tenant.newest.clamp(time - millis(core.settings.cut_delay), time);
+    heard - ENDED_AFTER_MS
+}
+
+/// The slots of the series that are to go, in order, and the ends that are to stay of them, by tenant.
+fn find(core: &Core, all_bounds: &[Bounds]) -> (Vec<u32>, BTreeMap<usize, Vec<End>>) {
+    let (mut slots, mut ends) = (Vec::new(), BTreeMap::<usize, Vec<End>>::new());
+    let before = |tenant: u32| all_bounds.get(tenant as usize).map_or(i64::MIN, |bounds| bounds.ended);
+    for (number, shard) in core.head.shards().iter().enumerate() {
+        let idle = shard.lock().idle(before);
+        for step in idle.chunks(STEP) {
+            let index = core.head.index.read();
+            for series in step {
+                let (slot, tenant) = ((number * SHARD_SLOTS + series.place) as u32, series.tenant as usize);
+                if series.last_at >= all_bounds[tenant].oldest {
+                    let Some(labels) = index.labels(slot) else { continue };
+                    let identity = identity(&index.tenants()[tenant].tenant, &labels);
+                    let end = End::new(identity, series.last_at, series.last_bits);
+                    ends.entry(tenant).or_default().push(end);
+                }
+                slots.push(slot);
+            }
+        }
+    }
+    (slots, ends)
+}
+
+/// Drops some series of one shard, but for those that got a sample meanwhile.
+fn remove(core: &Core, slots: &[u32], all_bounds: &[Bounds]) {
+    let committer = core.committer.lock_behind();
+    let extras = core.extras.lock();
+    let mut index = core.head.index.write();
+    let mut shard = committer.shards[shard_of(slots[0])].lock();
+    for &slot in slots {
+        let hot = &shard.hot[place(slot)];
+        // Exemplars are in no block, and are found by their series.
+        let is_needed =
+            extras.has_exemplars(hot.tenant, hot.number) && hot.last_at >= all_bounds[hot.tenant as usize].oldest;
+        if shard.is_idle(place(slot)) && !is_needed {
+            shard.remove(place(slot));
+            index.drop_series(slot);
+            core.metrics.series.dec();
+            core.metrics.series_dropped.inc();
+        }
+    }
+}

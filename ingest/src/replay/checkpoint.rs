@@ -1,0 +1,136 @@
+//! Loads the series of a checkpoint into the head, one shard per thread.
+//!
+//! Each series is in one payload, so payloads are independent. Chunks are copied without re-encoding, and open ones
+//! resume where they were.
+
+use super::{
+    floats::{Cuts, is_cut, note, put_float},
+    series_table::Slots,
+};
+use crate::{
+    checkpoint::{ChunkState, ImageChunk, ImageSeries, decode_series},
+    codec::{Cursor, Damage},
+    head::{
+        chunk::FLAG_HISTOGRAM,
+        sealed::ChunkInfo,
+        shard::{Shard, place, shard_of},
+    },
+    lock::Mutex,
+    state::TenantState,
+};
+use model::time::Timestamp;
+use rayon::{iter::ParallelIterator as _, slice::ParallelSlice as _};
+use std::sync::Arc;
+use storage::chunk::{XorReader, is_histogram};
+
+/// What became of a payload.
+#[derive(Debug, Default)]
+pub(crate) struct Restored {
+    /// Samples put into the head.
+    pub(crate) samples: u64,
+    /// Samples of series that nothing is known of.
+    pub(crate) dropped: u64,
+    /// What does not make sense, and the bytes of the payload.
+    pub(crate) damage: Option<(u64, Damage)>,
+    /// Tenant, where a chunk begins if one does, and the time that samples span.
+    notes: Vec<(u32, Option<Timestamp>, (Timestamp, Timestamp))>,
+}
+
+impl Restored {
+    /// Tells the tenants what came.
+    pub(crate) fn tell(&mut self, tenants: &mut [TenantState]) {
+        for (tenant, chunk, span) in self.notes.drain(..) {
+            note(&mut tenants[tenant as usize], chunk, span);
+        }
+    }
+}
+
+/// Puts what payloads hold into `shards`.
+pub(crate) fn restore(payloads: &[Vec<u8>], shards: &[Arc<Mutex<Shard>>], slots: &Slots, cuts: &Cuts) -> Vec<Restored> {
+    let restore = |payload: &Vec<u8>| {
+        let (mut restored, mut last) = (Restored::default(), 0);
+        let outcome = decode_series(payload, |series| match slots.find(&mut last, series.number) {
+            Some(slot) => restored.series(&mut shards[shard_of(slot)].lock(), slot, cuts, &series),
+            None => {
+                let samples = series.chunks.iter().map(|chunk| u64::from(chunk.samples));
+                restored.dropped += samples.sum::<u64>();
+            }
+        });
+        restored.damage = outcome.err().map(|damage| (payload.len() as u64, damage));
+        restored
+    };
+    // Several threads in one shard would only wait for one another.
+    let shard = |payload: &Vec<u8>| {
+        let first = Cursor::new(payload).uvarint().ok()?;
+        slots.find(&mut 0, first).map(shard_of)
+    };
+    let of_shards = payloads.par_chunk_by(|one, next| shard(one) == shard(next));
+    of_shards
+        .flat_map_iter(|payloads| payloads.iter().map(restore))
+        .collect()
+}
+
+impl Restored {
+    /// A series of an image: its chunks and its newest sample.
+    fn series(&mut self, shard: &mut Shard, slot: u32, cuts: &Cuts, series: &ImageSeries<'_>) {
+        let place = place(slot);
+        for chunk in &series.chunks {
+            // A block has a chunk as a whole: what came to it after the image was taken is in the block as well.
+            // Late samples came in any order, so they are compared with the blocks one by one in the end.
+            if chunk.state == ChunkState::Late || !is_cut(cuts.of(slot), chunk.max_time) {
+                self.samples += u64::from(chunk.samples);
+                self.chunk(shard, place, chunk, series.last_bits);
+            }
+        }
+        if shard.hot[place].last_at != series.last_at {
+            shard.seal(place);
+            shard.hot[place].last_at = series.last_at;
+        }
+        shard.hot[place].last_bits = series.last_bits;
+        if series.histogram {
+            shard.hot[place].flags |= FLAG_HISTOGRAM;
+        }
+    }
+
+    /// `last_bits` are those of the newest float of the series.
+    fn chunk(&mut self, shard: &mut Shard, place: usize, chunk: &ImageChunk<'_>, last_bits: u64) {
+        let info = ChunkInfo {
+            min_time: chunk.min_time,
+            max_time: chunk.max_time,
+            samples: chunk.samples,
+            encoding: chunk.encoding,
+        };
+        let tenant = shard.hot[place].tenant;
+        match chunk.state {
+            ChunkState::Sealed => shard.add_sealed(place, info, chunk.data),
+            ChunkState::Late => shard.add_late(place, info, chunk.data),
+            ChunkState::Open if is_histogram(chunk.encoding) => {
+                if !shard.restore_histograms(place, chunk.encoding, chunk.data) {
+                    return;
+                }
+            }
+            ChunkState::Open => return self.floats(shard, place, chunk.data),
+            ChunkState::Paused(paused) => {
+                let span = chunk.max_time.wrapping_sub(chunk.min_time) as u32;
+                if !shard.restore_floats(place, chunk.data, paused, span, (chunk.max_time, last_bits)) {
+                    return self.floats(shard, place, chunk.data);
+                }
+            }
+        }
+        self.notes
+            .push((tenant, Some(chunk.min_time), (chunk.min_time, chunk.max_time)));
+    }
+
+    /// Floats of a chunk that is not as an open one is: sample by sample.
+    fn floats(&mut self, shard: &mut Shard, place: usize, data: &[u8]) {
+        let Ok(mut reader) = XorReader::new(data) else {
+            return;
+        };
+        while let Ok(Some((at, value))) = reader.next() {
+            if let Some(begins) = put_float(shard, place, at, value.to_bits(), &[]) {
+                let tenant = shard.hot[place].tenant;
+                self.notes.push((tenant, begins.then_some(at), (at, at)));
+            }
+        }
+    }
+}

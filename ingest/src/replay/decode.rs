@@ -1,0 +1,166 @@
+//! First stage of replay: decodes records into steps. It does not use the head, so it runs in parallel with the second.
+//!
+//! Floats are encoded against the previous value of their series, which this stage tracks. After data loss, the check
+//! value in each float record shows whether the tracked values are still right.
+
+use super::series_table::Numbers;
+use crate::{
+    codec::Damage,
+    state::ended_series::{End, decode_ends},
+    wal::{
+        floats::{self, Bases, FloatRuns},
+        format::RecordKind,
+        histograms::{HistogramEntry, decode_histograms},
+        late::{LateEntry, decode_late},
+        payload,
+        reader::Record,
+        tombstones::Deletion,
+    },
+};
+use model::{label::Labels, metadata::Metadata, sample::Exemplar, tenant::Tenant};
+
+/// What a record says.
+pub(crate) enum Step {
+    /// New series of a tenant with their numbers.
+    Series(Tenant, Vec<(u64, Labels)>),
+    /// Floats of known numbers.
+    Floats(FloatRuns),
+    Histograms(Vec<HistogramEntry>),
+    Metadata(Tenant, Vec<Metadata>),
+    Exemplars(Vec<(u64, Exemplar)>),
+    /// Samples that were older than the newest of their series.
+    Late(Vec<LateEntry>),
+    /// Samples that stand before it were taken back.
+    Delete(Deletion),
+    /// A record of an image: payload with the state of series.
+    ImageSeries(Vec<u8>),
+    /// A record of an image: what is left of series that ended.
+    Ends(Tenant, Vec<End>),
+    /// So many samples depend on something that is lost.
+    Dropped(u64),
+    /// The record makes no sense: its sequence number, its size.
+    Damaged(u64, u64, Damage),
+    /// Nothing to do.
+    Nothing,
+}
+
+/// Turns records into steps, in order.
+#[derive(Default)]
+pub(crate) struct Decoder {
+    values: Values,
+    /// Memory of steps that were taken: new memory for each record would cost more than decoding it.
+    spare: Vec<FloatRuns>,
+}
+
+impl Decoder {
+    /// Begins a segment that stands on its own.
+    pub(crate) fn begin_epoch(&mut self) {
+        self.values.bits.fill(0);
+    }
+
+    /// Takes memory back that steps came in.
+    pub(crate) fn recycle(&mut self, spare: Vec<FloatRuns>) {
+        self.spare.extend(spare);
+    }
+
+    /// What a record says.
+    pub(crate) fn decode(&mut self, record: &Record<'_>) -> Step {
+        let damaged = |damage| Step::Damaged(record.header.sequence, record.bytes().len() as u64, damage);
+        self.try_decode(record).unwrap_or_else(damaged)
+    }
+
+    fn try_decode(&mut self, record: &Record<'_>) -> Result<Step, Damage> {
+        let payload = record.payload();
+        Ok(match record.header.kind {
+            RecordKind::Series => {
+                let mut series = Vec::new();
+                let tenant = payload::decode_series(payload, |_, number, labels| series.push((number, labels)))?;
+                Step::Series(tenant, series)
+            }
+            RecordKind::Floats => {
+                let mut runs = self.spare.pop().unwrap_or_default();
+                match floats::decode(payload, &mut self.values, &mut runs)? {
+                    true => Step::Floats(runs),
+                    false => Step::Dropped(runs.bits.len() as u64),
+                }
+            }
+            RecordKind::Histograms => Step::Histograms(decode_histograms(payload)?),
+            RecordKind::Metadata => {
+                let (tenant, all) = payload::decode_metadata(payload)?;
+                Step::Metadata(tenant, all)
+            }
+            RecordKind::Exemplars => Step::Exemplars(payload::decode_exemplars(payload)?),
+            RecordKind::ImageSeries => Step::ImageSeries(payload.to_vec()),
+            RecordKind::ImageEnds => {
+                let (tenant, ends) = decode_ends(payload)?;
+                Step::Ends(tenant, ends)
+            }
+            RecordKind::ImageSummary => Step::Nothing,
+            RecordKind::OutOfOrder => Step::Late(decode_late(payload)?),
+            RecordKind::Tombstones => Step::Delete(Deletion::decode(payload)?),
+        })
+    }
+}
+
+/// The previous values of all series.
+#[derive(Default)]
+struct Values {
+    /// By place: the number of the series, and the bits of its previous value or 0.
+    numbers: Vec<u64>,
+    bits: Vec<u64>,
+    by_number: Numbers,
+    /// The place behind those found last: mostly the next number is there.
+    next: usize,
+}
+
+impl Values {
+    fn place(&mut self, number: u64) -> usize {
+        if self.numbers.get(self.next) == Some(&number) {
+            return self.next;
+        }
+        if let Some(place) = self.by_number.get(number) {
+            return place as usize;
+        }
+        let place = self.numbers.len();
+        self.by_number.set(number, place as u32);
+        self.numbers.push(number);
+        self.bits.push(0);
+        place
+    }
+}
+
+impl Bases for Values {
+    fn of(&mut self, first: u64, count: usize) -> &mut [u64] {
+        let place = self.place(first);
+        let behind = self.numbers[place..].iter().take(count);
+        let is_next = |(number, skip): &(&u64, u64)| **number == first.wrapping_add(*skip);
+        self.next = place + behind.zip(0..).take_while(is_next).count();
+        &mut self.bits[place..self.next]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn previous_values_come_in_runs_as_long_as_their_series_lie_together() {
+        let mut decoder = Decoder::default();
+        let values = &mut decoder.values;
+        // New series come one by one.
+        for number in (10..20).chain([40]).chain(20..30) {
+            let [value] = values.of(number, 9) else {
+                panic!("series {number} lies alone")
+            };
+            assert_eq!(std::mem::replace(value, number * 7), 0);
+        }
+        let expected: Vec<u64> = (12..20).map(|number| number * 7).collect();
+        assert_eq!(values.of(12, 100), expected, "until another one lies between");
+        assert_eq!(*values.of(12, 3), expected[..3]);
+        assert_eq!(values.of(15, 1), [15 * 7]);
+        assert_eq!(values.of(40, 2), [40 * 7]);
+        assert_eq!(values.of(29, 5), [29 * 7]);
+        decoder.begin_epoch();
+        assert_eq!(decoder.values.of(12, 100), [0; 8]);
+    }
+}

@@ -1,0 +1,267 @@
+//! Selects the files to replay: the newest checkpoint, repaired if necessary, and its segments.
+//!
+//! A crash can leave both a checkpoint and the files it replaces. Those are removed only if the checkpoint is intact,
+//! and are replayed otherwise.
+
+use crate::{
+    checkpoint::ImageSummary,
+    codec::Damage,
+    wal::{
+        format::{FileKind, RecordKind, SEGMENT_HEADER_BYTES, SegmentHeader},
+        parity::{Mending, PAGE_BYTES, mending},
+        reader::{Records, Wounds},
+        writer::put_in_place,
+    },
+};
+use model::env::{Fs, Mapped};
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+/// A file of records before it is read.
+pub(crate) struct Source {
+    pub(crate) kind: FileKind,
+    pub(crate) number: u64,
+    pub(crate) path: PathBuf,
+    /// Its size.
+    pub(crate) len: usize,
+    pub(crate) header: Result<SegmentHeader, Damage>,
+    /// Whether one byte of its header was wrong.
+    pub(crate) is_mended: bool,
+    /// What could be read of it, when that is not all.
+    salvaged: Option<Mapped>,
+}
+
+impl Source {
+    fn open(fs: &dyn Fs, dir: &Path, kind: FileKind, number: u64) -> io::Result<Self> {
+        let path = dir.join(kind.file_name(number));
+        let mut salvaged = fs.salvage(&path)?;
+        if salvaged.is_some() {
+            tracing::error!(path = %path.display(), "the disk does not give back all of a file; what is missing counts as damaged");
+        }
+        if kind == FileKind::Image {
+            // An image of an earlier version has no parity.
+            if let Ok(parity) = fs.read(&dir.join(FileKind::Parity.file_name(number))) {
+                let bytes = salvaged.clone().map_or_else(|| fs.map(&path), Ok)?;
+                match mend_image(fs, &path, &bytes, &parity)? {
+                    Mended::Nothing => {}
+                    Mended::OnDisk => salvaged = fs.salvage(&path)?,
+                    Mended::InMemory(image) => salvaged = Some(image),
+                }
+            }
+        }
+        let bytes = salvaged.clone().map_or_else(|| fs.map(&path), Ok)?;
+        let header = SegmentHeader::decode(kind, &bytes);
+        let mended = header
+            .is_err()
+            .then(|| SegmentHeader::mend(kind, number, &bytes))
+            .flatten();
+        Ok(Self {
+            kind,
+            number,
+            path,
+            len: bytes.len(),
+            header: mended.map_or(header, Ok),
+            is_mended: mended.is_some(),
+            salvaged,
+        })
+    }
+
+    /// Its bytes, as far as they were there when it was opened.
+    pub(crate) fn map(&self, fs: &dyn Fs) -> io::Result<Mapped> {
+        let mapped = match &self.salvaged {
+            Some(salvaged) => salvaged.clone(),
+            None => fs.map(&self.path)?,
+        };
+        match mapped.len() < self.len {
+            true => Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                format!("{} is shorter than it was", self.path.display()),
+            )),
+            false => Ok(mapped),
+        }
+    }
+
+    /// What an image says about itself; it stands in front.
+    fn summary(&self, fs: &dyn Fs) -> io::Result<Option<ImageSummary>> {
+        let bytes = self.map(fs)?;
+        let mut records = Records::new(&bytes, SEGMENT_HEADER_BYTES, 0);
+        let summary = records.find(|record| record.header.kind == RecordKind::ImageSummary);
+        Ok(summary.and_then(|summary| ImageSummary::decode(summary.payload()).ok()))
+    }
+
+    /// Whether all records of an image are there.
+    fn is_whole(&self, fs: &dyn Fs) -> io::Result<bool> {
+        let bytes = self.map(fs)?;
+        let mut records = Records::new(&bytes, SEGMENT_HEADER_BYTES, 0);
+        let count = records.by_ref().count();
+        Ok(count > 0 && records.wounds() == Wounds::default() && records.good_end() == bytes.len())
+    }
+}
+
+/// What a start reads.
+pub(crate) struct Sources {
+    pub(crate) image: Option<Source>,
+    /// What the image says about itself; nothing when there is none, or that part of it is lost.
+    pub(crate) summary: ImageSummary,
+    /// Oldest first.
+    pub(crate) segments: Vec<Source>,
+    /// From this number on no segment should be missing.
+    pub(crate) first: u64,
+    /// No file may get this number or one below it: something is there that is none of ours.
+    pub(crate) taken: u64,
+}
+
+/// Numbers of the files in a folder, ascending.
+#[derive(Default)]
+struct Found {
+    segments: Vec<u64>,
+    images: Vec<u64>,
+    parities: Vec<u64>,
+    taken: u64,
+}
+
+impl Found {
+    fn list(fs: &dyn Fs, dir: &Path) -> io::Result<Self> {
+        let mut found = Self::default();
+        for entry in fs.list(dir)? {
+            let number = |kind: FileKind| kind.number_of(&entry.name);
+            if entry.is_dir {
+                tracing::warn!(dir = %dir.display(), name = entry.name, "a folder that is none of ours lies in the write-ahead log");
+                let number = number(FileKind::Segment).or_else(|| number(FileKind::Image));
+                found.taken = found.taken.max(number.unwrap_or_default());
+            } else if let Some(number) = number(FileKind::Segment) {
+                found.segments.push(number);
+            } else if let Some(number) = number(FileKind::Image) {
+                found.images.push(number);
+            } else if let Some(number) = number(FileKind::Parity) {
+                found.parities.push(number);
+            } else if entry.name.ends_with(".tmp") {
+                fs.remove_file(&dir.join(&entry.name))?;
+            }
+        }
+        for numbers in [&mut found.segments, &mut found.images, &mut found.parities] {
+            numbers.sort_unstable();
+        }
+        Ok(found)
+    }
+
+    /// The number behind that of the last segment.
+    fn behind_last(&self) -> u64 {
+        self.segments.last().map_or(0, |last| last + 1)
+    }
+
+    /// Whether all segments are there from `first` to the one before `end`.
+    fn has_all(&self, first: u64, end: u64) -> bool {
+        (first..end).all(|number| self.segments.binary_search(&number).is_ok())
+    }
+}
+
+/// Finds the newest image that can be read and the segments that go with it.
+pub(crate) fn sources(fs: &dyn Fs, dir: &Path) -> io::Result<Sources> {
+    let found = Found::list(fs, dir)?;
+    let mut image = None;
+    for (position, &number) in found.images.iter().enumerate().rev() {
+        let source = Source::open(fs, dir, FileKind::Image, number)?;
+        let before = position.checked_sub(1).map_or(1, |older| found.images[older]);
+        let is_replaced_there = position > 0 || found.segments.first().is_some_and(|first| *first < number);
+        if is_replaced_there && !source.is_whole(fs)? {
+            tracing::error!(path = %source.path.display(), "a head image is damaged, and what it was to replace is still there");
+            if found.has_all(before, number.min(found.behind_last())) {
+                continue;
+            }
+        } else {
+            remove_replaced(fs, dir, &found, number)?;
+        }
+        image = Some(source);
+        break;
+    }
+    let summary = image.as_ref().map(|image| image.summary(fs)).transpose()?.flatten();
+    // An image that does not say what it stands for replaces nothing.
+    let first = image
+        .as_ref()
+        .filter(|_| summary.is_some())
+        .map_or(1, |image| image.number);
+    let segments = found.segments.iter().filter(|number| **number >= first);
+    let segments = segments.map(|number| Source::open(fs, dir, FileKind::Segment, *number));
+    Ok(Sources {
+        image,
+        summary: summary.unwrap_or_default(),
+        segments: segments.collect::<io::Result<_>>()?,
+        first,
+        taken: found.taken,
+    })
+}
+
+/// Removes what the image with number `first` took the place of.
+fn remove_replaced(fs: &dyn Fs, dir: &Path, found: &Found, first: u64) -> io::Result<()> {
+    // The name of the image may be known only to the page cache, left by a process that was killed before its sync. It must be
+    // safe before what it replaces goes.
+    fs.sync_dir(dir)?;
+    for (kind, numbers) in [
+        (FileKind::Segment, &found.segments),
+        (FileKind::Image, &found.images),
+        (FileKind::Parity, &found.parities),
+    ] {
+        for number in numbers.iter().filter(|number| **number < first) {
+            fs.remove_file(&dir.join(kind.file_name(*number)))?;
+        }
+    }
+    Ok(())
+}
+
+/// What became of an image.
+enum Mended {
+    /// It is as it was.
+    Nothing,
+    /// A mended one is in its place.
+    OnDisk,
+    /// There was no space for the mended one.
+    InMemory(Mapped),
+}
+
+/// Makes pages of an image anew that are not as they were written.
+fn mend_image(fs: &dyn Fs, path: &Path, bytes: &[u8], parity: &[u8]) -> io::Result<Mended> {
+    let mending = match mending(bytes, parity) {
+        Ok(None) => return Ok(Mended::Nothing),
+        Ok(Some(mending)) => mending,
+        Err(damage) => {
+            tracing::warn!(path = %path.display(), %damage, "the parity of the head image cannot be read; the next image has a new one");
+            return Ok(Mended::Nothing);
+        }
+    };
+    let (mended, lost) = (mending.pages.len(), mending.lost);
+    tracing::error!(path = %path.display(), mended, lost, "pages of the head image were damaged");
+    if mended == 0 && mending.len == bytes.len() {
+        return Ok(Mended::Nothing);
+    }
+    let written = put_in_place(fs, path, |file| each_page(bytes, &mending, |page| file.append(page)));
+    let Err(error) = written else {
+        return Ok(Mended::OnDisk);
+    };
+    tracing::error!(path = %path.display(), %error, "the head image is mended in memory only");
+    let mut whole = Vec::with_capacity(mending.len);
+    each_page(bytes, &mending, |page| {
+        whole.extend_from_slice(page);
+        Ok(())
+    })?;
+    Ok(Mended::InMemory(Mapped::new(whole)))
+}
+
+/// Hands over the pages of the mended image, in order.
+fn each_page(bytes: &[u8], mending: &Mending, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+    for begin in (0..mending.len).step_by(PAGE_BYTES) {
+        let len = PAGE_BYTES.min(mending.len - begin);
+        if let Some(mended) = mending.pages.get(&(begin / PAGE_BYTES)) {
+            take(mended)?;
+            continue;
+        }
+        let there = bytes.get(begin..).unwrap_or_default();
+        let there = &there[..len.min(there.len())];
+        take(there)?;
+        // What is cut off and cannot be made anew is zeros.
+        take(&vec![0; len - there.len()])?;
+    }
+    Ok(())
+}

@@ -1,0 +1,31 @@
+//! The node's value of the external label `replica`.
+//!
+//! Ring members cut blocks of the same samples. With equal labels, Thanos's compactor would see overlapping blocks in
+//! one stream and halt. A node without a configured value generates one and keeps it in its data directory.
+
+use model::env::Env;
+use std::path::Path;
+use storage::file;
+
+/// The file with the name, in the folder of the node.
+const NAME_FILE: &str = "replica";
+
+/// Longer ones were not written here.
+const NAME_BYTES_MAX: usize = 64;
+
+/// The name that the node in `dir` has, or has from now on. Where it cannot be written down the next start makes up another one: a full disk
+/// must not keep a node from starting.
+pub(crate) fn name(env: &Env, dir: &Path) -> String {
+    let kept = env.fs.read(&dir.join(NAME_FILE)).ok();
+    let kept = kept.and_then(|bytes| String::from_utf8(bytes).ok());
+    if let Some(name) = kept.as_deref().map(str::trim)
+        && (1..=NAME_BYTES_MAX).contains(&name.len())
+    {
+        return name.to_owned();
+    }
+    let name = format!("narthex-{:08x}", env.rng.next_u64() as u32);
+    if let Err(error) = file::replace(&*env.fs, &dir.join(NAME_FILE), name.as_bytes()) {
+        tracing::warn!(%error, name, "the name of this node for its blocks cannot be written down");
+    }
+    name
+}

@@ -1,0 +1,106 @@
+//! Moves complete chunks from the heap to memory-mapped files.
+//!
+//! The files are only pageable memory: the WAL and the checkpoint hold the same data, so they are never synced, and
+//! chunks stay on the heap if a write fails. Each file is unlinked once mapped, and start-up removes leftovers. Every
+//! chunk read from one is checksummed, so disk corruption is an error and never a wrong result.
+
+use super::{Core, new_ulid};
+use crate::{head::shard::Shard, lock::Mutex};
+use bytes::Bytes;
+use model::env::{File as _, Fs};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+use storage::disk::incremental_sync::Paced;
+
+/// A file is about this large at most; more pieces get several.
+const FILE_BYTES: usize = 128 << 20;
+
+/// A piece on its way.
+struct Moving {
+    shard: Arc<Mutex<Shard>>,
+    number: u32,
+    bytes: Bytes,
+}
+
+/// Where the files lie.
+fn folder(core: &Core) -> PathBuf {
+    core.settings.dir.join("chunks")
+}
+
+/// Removes what an earlier process left.
+pub(crate) fn clean(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
+    match fs.remove_dir(&dir.join("chunks")) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Moves full pieces to files, when they are worth it. What cannot be moved stays in memory until the next try.
+pub(crate) fn spill(core: &Core) {
+    let mut moving = Vec::new();
+    for shard in core.head.shards() {
+        let pieces: Vec<(u32, Bytes)> = {
+            let mut shard = shard.lock();
+            let pieces = shard.pieces().in_memory();
+            pieces.map(|(number, bytes)| (number, bytes.clone())).collect()
+        };
+        moving.extend(pieces.into_iter().map(|(number, bytes)| Moving {
+            shard: Arc::clone(&shard),
+            number,
+            bytes,
+        }));
+    }
+    if moving.iter().map(|piece| piece.bytes.len()).sum::<usize>() < core.settings.spill_bytes.max(1) {
+        return;
+    }
+    // Taken from the end, so that the memory of what is moved is free at once.
+    while !moving.is_empty() {
+        let mut size = 0;
+        let fits = |piece: &&Moving| {
+            size += piece.bytes.len();
+            size <= FILE_BYTES
+        };
+        let count = moving.iter().rev().take_while(fits).count().max(1);
+        let group = moving.split_off(moving.len() - count);
+        if let Err(error) = move_group(core, group) {
+            core.metrics.spill_failures.inc();
+            tracing::warn!(%error, "complete chunks could not be moved to a file and stay in memory");
+            return;
+        }
+    }
+}
+
+fn move_group(core: &Core, group: Vec<Moving>) -> io::Result<()> {
+    let fs = &*core.env.fs;
+    let folder = folder(core);
+    fs.create_dir(&folder)?;
+    let path = folder.join(format!("{}.chunks", new_ulid(core)));
+    let mapped = write(fs, &path, &group).and_then(|()| fs.map(&path));
+    // The mapping outlives the name, and nobody needs it.
+    let removed = fs.remove_file(&path);
+    let whole = Bytes::from_owner(mapped?);
+    removed?;
+    if whole.len() != group.iter().map(|piece| piece.bytes.len()).sum::<usize>() {
+        return Err(io::Error::new(
+            io::ErrorKind::UnexpectedEof,
+            "the file is not as long as what was written",
+        ));
+    }
+    let mut begin = 0;
+    for Moving { shard, number, bytes } in group {
+        let end = begin + bytes.len();
+        shard.lock().pieces().move_to_file(number, whole.slice(begin..end));
+        begin = end;
+    }
+    core.metrics.spilled_bytes.inc_by(whole.len() as u64);
+    Ok(())
+}
+
+fn write(fs: &dyn Fs, path: &Path, group: &[Moving]) -> io::Result<()> {
+    // Synced, though nobody needs it: the kernel would write it all at once some seconds later, and the log would wait for that.
+    let mut file = Paced::new(fs.create(path)?);
+    group.iter().try_for_each(|piece| file.append(&piece.bytes))
+}

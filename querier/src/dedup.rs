@@ -1,0 +1,173 @@
+//! Applies a request's read options to a source: HA deduplication, and whether a partial response is an error.
+
+mod penalty;
+pub mod gap_fill;
+
+use crate::{merge::exemplar, settings::Dedup};
+use futures::future::BoxFuture;
+use gap_fill::join_replicas;
+use model::{
+    matcher::Matcher,
+    metadata::Metadata,
+    select::{ExemplarSeries, LabelList, Listed, Regroup, Select, SelectError, SelectRequest, Series, SeriesSet},
+    time::TimeRange,
+};
+use std::sync::Arc;
+
+/// How a request wants its series read.
+pub struct Reading {
+    /// Whether the answer may lack what a failing source holds, with a warning; else it fails.
+    pub partial: bool,
+    /// Labels in which the series of HA pairs differ. None are looked for when it is empty.
+    pub replica_labels: Arc<[String]>,
+    /// How they become one.
+    pub dedup: Dedup,
+}
+
+impl Reading {
+    /// `inner` read in this way.
+    pub fn of(&self, inner: Arc<dyn Select>) -> Arc<dyn Select> {
+        if self.partial && self.replica_labels.is_empty() {
+            return inner;
+        }
+        Arc::new(Read {
+            inner,
+            is_whole: !self.partial,
+            replica_labels: self.replica_labels.clone(),
+            dedup: self.dedup,
+        })
+    }
+}
+
+struct Read {
+    inner: Arc<dyn Select>,
+    is_whole: bool,
+    replica_labels: Arc<[String]>,
+    dedup: Dedup,
+}
+
+impl Read {
+    async fn series(&self, request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
+        let set = match self.replica_labels.is_empty() {
+            true => self.inner.select(request).await?,
+            false => self.deduplicated(request).await?,
+        };
+        Ok(match self.is_whole {
+            true => Box::new(WholeSet { set }),
+            false => set,
+        })
+    }
+
+    async fn deduplicated(&self, request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
+        // A limit counts deduplicated series, and the sort order decides which replica is preferred.
+        let mut replicas = SelectRequest {
+            limit: 0,
+            sorted: true,
+            ..request.clone()
+        };
+        replicas.hints.newest_only = false;
+        if self.dedup == Dedup::Penalty {
+            // Its choice depends on where it starts, and Thanos starts where Prometheus does.
+            replicas.range.min = request.range.min.saturating_sub(request.hints.lead_ms);
+        }
+        let (dedup, hints) = (self.dedup, request.hints.clone());
+        let set = self.inner.select(replicas).await?;
+        let change = Regroup::without(&self.replica_labels, request.sorted);
+        Ok(change
+            .joining(move |parts| join_replicas(parts, dedup, &hints))
+            .apply(set, &request))
+    }
+
+    /// The list that `answer` gives; an error when it lacks something and must not.
+    fn checked<'a, T: 'a>(
+        &self,
+        answer: BoxFuture<'a, Result<Listed<T>, SelectError>>,
+    ) -> BoxFuture<'a, Result<Listed<T>, SelectError>> {
+        if !self.is_whole {
+            return answer;
+        }
+        Box::pin(async move {
+            let list = answer.await?;
+            match list.warnings.first() {
+                Some(warning) => Err(SelectError::Unavailable(warning.clone())),
+                None => Ok(list),
+            }
+        })
+    }
+}
+
+impl Select for Read {
+    fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
+        Box::pin(self.series(request))
+    }
+
+    fn label_names(
+        &self,
+        matchers: Vec<Matcher>,
+        range: TimeRange,
+        limit: usize,
+    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
+        self.checked(self.inner.label_names(matchers, range, limit))
+    }
+
+    fn label_values(
+        &self,
+        name: String,
+        matchers: Vec<Matcher>,
+        range: TimeRange,
+        limit: usize,
+    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
+        self.checked(self.inner.label_values(name, matchers, range, limit))
+    }
+
+    fn exemplars(
+        &self,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+    ) -> BoxFuture<'_, Result<Listed<ExemplarSeries>, SelectError>> {
+        let answer = self.checked(self.inner.exemplars(selectors, range));
+        if self.replica_labels.is_empty() {
+            return answer;
+        }
+        Box::pin(async move {
+            let Listed { items, warnings } = answer.await?;
+            Ok(Listed {
+                items: exemplar::join_replicas(items, &self.replica_labels),
+                warnings,
+            })
+        })
+    }
+
+    fn metadata(&self, family: Option<String>) -> BoxFuture<'_, Result<Listed<Metadata>, SelectError>> {
+        self.checked(self.inner.metadata(family))
+    }
+}
+
+/// An answer whose end is an error when it carries warnings.
+struct WholeSet {
+    set: Box<dyn SeriesSet>,
+}
+
+impl SeriesSet for WholeSet {
+    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
+        Box::pin(async move {
+            if let Some(batch) = self.set.next().await {
+                return Some(batch);
+            }
+            let warning = self.set.warnings().into_iter().next();
+            warning.map(|warning| Err(SelectError::Unavailable(warning)))
+        })
+    }
+
+    fn series_max(&self) -> usize {
+        self.set.series_max()
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn blocks(&self) -> Vec<String> {
+        self.set.blocks()
+    }
+}

@@ -1,0 +1,85 @@
+//! HA deduplication: merges the series of several scrapers of one target.
+//!
+//! Replicas scrape at different times, so their union would count every scrape twice. Instead the first replica is
+//! used and the others fill its gaps. The choice is made for each evaluation window from the samples inside it, so a
+//! point does not depend on the range of the query.
+
+mod point;
+mod gaps;
+mod counter;
+mod window;
+
+use super::penalty::{PenaltySamples, lifts_counters};
+use crate::settings::Dedup;
+use model::{
+    sample::SampleBuffer,
+    select::{Chunk, Hints, Samples, SelectError, WindowReader, WindowUse, WindowedSamples},
+    time::TimeRange,
+};
+use window::Replicas;
+
+/// Joins the replicas of one series for a selector with these `hints`.
+pub(crate) fn join_replicas(mut replicas: Vec<Box<dyn Samples>>, dedup: Dedup, hints: &Hints) -> Box<dyn Samples> {
+    let counter = lifts_counters(&hints.function);
+    match dedup {
+        // Thanos removes the resets of a single counter too.
+        Dedup::Penalty if counter || replicas.len() > 1 => {
+            Box::new(PenaltySamples::new(replicas, counter, hints.lead_ms))
+        }
+        _ if replicas.len() == 1 => replicas.remove(0),
+        _ if counter => Box::new(ReplicaSamples::of_counter(replicas)),
+        _ => Box::new(ReplicaSamples::new(replicas)),
+    }
+}
+
+/// The samples of a series from several replicas, in order of preference.
+pub struct ReplicaSamples {
+    replicas: Vec<Box<dyn Samples>>,
+    /// How [`Samples::read`] treats its range, which is a single window.
+    usage: WindowUse,
+}
+
+impl ReplicaSamples {
+    /// Joins the replicas of a series.
+    pub fn new(replicas: Vec<Box<dyn Samples>>) -> Self {
+        let usage = WindowUse::All;
+        Self { replicas, usage }
+    }
+
+    /// Joins the replicas of a counter, for a function that treats a decrease as a reset.
+    pub fn of_counter(replicas: Vec<Box<dyn Samples>>) -> Self {
+        let usage = WindowUse::Counter;
+        Self { replicas, usage }
+    }
+}
+
+impl WindowedSamples for ReplicaSamples {
+    fn open(&self, range: TimeRange) -> Result<Box<dyn WindowReader>, SelectError> {
+        Ok(Box::new(Replicas::decode(&self.replicas, range)?))
+    }
+}
+
+impl Samples for ReplicaSamples {
+    fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
+        Replicas::decode(&self.replicas, range)?.read_with_markers(range, self.usage, buffer);
+        Ok(())
+    }
+
+    fn windowed(&self) -> Option<&dyn WindowedSamples> {
+        Some(self)
+    }
+
+    /// Returns the chunks of all replicas: a chunk cannot be cut where the replica changes.
+    fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
+        let mut chunks = Vec::new();
+        for replica in &self.replicas {
+            chunks.extend(replica.chunks()?);
+        }
+        chunks.sort_by_key(|chunk| (chunk.min_time, chunk.max_time));
+        Ok(chunks)
+    }
+
+    fn held_bytes(&self) -> usize {
+        self.replicas.iter().map(|part| part.held_bytes()).sum()
+    }
+}

@@ -1,0 +1,27 @@
+//! Merges the exemplars of several sources or replicas.
+
+use model::{label::Labels, sample::Exemplar, select::ExemplarSeries};
+use std::collections::BTreeMap;
+
+/// Exemplars of equal labels together, ascending, none twice.
+pub(crate) fn merge_exemplars(answers: Vec<ExemplarSeries>) -> Vec<ExemplarSeries> {
+    let mut merged: BTreeMap<Labels, Vec<Exemplar>> = BTreeMap::new();
+    for series in answers {
+        merged.entry(series.labels).or_default().extend(series.exemplars);
+    }
+    let finish = |(labels, mut exemplars): (Labels, Vec<Exemplar>)| {
+        exemplars.sort_by(|a, b| (a.at, a.value.to_bits(), &a.labels).cmp(&(b.at, b.value.to_bits(), &b.labels)));
+        exemplars.dedup_by(|a, b| a.at == b.at && a.value.to_bits() == b.value.to_bits() && a.labels == b.labels);
+        ExemplarSeries { labels, exemplars }
+    };
+    merged.into_iter().map(finish).collect()
+}
+
+/// The same with series that differ in nothing but `replica_labels` as one without them.
+pub(crate) fn join_replicas(mut answers: Vec<ExemplarSeries>, replica_labels: &[String]) -> Vec<ExemplarSeries> {
+    let is_replica = |name: &str| replica_labels.iter().any(|label| label == name);
+    for series in &mut answers {
+        series.labels = series.labels.without(is_replica);
+    }
+    merge_exemplars(answers)
+}

@@ -1,0 +1,274 @@
+//! Runs a PromQL query within its admission slot, memory pools and timeout.
+//!
+//! Series are loaded on async threads and evaluated on blocking ones. A disconnect or timeout cancels the evaluation,
+//! and the slot is freed only when it has stopped.
+
+use super::gate::{Full, Gate, Permit};
+use futures::future::{Either, select};
+use hashbrown::HashMap;
+use model::{
+    env::Env,
+    select::{Account, Select, SelectError},
+    tenant::Tenant,
+};
+use parking_lot::Mutex;
+use promql::engine::{Cancel, Claim, Engine, Pool, Prepared, Query, QueryError, QueryResult, SAMPLE_BYTES};
+use std::{
+    future::Future,
+    pin::pin,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+use tokio::sync::oneshot;
+
+/// After its deadline an evaluation has this long to notice it, before the client is answered without it.
+const NOTICE: Duration = Duration::from_secs(1);
+
+/// Bytes of a query that are read where others wait meanwhile.
+pub(crate) const READ_AT_ONCE_MAX: usize = 16 << 10;
+
+/// So often a query is tried again, each time for another place that was found damaged.
+const TRIES_MAX: usize = 8;
+
+/// Evaluates queries within bounds.
+pub(crate) struct Evaluator {
+    env: Env,
+    engine: Engine,
+    gate: Gate,
+    pools: Pools,
+}
+
+/// What all queries, and those of one tenant, may hold together.
+struct Pools {
+    all: Arc<Pool>,
+    tenant_samples_max: usize,
+    /// Pools of the tenants that have a query running.
+    tenants: Mutex<HashMap<Tenant, Weak<Pool>>>,
+}
+
+impl Pools {
+    /// Room for `samples_max` samples, of which one tenant gets half, but as much as its largest query may take.
+    fn new(samples_max: usize, query_samples_max: usize) -> Self {
+        Self {
+            all: Pool::new("this process", samples_max),
+            tenant_samples_max: (samples_max / 2).max(query_samples_max).min(samples_max),
+            tenants: Mutex::default(),
+        }
+    }
+
+    fn of(&self, tenant: &Tenant) -> Arc<Pool> {
+        let mut tenants = self.tenants.lock();
+        if let Some(pool) = tenants.get(tenant).and_then(Weak::upgrade) {
+            return pool;
+        }
+        tenants.retain(|_, pool| pool.strong_count() > 0);
+        let pool = Pool::new(format!("tenant {}", tenant.as_str()), self.tenant_samples_max);
+        tenants.insert(tenant.clone(), Arc::downgrade(&pool));
+        pool
+    }
+}
+
+/// A claim and its current size in bytes.
+#[derive(Debug)]
+struct ClaimAccount(Mutex<(Claim, usize)>);
+
+impl Account for ClaimAccount {
+    fn hold(&self, bytes: usize) -> Result<(), SelectError> {
+        let (claim, held) = &mut *self.0.lock();
+        *held += bytes;
+        claim.set(*held).map_err(|error| SelectError::Limit(error.to_string()))
+    }
+
+    fn release(&self, bytes: usize) {
+        let (claim, held) = &mut *self.0.lock();
+        *held -= bytes;
+        // Shrinking takes effect even if other requests keep the pool over its limit.
+        let _ = claim.set(*held);
+    }
+}
+
+/// An answer and where the time went.
+pub(crate) struct Evaluated {
+    pub(crate) result: QueryResult,
+    pub(crate) spent: Spent,
+}
+
+/// Where the time of a query went.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Spent {
+    /// Waiting for a turn.
+    pub(crate) queued: Duration,
+    /// Parsing and reading.
+    pub(crate) prepared: Duration,
+    /// Computing.
+    pub(crate) evaluated: Duration,
+}
+
+/// Why there is no answer.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EvaluateError {
+    #[error(transparent)]
+    Query(#[from] QueryError),
+    #[error(transparent)]
+    Full(#[from] Full),
+}
+
+impl Evaluator {
+    /// An evaluator whose queries hold `samples_max` samples together at most.
+    pub(crate) fn new(env: Env, engine: Engine, gate: Gate, samples_max: usize) -> Self {
+        let options = engine.options();
+        // Bytes count in pools as well, as the samples that would take as many.
+        let query_samples_max = options.samples_max + options.bytes_max / SAMPLE_BYTES;
+        let pools = Pools::new(samples_max, query_samples_max);
+        Self {
+            env,
+            engine,
+            gate,
+            pools,
+        }
+    }
+
+    /// What an answer to `tenant` that is no query's takes of the memory for queries: nothing yet.
+    pub(crate) fn claim(&self, tenant: &Tenant) -> Claim {
+        Claim::new(vec![self.pools.all.clone(), self.pools.of(tenant)])
+    }
+
+    /// Charges what sources buffer for a request other than PromQL to the memory for queries.
+    pub(crate) fn account(&self, tenant: &Tenant) -> Arc<dyn Account> {
+        Arc::new(ClaimAccount(Mutex::new((self.claim(tenant), 0))))
+    }
+
+    /// Evaluates `query` over what `source` gives, all within `timeout`. Who met a damaged chunk while reading knows of it from then on and
+    /// does without, so it is tried again, as long as something else is found damaged each time.
+    pub(crate) async fn run(
+        &self,
+        tenant: &Tenant,
+        source: &dyn Select,
+        query: Query,
+        timeout: Duration,
+    ) -> Result<Evaluated, EvaluateError> {
+        let started = self.env.clock.monotonic();
+        let mut known = Vec::new();
+        loop {
+            let spent = self.env.clock.monotonic().saturating_sub(started);
+            let left = timeout.saturating_sub(spent);
+            match self.run_once(tenant, source, query.clone(), left).await {
+                Err(EvaluateError::Query(QueryError::Select(SelectError::Corrupt(text))))
+                    if known.len() < TRIES_MAX && !known.contains(&text) =>
+                {
+                    known.push(text);
+                }
+                evaluated => return evaluated,
+            }
+        }
+    }
+
+    async fn run_once(
+        &self,
+        tenant: &Tenant,
+        source: &dyn Select,
+        query: Query,
+        timeout: Duration,
+    ) -> Result<Evaluated, EvaluateError> {
+        let started = self.env.clock.monotonic();
+        let deadline = started + timeout;
+        let (prepared, turn) = match query.text.len() <= READ_AT_ONCE_MAX {
+            // Before the queue, so that a typo is told at once.
+            true => (self.engine.prepare(&query)?, None),
+            false => {
+                let turn = self.enter(tenant, deadline).await?;
+                let (prepared, turn) = self.prepare_aside(query, turn, deadline).await?;
+                (prepared, Some(turn))
+            }
+        };
+        let prepared = prepared.within(self.pools.all.clone()).within(self.pools.of(tenant));
+        let parsed = self.env.clock.monotonic();
+        let permit = match turn {
+            Some(permit) => permit,
+            None => self.enter(tenant, deadline).await?,
+        };
+        let entered = self.env.clock.monotonic();
+        let loaded = self.until(deadline, prepared.load(source)).await;
+        let loaded = loaded.ok_or_else(|| timed_out("expression evaluation"))??;
+        let loaded_at = self.env.clock.monotonic();
+
+        let clock = self.env.clock.clone();
+        let cancel = Cancel::new(move || clock.monotonic() >= deadline);
+        let _stop_when_dropped = CancelOnDrop(cancel.clone());
+        let (sender, receiver) = oneshot::channel();
+        let work = self.env.spawn.blocking(
+            "query",
+            Box::new(move || {
+                let result = loaded.evaluate(&cancel);
+                drop(permit);
+                // Nobody may be waiting any more; then the result is for nobody.
+                let _ = sender.send(result);
+            }),
+        );
+        let outcome = self.until(deadline + NOTICE, async {
+            work.await;
+            receiver.await
+        });
+        let result = match outcome.await {
+            Some(Ok(result)) => result?,
+            Some(Err(_)) => return Err(QueryError::Internal("the evaluation panicked".into()).into()),
+            None => return Err(timed_out("expression evaluation").into()),
+        };
+        let spent = Spent {
+            queued: entered.saturating_sub(parsed),
+            prepared: parsed.saturating_sub(started) + loaded_at.saturating_sub(entered),
+            evaluated: self.env.clock.monotonic().saturating_sub(loaded_at),
+        };
+        Ok(Evaluated { result, spent })
+    }
+
+    /// Waits for a turn.
+    async fn enter(&self, tenant: &Tenant, deadline: Duration) -> Result<Permit, EvaluateError> {
+        let turn = self.until(deadline, self.gate.enter(tenant)).await;
+        Ok(turn.ok_or_else(|| timed_out("query queue"))??)
+    }
+
+    /// Reads a query where it may take long: thousands of expressions take seconds to be understood. `turn` goes along, so that it is
+    /// free only when the reading has ended, whether somebody still waits for it or not.
+    async fn prepare_aside(
+        &self,
+        query: Query,
+        turn: Permit,
+        deadline: Duration,
+    ) -> Result<(Prepared, Permit), EvaluateError> {
+        let (engine, (sender, receiver)) = (self.engine.clone(), oneshot::channel());
+        let work = Box::new(move || drop(sender.send((engine.prepare(&query), turn))));
+        let work = self.env.spawn.blocking("parse", work);
+        let outcome = self.until(deadline, async {
+            work.await;
+            receiver.await
+        });
+        match outcome.await {
+            Some(Ok((prepared, turn))) => Ok((prepared?, turn)),
+            Some(Err(_)) => Err(QueryError::Internal("reading the query panicked".into()).into()),
+            None => Err(timed_out("expression parsing").into()),
+        }
+    }
+
+    /// The output of `work`, or `None` when it is not there at `deadline`.
+    async fn until<T>(&self, deadline: Duration, work: impl Future<Output = T> + Send) -> Option<T> {
+        let left = deadline.saturating_sub(self.env.clock.monotonic());
+        match select(pin!(work), self.env.clock.sleep(left)).await {
+            Either::Left((output, _)) => Some(output),
+            Either::Right(_) => None,
+        }
+    }
+}
+
+fn timed_out(phase: &str) -> QueryError {
+    QueryError::Timeout(phase.to_owned())
+}
+
+/// Cancels the evaluation when the one who waits for it goes.
+struct CancelOnDrop(Cancel);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}

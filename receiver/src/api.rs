@@ -1,0 +1,4 @@
+//! The endpoints that accept writes.
+
+pub mod thanos;
+pub mod http;

@@ -1,0 +1,115 @@
+//! Accumulates the stored and rejected samples of a request, batch by batch, for its response.
+
+use crate::{
+    decode::{Counts, Request, Slice, columns},
+    rejections::Rejections,
+};
+use model::push::{SampleKind, WriteOutcome};
+use model::time::{SECONDS, Timestamp};
+use model::verdict::{Reason, Verdict};
+
+/// Samples stored, by kind. A duplicate is stored, too.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Written {
+    pub(crate) floats: u64,
+    pub(crate) histograms: u64,
+    pub(crate) exemplars: u64,
+}
+
+/// The sums of a request.
+#[derive(Debug, Default)]
+pub(crate) struct Tally {
+    pub(crate) written: Written,
+    pub(crate) rejections: Rejections,
+    pub(crate) counts: Counts,
+    pub(crate) refused_routes: u64,
+}
+
+impl Tally {
+    /// Adds what the walk met.
+    pub(crate) fn met(&mut self, counts: Counts) {
+        let sum = &mut self.counts;
+        sum.seen += counts.seen;
+        sum.dropped_exemplars += counts.dropped_exemplars;
+        sum.dropped_metadata += counts.dropped_metadata;
+        sum.own_fields += counts.own_fields;
+        sum.foreign_fields += counts.foreign_fields;
+        sum.hits += counts.hits;
+        sum.misses += counts.misses;
+        for (sum, dropped) in sum.dropped.iter_mut().zip(counts.dropped) {
+            *sum += dropped;
+        }
+        sum.elsewhere += counts.elsewhere;
+    }
+
+    /// What the sender is told to be written. What rules dropped is: it is as its receiver wants it, and a sender that misses samples raises
+    /// an alarm.
+    pub(crate) fn told(&self) -> Written {
+        let [floats, histograms, exemplars] = self.counts.dropped;
+        Written {
+            floats: self.written.floats + floats,
+            histograms: self.written.histograms + histograms,
+            exemplars: self.written.exemplars + exemplars,
+        }
+    }
+
+    /// Adds the verdicts on a slice. Series whose number was not known are left to the slice that repeats them.
+    pub(crate) fn settle(&mut self, slice: &Slice, outcome: &WriteOutcome, request: &Request<'_>) {
+        let batch = &slice.batch;
+        let mut written = Written {
+            floats: batch.floats.len() as u64,
+            histograms: batch.histograms.len() as u64,
+            exemplars: batch.exemplars.len() as u64,
+        };
+        for series in &outcome.unknown {
+            if (*series as usize) < batch.series.len() {
+                let [floats, histograms, exemplars] =
+                    columns(batch, *series as usize).map(|column| column.len() as u64);
+                written.floats -= floats;
+                written.histograms -= histograms;
+                written.exemplars -= exemplars;
+            }
+        }
+        for exception in &outcome.exceptions {
+            let Verdict::Rejected(reason) = exception.verdict else {
+                continue;
+            };
+            let index = exception.sample as usize;
+            let (count, at) = match exception.kind {
+                SampleKind::Float => (&mut written.floats, batch.floats.get(index).map(|sample| sample.at)),
+                SampleKind::Histogram => (
+                    &mut written.histograms,
+                    batch.histograms.get(index).map(|sample| sample.at),
+                ),
+                SampleKind::Exemplar => (
+                    &mut written.exemplars,
+                    batch.exemplars.get(index).map(|sample| sample.at),
+                ),
+            };
+            *count = count.saturating_sub(1);
+            if exception.kind == SampleKind::Exemplar && request.exemplars_never_fail() {
+                self.counts.dropped_exemplars += 1;
+                continue;
+            }
+            self.rejections.add(reason, 1, at, || {
+                let series = slice.origins.get(exception.series as usize);
+                let labels = series.map_or_else(String::new, |origin| request.describe(origin));
+                format!("{reason} for series {labels}{}", advice(reason, at))
+            });
+        }
+        self.written.floats += written.floats;
+        self.written.histograms += written.histograms;
+        self.written.exemplars += written.exemplars;
+    }
+}
+
+/// What to do about a refusal that nobody understands who has not read the settings.
+fn advice(reason: Reason, at: Option<Timestamp>) -> &'static str {
+    match reason {
+        Reason::TooOld if at.is_some_and(|at| SECONDS.contains(&at)) => {
+            ": its timestamp seems to be in seconds, not milliseconds"
+        }
+        Reason::TooOld => ": --write.out-of-order-window says how old samples may be, also the first ones of a series",
+        _ => "",
+    }
+}
