@@ -19,8 +19,7 @@ help: ## list the verbs
 
 # The tests bring the binary with them: built apart from them, with other features of its libraries, all of these would be built twice.
 test: peers verify ## everything that must pass: style, unit, format, language and end-to-end tests on real peers, and the gate
-	$(QUICKLY) $(CARGO) test --release --locked --workspace --no-fail-fast
-	$(QUICKLY) GATE_MISSING_IS=0 ./loadtest/gate
+	$(QUICKLY) CARGO=$(CARGO) ./loadtest/run-tests
 
 peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, VictoriaMetrics; Python: moto)
 	./loadtest/install-peers $(S3)
