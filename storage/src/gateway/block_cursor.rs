@@ -54,7 +54,7 @@ pub(super) struct Lane {
     rest: Vec<Matcher>,
     /// Entries at hand, and how far they were looked at.
     window: Option<(Scan, Entries)>,
-    order: Order,
+    order: Order<Part>,
     /// What the answer lacks.
     gaps: Arc<Gaps>,
     /// Whether series have labels of their own under names of external ones: then only sorting all puts them in order.

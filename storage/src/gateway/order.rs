@@ -4,19 +4,18 @@
 //! labels are the beginning of another's comes first by itself, and behind the other when the other's next name sorts before an
 //! external label. So it is held back until the last of those has passed.
 
-use super::block_cursor::Part;
 use model::label::Labels;
 use std::collections::VecDeque;
 
 /// Puts series into order one at a time, and holds back a few: never more than the largest series has labels.
-pub(super) struct Order {
+pub(super) struct Order<T> {
     /// The external label that sorts last; `None` when nothing is added and so nothing changes.
     last_added: Option<String>,
     /// Own labels and series that are held back. The labels of each are the beginning of those of the next.
-    held: Vec<(Labels, Part)>,
+    held: Vec<(Labels, T)>,
 }
 
-impl Order {
+impl<T> Order<T> {
     /// The order of series that show `added` besides their own labels.
     pub(super) fn new(added: &Labels) -> Self {
         Self {
@@ -26,7 +25,7 @@ impl Order {
     }
 
     /// Takes the next series, whose own labels are `own`, and gives those whose turn has come to `out`.
-    pub(super) fn push(&mut self, own: Labels, part: Part, out: &mut VecDeque<Part>) {
+    pub(super) fn push(&mut self, own: Labels, part: T, out: &mut VecDeque<T>) {
         let Some(last_added) = &self.last_added else {
             out.push_back(part);
             return;
@@ -43,7 +42,7 @@ impl Order {
     }
 
     /// Gives the rest, when no series follows.
-    pub(super) fn finish(&mut self, out: &mut VecDeque<Part>) {
+    pub(super) fn finish(&mut self, out: &mut VecDeque<T>) {
         out.extend(self.held.drain(..).rev().map(|(_, part)| part));
     }
 }
@@ -74,12 +73,12 @@ mod tests {
             expected.sort();
             let (mut order, mut out) = (Order::new(&added), VecDeque::new());
             for labels in own {
-                let part = Part { labels: with_external(&labels, &added), block: 0, chunks: Vec::new(), behind: None };
+                let part = with_external(&labels, &added);
                 order.push(labels, part, &mut out);
                 prop_assert!(order.held.len() <= 6);
             }
             order.finish(&mut out);
-            let got: Vec<Labels> = out.into_iter().map(|part| part.labels).collect();
+            let got: Vec<Labels> = out.into();
             prop_assert_eq!(got, expected);
         }
     }

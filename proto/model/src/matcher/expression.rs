@@ -3,7 +3,10 @@
 //! Many name values and nothing else: `web-1|web-2|…`, which a dashboard writes for "all" of a list, may have thousands. Those are kept
 //! as a sorted list. It takes a fraction of an automaton's memory and time, and an index can look its values up.
 
-use super::{RegexError, re2};
+use super::{
+    RegexError,
+    re2::{self, LIST_BYTES_MAX},
+};
 use parking_lot::Mutex;
 use regex_syntax::hir::{Class, Hir, HirKind};
 use std::{
@@ -16,9 +19,6 @@ use std::{
 
 /// Ways to combine parts, as in `(a|b)-(1|2)`, up to which an expression counts as a list.
 const COMBINATIONS_MAX: usize = 256;
-
-/// Longest list in bytes that is read without the parser: as long as a query may be.
-pub(super) const LIST_BYTES_MAX: usize = 1 << 20;
 
 /// Bytes of texts that may be made while even a short expression is taken apart.
 const ROOM_MIN: usize = 64 << 10;

@@ -5,7 +5,10 @@
 //! exist, classes have no set operations, and a repetition cannot be repeated. Matchers reach every store through here, so that
 //! one expression means one thing everywhere. Errors read as Go's do.
 
-use super::{RegexError, expression::LIST_BYTES_MAX};
+use super::RegexError;
+
+/// Size limit of a plain list of alternatives, which bypasses the parser: that of a query.
+pub(super) const LIST_BYTES_MAX: usize = 1 << 20;
 
 /// Greatest count of a repetition.
 const REPEAT_MAX: u32 = 1000;
