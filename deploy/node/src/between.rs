@@ -17,7 +17,7 @@ use crate::{
     config,
     role::Role,
     settings::Settings,
-    tls::{ClientTls, Protections, ServerTls, read_all},
+    tls::{ClientTls, Protections, ServerTls, read_all, without_digest},
     watch::{self, SettingsFiles},
 };
 use anyhow::Context;
@@ -77,9 +77,8 @@ fn follow(path: PathBuf, files: &SettingsFiles) -> anyhow::Result<(Security, boo
         let named = server.chain(parsed.tls_config.iter().flat_map(ClientTls::files));
         read_all(env, text, &file, named.collect())
     };
-    let apply = move |_: &str| {
-        let text = watch::read(&world, &path)?;
-        let (keys, new) = keys(&text, &path, &world).with_context(|| path.display().to_string())?;
+    let apply = move |text: &str| {
+        let (keys, new) = keys(without_digest(text), &path, &world).with_context(|| path.display().to_string())?;
         new.ensure_keeps(*current.lock())?;
         *current.lock() = new;
         told.set(keys);

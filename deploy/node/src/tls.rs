@@ -20,6 +20,7 @@ use rustls::{
 };
 use serde::Deserialize;
 use std::{
+    hash::{DefaultHasher, Hash as _, Hasher as _},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -86,13 +87,19 @@ pub struct ClientTls {
     system_roots: bool,
 }
 
-/// `text` and all files that it names, as one text: a change of any is seen in it.
-pub fn read_all(env: &Env, mut text: String, path: &Path, named: Vec<&Path>) -> anyhow::Result<String> {
+/// `text` after a comment line with a digest of the files that it names, so that a change of any is seen. The text
+/// comes last, because the reloader detects truncation at the end.
+pub fn read_all(env: &Env, text: String, path: &Path, named: Vec<&Path>) -> anyhow::Result<String> {
+    let mut digest = DefaultHasher::new();
     for named in named {
-        text.push_str("\n# ");
-        text.push_str(&read_named(env, path, named)?);
+        read_named(env, path, named)?.hash(&mut digest);
     }
-    Ok(text)
+    Ok(format!("# {:x}\n{text}", digest.finish()))
+}
+
+/// The text that was given to [`read_all`].
+pub(crate) fn without_digest(text: &str) -> &str {
+    text.split_once('\n').map_or(text, |(_, text)| text)
 }
 
 impl ServerTls {

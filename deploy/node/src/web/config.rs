@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     config,
-    tls::{Protections, ServerTls, read_all},
+    tls::{Protections, ServerTls, read_all, without_digest},
     watch::{self, SettingsFiles},
 };
 use anyhow::{Context, ensure};
@@ -99,9 +99,8 @@ impl Web {
             let named = tls.iter().flat_map(ServerTls::files).collect();
             read_all(env, text, &file, named)
         };
-        let apply = move |_: &str| {
-            let text = watch::read(&world, &path)?;
-            let access = access(&text, &path, &world).with_context(|| path.display().to_string())?;
+        let apply = move |text: &str| {
+            let access = access(without_digest(text), &path, &world).with_context(|| path.display().to_string())?;
             let previous = told.access();
             access.protections.ensure_keeps(previous.protections)?;
             access.users.ensure_keeps_restrictions(&previous.users)?;

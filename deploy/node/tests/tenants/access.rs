@@ -257,7 +257,7 @@ async fn a_reload_revokes_access_but_never_opens_it() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path();
     let kept = format!("{TLS}bearer_tokens:\n- token: agent\n  tenant: one\n  roles: [write]\n");
-    let web = file(dir, "web.yml", &format!("{kept}- {{token: revoked, tenant: one}}\n"));
+    let web = file(dir, "web.yml", &format!("{kept}- tenant: one\n  token: revoked\n"));
     let grpc = file(dir, "grpc.yml", TLS);
     let server = start(
         dir,
@@ -271,6 +271,7 @@ async fn a_reload_revokes_access_but_never_opens_it() {
     for (broken, error) in [
         (TLS, "removing all credentials"),
         (kept.trim_end_matches("  roles: [write]\n"), "removing roles"),
+        (&format!("{kept}- tenant: one\n  token: r"), "truncated"),
         ("", "empty"),
     ] {
         file(dir, "web.yml", broken);
