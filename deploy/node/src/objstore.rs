@@ -1,45 +1,56 @@
 //! The bucket that the settings name, in the YAML that Thanos users already have: `type`, `config`, `prefix`.
 //!
-//! `$(NAME)` stands for a variable of the environment. Keys and region that the document leaves out come from the environment
-//! as the cloud's own tools read it (`AWS_ACCESS_KEY_ID`, `AWS_REGION`, roles of the machine and so on). A field that this
-//! version does not know, or could not honour, is an error and not silence.
+//! `object_store` speaks the protocols. What Thanos's keys need beyond it is added in layers below it (HTTP services)
+//! and above it (`layout`). Opening a bucket sends no request. docs/object-storage.md lists every key.
 
+mod variables;
+mod tls;
 mod client;
 mod http;
-mod kms;
+mod listing;
+mod token;
+mod parts;
+mod layout;
 mod azure;
 mod gcs;
 mod s3;
 
 use crate::{
+    config::Node,
     settings::{Settings, StoreSettings},
     watch,
 };
 use anyhow::{Context, bail};
 use model::env::Env;
-use object_store::{ObjectStore, prefix::PrefixStore};
-use serde::Deserialize;
-use serde_json::Value;
+use object_store::ObjectStore;
+use parts::Parts;
+use serde::{
+    Deserialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
 use storage::bucket::{FolderBucket, Selector};
+use variables::Variables;
 
 /// Thanos's objstore document.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Document {
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Document<C> {
     #[serde(rename = "type")]
     kind: String,
-    #[serde(default)]
-    config: Value,
-    /// Folder inside the bucket.
-    #[serde(default)]
+    config: C,
     prefix: String,
-    /// Thanos's setting for hedged reads; ours are always on and find their delay themselves.
-    #[serde(default, rename = "hedging_config")]
-    _hedging: Value,
+    hedging_config: Option<IgnoredAny>,
+}
+
+/// A store before the prefix and part size are applied.
+struct Opened {
+    store: Arc<dyn ObjectStore>,
+    shown: String,
+    parts: Parts,
 }
 
 /// The `config` of type FILESYSTEM.
@@ -95,34 +106,34 @@ pub fn open_document(text: &str, env: &Env) -> anyhow::Result<Bucket> {
 
 /// The same for a process that puts blocks there, whose own files lie in `own`.
 fn open_described(text: &str, own: Option<&Path>, env: &Env) -> anyhow::Result<Bucket> {
-    let text = substituted(text, |name| std::env::var(name).ok())?;
-    let document: Document = serde_saphyr::from_str(&text).context("parse the bucket configuration")?;
-    let kind = document.kind.to_ascii_uppercase();
-    let what = || format!("bucket of type {kind}");
-    let (store, shown): (Arc<dyn ObjectStore>, String) = match kind.as_str() {
+    let variables = Variables::of_process();
+    let root = Node::parse(variables.expand(text)?.expose()).context("parse the bucket configuration")?;
+    let document: Document<IgnoredAny> = root.decode().context("parse the bucket configuration")?;
+    if document.hedging_config.is_some() {
+        no_effect("hedging_config", "reads are always hedged, with an adaptive delay");
+    }
+    let (kind, prefix) = (document.kind.to_ascii_uppercase(), document.prefix.trim_matches('/'));
+    let opened = match kind.as_str() {
         "FILESYSTEM" => {
-            let config: FilesystemConfig = read_config(document.config).with_context(what)?;
+            let config: FilesystemConfig = read_config(&root)?;
             if config.directory.as_os_str().is_empty() {
                 bail!("bucket of type FILESYSTEM needs config.directory");
             }
-            return filesystem(&config.directory, document.prefix.trim_matches('/'), own, env);
+            return filesystem(&config.directory, prefix, own, env);
         }
-        "S3" => {
-            let (store, shown) = s3::open(read_config(document.config).with_context(what)?, env).with_context(what)?;
-            (Arc::new(store), shown)
-        }
-        "GCS" => {
-            let (store, shown) = gcs::open(read_config(document.config).with_context(what)?, env).with_context(what)?;
-            (Arc::new(store), shown)
-        }
-        "AZURE" => {
-            let (store, shown) =
-                azure::open(read_config(document.config).with_context(what)?, env).with_context(what)?;
-            (Arc::new(store), shown)
-        }
-        other => bail!("bucket type {other:?} is not supported; supported: S3, GCS, AZURE, FILESYSTEM"),
+        "S3" => s3::open(&read_config(&root)?, &variables, env),
+        "GCS" => gcs::open(&read_config(&root)?, &variables, env),
+        "AZURE" => azure::open(read_config(&root)?, own.is_some(), &variables, env),
+        // Wrong indentation can fold the following lines into the value.
+        other => bail!(
+            "bucket type {:?} is not supported; supported: S3, GCS, AZURE, FILESYSTEM",
+            other.split_whitespace().next().unwrap_or_default()
+        ),
     };
-    Ok(prefixed(store, shown, document.prefix.trim_matches('/')))
+    Ok(prefixed(
+        opened.with_context(|| format!("bucket of type {kind}"))?,
+        prefix,
+    ))
 }
 
 /// Which blocks of the bucket are served, as relabel rules say it.
@@ -138,51 +149,26 @@ pub fn selector(settings: &StoreSettings, env: &Env) -> anyhow::Result<Selector>
     crate::config::block_selector(&text).context("the relabel rules of the selector")
 }
 
-/// Reads the `config` of a type; one that is missing is empty.
-fn read_config<C: for<'a> Deserialize<'a>>(config: Value) -> anyhow::Result<C> {
-    let config = if config.is_null() {
-        Value::Object(serde_json::Map::new())
-    } else {
-        config
-    };
-    serde_json::from_value(config).map_err(|error| anyhow::anyhow!("config: {error}"))
+fn read_config<C: DeserializeOwned + Default>(root: &Node) -> anyhow::Result<C> {
+    Ok(root
+        .decode::<Document<C>>()
+        .context("parse the bucket configuration")?
+        .config)
 }
 
-/// Puts variables in the place of `$(NAME)`. A variable that is not set is an error.
-fn substituted(text: &str, variable: impl Fn(&str) -> Option<String>) -> anyhow::Result<String> {
-    let mut out = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(start) = rest.find("$(") {
-        let Some(length) = rest[start..].find(')') else { break };
-        let name = &rest[start + 2..start + length];
-        let value = variable(name)
-            .with_context(|| format!("the bucket configuration uses $({name}), which is not in the environment"))?;
-        out.push_str(&rest[..start]);
-        out.push_str(&value);
-        rest = &rest[start + length + 1..];
-    }
-    out.push_str(rest);
-    Ok(out)
+/// Reports a key that is safe to go without. Any other unsupported key is an error.
+fn no_effect(key: &str, reason: &str) {
+    tracing::warn!("bucket setting {key} has no effect: {reason}");
 }
 
-/// Errs when a field asks for something that is not done here; fields in `ignored` change nothing that matters and are passed over.
-fn check_rest(rest: &serde_json::Map<String, Value>, ignored: &[&str]) -> anyhow::Result<()> {
-    for (name, value) in rest {
-        let unset = value.is_null() || *value == Value::Bool(false) || *value == Value::String(String::new());
-        if !ignored.contains(&name.as_str()) && !unset {
-            bail!("config.{name} is not known or not supported by this version");
-        }
-    }
-    Ok(())
-}
-
-fn prefixed(store: Arc<dyn ObjectStore>, shown: String, prefix: &str) -> Bucket {
-    if prefix.is_empty() {
-        return Bucket { store, shown };
-    }
+fn prefixed(Opened { store, shown, parts }: Opened, prefix: &str) -> Bucket {
     Bucket {
-        store: Arc::new(PrefixStore::new(store, prefix)),
-        shown: format!("{shown}/{prefix}"),
+        store: layout::apply(store, prefix, parts),
+        shown: if prefix.is_empty() {
+            shown
+        } else {
+            format!("{shown}/{prefix}")
+        },
     }
 }
 
@@ -200,7 +186,14 @@ fn filesystem(directory: &Path, prefix: &str, own: Option<&Path>, env: &Env) -> 
     }
     let store = FolderBucket::open(directory, own, Arc::clone(&env.spawn))
         .with_context(|| format!("open the bucket folder {shown}"))?;
-    Ok(prefixed(Arc::new(store), shown, prefix))
+    Ok(prefixed(
+        Opened {
+            store: Arc::new(store),
+            shown,
+            parts: Parts::Unchanged,
+        },
+        prefix,
+    ))
 }
 
 #[cfg(test)]
@@ -253,7 +246,10 @@ mod tests {
                 "is it mounted",
             ),
             ("type: S3\nconfig: {endpoint: x}", "bucket"),
-            ("type: S3\nconfig: {bucket: x, bukket: y}", "config.bukket"),
+            (
+                "type: S3\nconfig: {bucket: x, bukket: y}",
+                r#"config: unknown key "bukket"; did you mean "bucket""#,
+            ),
             (
                 "type: S3\nconfig: {bucket: x, region: r, signature_version2: true}",
                 "config.signature_version2",
@@ -280,8 +276,40 @@ mod tests {
 
     #[test]
     fn variables_take_their_place() {
-        let variable = |name: &str| (name == "KEY").then(|| "v".to_owned());
-        assert_eq!(substituted("a $(KEY) b$(KEY", variable).unwrap(), "a v b$(KEY");
-        assert!(substituted("$(OTHER)", variable).is_err());
+        let variables = Variables([("KEY".to_owned(), "v".into())].into());
+        let expanded = variables.expand("a $(KEY) $(b-c) $() $($(KEY)) b$(KEY").unwrap();
+        assert_eq!(expanded.expose(), "a v $(b-c) $() $(v) b$(KEY");
+        assert!(variables.expand("$(OTHER)").is_err());
+    }
+
+    #[test]
+    fn incomplete_listings_are_errors() {
+        let page = |entries| format!("<ListBucketResult><IsTruncated>true</IsTruncated>{entries}</ListBucketResult>");
+        for (page, part) in [
+            (page(""), "neither keys nor a marker"),
+            (page("<Contents><Key>a</Key></Contents>"), "same page twice"),
+            ("<html><body>Console</body></html>".to_owned(), "not a list of objects"),
+        ] {
+            let error = listing::repair(&page, Some("narthex-marker:a")).unwrap_err();
+            assert!(error.to_string().contains(part), "{error}");
+        }
+    }
+
+    proptest::proptest! {
+        #![proptest_config(proptest::test_runner::Config {
+            rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+            ..Default::default()
+        })]
+
+        #[test]
+        fn listings_lose_only_unrepresentable_keys(keys in proptest::collection::vec("[aé/.<& \t]{1,5}", 0..8)) {
+            let page = |keys: Vec<&String>| {
+                let entry = |key: &String| format!("<Contents><Key>{}</Key></Contents>\n", quick_xml::escape::escape(key));
+                format!("<ListBucketResult>{}</ListBucketResult>", keys.into_iter().map(entry).collect::<String>())
+            };
+            let is_valid = |key: &&String| !key.contains('\t') && key.split('/').all(|part| !["", ".", ".."].contains(&part));
+            let repaired = listing::repair(&page(keys.iter().collect()), None).unwrap();
+            assert_eq!(repaired.replace('\n', ""), page(keys.iter().filter(is_valid).collect()).replace('\n', ""));
+        }
     }
 }

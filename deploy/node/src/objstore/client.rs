@@ -1,120 +1,173 @@
-//! The HTTP client towards a bucket that wants to see a certificate of ours.
-//!
-//! `object_store` makes its own client, which has none to show; with `cert_file` and `key_file` this one takes its place. Both files
-//! are read at the start, so new ones need a new start.
+//! The HTTP transport. Timeouts measure lack of progress, so a slow transfer finishes, and errors name their cause.
 
-use super::http::{CONNECT_TIME_MAX, REQUEST_TIME_MAX, STALL_TIME_MAX};
-use anyhow::{Context, bail};
-use model::env::Env;
+use bytes::Bytes;
+use futures::{TryStreamExt as _, stream};
+use http_body_util::{BodyExt as _, Limited, StreamBody};
+use hyper::body::Frame;
 use object_store::{
-    ClientConfigKey, ClientOptions,
-    client::{HttpClient, HttpConnector, ReqwestConnector},
+    ClientOptions,
+    client::{
+        HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse,
+        HttpResponseBody, HttpService,
+    },
 };
-use reqwest::{Certificate, Identity};
-use std::{fmt, path::Path, sync::Arc};
+use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
+use tokio::{
+    sync::{Notify, OwnedSemaphorePermit, Semaphore},
+    time::{Instant, sleep, timeout},
+};
 
-/// Makes clients; clones make the same.
-#[derive(Debug, Clone)]
-pub(super) struct Connector(Arc<dyn HttpConnector>);
+const READ_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
-impl Connector {
-    pub(super) fn new(connector: impl HttpConnector) -> Self {
-        Self(Arc::new(connector))
-    }
-}
+/// Longer, because megabytes can still be in socket buffers after the last write.
+const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// That of `object_store`.
-impl Default for Connector {
-    fn default() -> Self {
-        Self::new(ReqwestConnector::default())
-    }
-}
+/// The unit of upload progress.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// A response body may take this long, plus a millisecond for each byte received.
+const RESPONSE_TIME_BASE: Duration = Duration::from_secs(120);
+
+/// Size limit of listing pages, errors and tokens.
+const TEXT_BYTES_MAX: usize = 64 << 20;
+
+/// Gives `object_store` a ready-made client.
+#[derive(Debug)]
+pub(super) struct Connector(pub(super) HttpClient);
 
 impl HttpConnector for Connector {
-    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        self.0.connect(options)
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(self.0.clone())
     }
 }
 
-/// Makes clients that show a certificate.
-pub(super) struct Certified {
-    identity: Identity,
-    /// Trusted besides those that the machine trusts.
-    authorities: Vec<Certificate>,
-    trusts_anybody: bool,
+#[derive(Debug)]
+pub(super) struct Transport {
+    pub(super) client: reqwest::Client,
+    /// Overrides both default stall timeouts.
+    pub(super) stall_timeout: Option<Duration>,
+    pub(super) connections: Arc<Semaphore>,
 }
 
-impl fmt::Debug for Certified {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Certified").finish_non_exhaustive()
-    }
-}
-
-impl Certified {
-    /// Reads certificate and key, and the authorities to trust if there is a file of them.
-    pub(super) fn read(
-        (certificate, key): (&Path, &Path),
-        authorities: Option<&Path>,
-        trusts_anybody: bool,
-        env: &Env,
-    ) -> anyhow::Result<Self> {
-        if certificate.as_os_str().is_empty() || key.as_os_str().is_empty() {
-            bail!("cert_file and key_file go together");
+#[async_trait::async_trait]
+impl HttpService for Transport {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let permit = self.connections.clone().acquire_owned().await.map_err(fatal)?;
+        let (mut head, body) = request.into_parts();
+        let length = body.content_length();
+        if length > 0 || matches!(head.method.as_str(), "PUT" | "POST") {
+            head.headers.insert(http::header::CONTENT_LENGTH, length.into());
         }
-        let read = |path: &Path| {
-            let shown = path.display().to_string();
-            env.fs.read(path).with_context(|| format!("read {shown}"))
+        let progress = Arc::new(Notify::new());
+        let body = match body.as_bytes() {
+            Some(bytes) if length <= CHUNK_BYTES => reqwest::Body::from(bytes.clone()),
+            _ => {
+                let progress = progress.clone();
+                let chunks = chunks(body).await?.inspect(move |_| progress.notify_one());
+                reqwest::Body::wrap_stream(stream::iter(chunks.map(Ok::<_, Infallible>)))
+            }
         };
-        let mut pem = read(certificate)?;
-        pem.push(b'\n');
-        pem.extend(read(key)?);
-        let (certificate, key) = (certificate.display(), key.display());
-        let identity = Identity::from_pem(&pem)
-            .with_context(|| format!("{certificate} and {key} are no certificate and key in PEM"))?;
-        let authorities = match authorities {
-            Some(path) => Certificate::from_pem_bundle(&read(path)?)
-                .with_context(|| format!("{} is no PEM file", path.display()))?,
-            None => Vec::new(),
+        let limit = self.stall_timeout.unwrap_or(if length > CHUNK_BYTES {
+            UPLOAD_STALL_TIMEOUT
+        } else {
+            READ_STALL_TIMEOUT
+        });
+        let request = self.client.request(head.method, head.uri.to_string());
+        let mut sending = pin!(request.headers(head.headers).body(body).send());
+        let response = loop {
+            tokio::select! {
+                biased;
+                response = &mut sending => break response.map_err(classify)?,
+                () = progress.notified() => {}
+                () = sleep(limit) => return Err(stalled(limit)),
+            }
         };
-        let made = Self {
-            identity,
-            authorities,
-            trusts_anybody,
-        };
-        // A key that does not belong to the certificate is found out here and not by the first request.
-        made.client(false)
-            .with_context(|| format!("use the certificate {certificate} with the key {key}"))?;
-        Ok(made)
-    }
-
-    fn client(&self, allows_http: bool) -> reqwest::Result<reqwest::Client> {
-        // Encodings would change lengths, which tell the sizes of objects.
-        reqwest::Client::builder()
-            .identity(self.identity.clone())
-            .tls_certs_merge(self.authorities.iter().cloned())
-            .danger_accept_invalid_certs(self.trusts_anybody)
-            .connect_timeout(CONNECT_TIME_MAX)
-            .read_timeout(STALL_TIME_MAX)
-            .timeout(REQUEST_TIME_MAX)
-            .https_only(!allows_http)
-            .http1_only()
-            .no_gzip()
-            .no_brotli()
-            .no_zstd()
-            .no_deflate()
-            .build()
+        Ok(http::Response::from(response).map(|body| timed(body, limit, permit)))
     }
 }
 
-impl HttpConnector for Certified {
-    /// What the options say was said to [`Certified::read`] as well, except where credentials of the machine are asked for in the clear.
-    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let allows_http = options.get_config_value(&ClientConfigKey::AllowHttp);
-        let client = self.client(allows_http.is_some_and(|allows| allows == "true"));
-        let client = client.map_err(|error| object_store::Error::Generic {
-            store: "bucket",
-            source: Box::new(error),
-        })?;
-        Ok(HttpClient::new(client))
+/// Splits a request body without copying it.
+pub(super) async fn chunks(body: HttpRequestBody) -> Result<impl Iterator<Item = Bytes>, HttpError> {
+    let frames: Vec<Bytes> = body.into_data_stream().try_collect().await?;
+    let mut chunks = Vec::new();
+    for mut frame in frames {
+        while !frame.is_empty() {
+            chunks.push(frame.split_to(frame.len().min(CHUNK_BYTES)));
+        }
     }
+    Ok(chunks.into_iter())
+}
+
+fn timed(body: reqwest::Body, limit: Duration, permit: OwnedSemaphorePermit) -> HttpResponseBody {
+    let state = (body, limit.max(RESPONSE_TIME_BASE), permit);
+    let frames = stream::try_unfold(state, move |(mut body, budget, permit)| async move {
+        let (limit, start) = (limit.min(budget), Instant::now());
+        let Some(frame) = timeout(limit, body.frame()).await.map_err(|_| stalled(limit))? else {
+            return Ok(None);
+        };
+        let frame: Frame<Bytes> = frame.map_err(classify)?;
+        let earned = Duration::from_millis(frame.data_ref().map_or(0, Bytes::len) as u64);
+        Ok(Some((
+            frame,
+            (body, budget.saturating_sub(start.elapsed()) + earned, permit),
+        )))
+    });
+    HttpResponseBody::new(StreamBody::new(frames))
+}
+
+/// Reads a response that is not an object.
+pub(super) async fn buffered(response: HttpResponse) -> Result<http::Response<String>, HttpError> {
+    let (head, body) = response.into_parts();
+    let mut body = Limited::new(body, TEXT_BYTES_MAX);
+    let mut bytes = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| match error.downcast::<HttpError>() {
+            Ok(error) => *error,
+            Err(_) => fatal(anyhow::anyhow!("response exceeds the limit of {TEXT_BYTES_MAX} bytes")),
+        })?;
+        bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
+    }
+    Ok(http::Response::from_parts(
+        head,
+        String::from_utf8_lossy(&bytes).into_owned(),
+    ))
+}
+
+/// The value of a query parameter.
+pub(super) fn parameter(request: &HttpRequest, name: &str) -> Option<String> {
+    let mut pairs = form_urlencoded::parse(request.uri().query()?.as_bytes());
+    pairs.find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
+}
+
+/// An error that is not retried.
+pub(super) fn fatal(error: impl Into<anyhow::Error>) -> HttpError {
+    with_causes(HttpErrorKind::Unknown, &error.into())
+}
+
+fn stalled(limit: Duration) -> HttpError {
+    HttpError::new_boxed(
+        HttpErrorKind::Timeout,
+        format!("timed out: no progress for {limit:?}").into(),
+    )
+}
+
+/// `object_store` prints only the outermost error, so the causes go into its message.
+fn with_causes(kind: HttpErrorKind, error: &anyhow::Error) -> HttpError {
+    HttpError::new_boxed(kind, format!("{error:#}").into())
+}
+
+/// The kind decides whether `object_store` retries. The URL is dropped because it can carry a token.
+fn classify(error: reqwest::Error) -> HttpError {
+    let is_closed =
+        |error: &hyper::Error| error.is_closed() || error.is_incomplete_message() || error.is_body_write_aborted();
+    let kind = if error.is_connect() {
+        HttpErrorKind::Connect
+    } else if error.is_builder() || error.is_redirect() {
+        HttpErrorKind::Unknown
+    } else if anyhow::Chain::new(&error).any(|cause| cause.downcast_ref().is_some_and(is_closed)) {
+        HttpErrorKind::Request
+    } else {
+        HttpErrorKind::Interrupted
+    };
+    with_causes(kind, &error.without_url().into())
 }

@@ -1,103 +1,142 @@
-//! How requests to a cloud are made: time-outs, connections, certificates, retries.
+//! `http_config` and the retry policy, common to all cloud stores.
 
-use super::client::{Certified, Connector};
-use anyhow::{Context, bail};
+use super::{client::Transport, no_effect, tls::TlsConfig};
+use anyhow::{Context, ensure};
+use jiff::{Span, SpanRelativeTo};
 use model::env::Env;
-use object_store::{BackoffConfig, Certificate, ClientOptions, RetryConfig};
+use object_store::{BackoffConfig, RetryConfig, client::HttpClient};
+use reqwest::{Url, redirect::Policy};
 use serde::Deserialize;
-use serde_json::{Map, Value};
-use std::{path::PathBuf, time::Duration};
+use std::{sync::Arc, time::Duration};
+use tokio::sync::Semaphore;
 
-/// A server that does not take a connection by then is tried again.
-pub(super) const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+const REDIRECTS_MAX: usize = 10;
 
-/// A transfer that stands still for so long is given up and tried again.
-pub(super) const STALL_TIME_MAX: Duration = Duration::from_secs(20);
-
-/// A request as a whole. The largest carries 16 MiB.
-pub(super) const REQUEST_TIME_MAX: Duration = Duration::from_secs(120);
-
-/// The budget of a request for being tried again: this often, and this long.
+/// The retry budget of one request.
 const RETRIES_MAX: usize = 6;
 const RETRY_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// `http_config` of Thanos, as far as it changes something here.
+/// A duration such as `1m30s`. Zero and blank select the default.
+#[derive(Debug, Default, Clone, Copy, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) struct OptionalDuration(pub(super) Option<Duration>);
+
+impl TryFrom<String> for OptionalDuration {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        if matches!(&*text, "" | "0") {
+            return Ok(Self(None));
+        }
+        let signed = text
+            .parse()
+            .and_then(|span: Span| span.to_duration(SpanRelativeTo::days_are_24_hours()));
+        let duration = signed
+            .and_then(Duration::try_from)
+            .map_err(|_| "expected a duration such as 90s or 2m")?;
+        Ok(Self((!duration.is_zero()).then_some(duration)))
+    }
+}
+
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct HttpConfig {
+    idle_conn_timeout: OptionalDuration,
+    pub(super) response_header_timeout: OptionalDuration,
+    tls_handshake_timeout: OptionalDuration,
+    expect_continue_timeout: OptionalDuration,
+    max_idle_conns: usize,
+    max_idle_conns_per_host: usize,
+    max_conns_per_host: u32,
+    /// Compression is always off, because `Content-Length` must be the object's size.
+    #[serde(rename = "disable_compression")]
+    _disable_compression: bool,
     insecure_skip_verify: bool,
     tls_config: TlsConfig,
-    #[serde(flatten)]
-    rest: Map<String, Value>,
 }
 
-/// `tls_config` in it.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct TlsConfig {
-    ca_file: PathBuf,
-    cert_file: PathBuf,
-    key_file: PathBuf,
-    server_name: String,
-    insecure_skip_verify: bool,
+pub(super) struct Clients {
+    pub(super) store: HttpClient,
+    /// For token and metadata services.
+    pub(super) credentials: HttpClient,
 }
-
-/// Fields that tune Go's client and have no meaning for ours.
-const IGNORED: &[&str] = &[
-    "idle_conn_timeout",
-    "response_header_timeout",
-    "tls_handshake_timeout",
-    "expect_continue_timeout",
-    "max_idle_conns",
-    "max_idle_conns_per_host",
-    "max_conns_per_host",
-    "disable_compression",
-];
 
 impl HttpConfig {
-    /// The options of the client.
-    pub(super) fn options(&self, insecure: bool, env: &Env) -> anyhow::Result<ClientOptions> {
-        super::check_rest(&self.rest, IGNORED).context("config.http_config")?;
-        let tls = &self.tls_config;
-        if !tls.server_name.is_empty() {
-            bail!(
-                "config.http_config.tls_config.server_name is not supported: certificates are checked for the name of the endpoint; \
-                 name the endpoint as its certificate does"
+    pub(super) fn clients(&self, env: &Env) -> anyhow::Result<Clients> {
+        if self.expect_continue_timeout.0.is_some() {
+            no_effect(
+                "config.http_config.expect_continue_timeout",
+                "requests never send `Expect`",
             );
         }
-        let mut options = ClientOptions::new()
-            .with_connect_timeout(CONNECT_TIME_MAX)
-            .with_read_timeout(STALL_TIME_MAX)
-            .with_timeout(REQUEST_TIME_MAX)
-            .with_allow_http(insecure);
-        if self.trusts_anybody() {
-            options = options.with_allow_invalid_certificates(true);
-        }
-        if !tls.ca_file.as_os_str().is_empty() {
-            let shown = tls.ca_file.display();
-            let pem = env.fs.read(&tls.ca_file).with_context(|| format!("read {shown}"))?;
-            for certificate in Certificate::from_pem_bundle(&pem).with_context(|| format!("{shown} is no PEM file"))? {
-                options = options.with_root_certificate(certificate);
+        Ok(Clients {
+            store: self.client(true, env)?,
+            credentials: self.client(false, env)?,
+        })
+    }
+
+    fn client(&self, for_store: bool, env: &Env) -> anyhow::Result<HttpClient> {
+        let tls = self.tls_config.load(self.insecure_skip_verify, for_store, env);
+        let idle = [self.max_idle_conns, self.max_idle_conns_per_host]
+            .into_iter()
+            .filter(|limit| *limit > 0);
+        let redirects = Policy::custom(|attempt| {
+            let is_secure = |url: &Url| url.scheme() == "https";
+            match attempt.previous().iter().any(is_secure) && !is_secure(attempt.url()) {
+                true => attempt.error("redirect from HTTPS to HTTP"),
+                false => Policy::limited(REDIRECTS_MAX).redirect(attempt),
             }
-        }
-        Ok(options)
+        });
+        let client = reqwest::Client::builder()
+            .tls_backend_preconfigured(tls.context("config.http_config.tls_config")?)
+            .user_agent(concat!("narthex/", env!("CARGO_PKG_VERSION")))
+            .connect_timeout(self.tls_handshake_timeout.0.unwrap_or(CONNECT_TIMEOUT))
+            .pool_idle_timeout(self.idle_conn_timeout.0.unwrap_or(IDLE_TIMEOUT))
+            .pool_max_idle_per_host(idle.min().unwrap_or(usize::MAX))
+            .redirect(redirects)
+            .http1_only()
+            .no_gzip()
+            .no_brotli()
+            .no_zstd()
+            .no_deflate();
+        let connections = match self.max_conns_per_host {
+            0 => Semaphore::MAX_PERMITS,
+            limit => limit as usize,
+        };
+        Ok(HttpClient::new(Transport {
+            client: client.build().context("set up the HTTP client")?,
+            stall_timeout: self.response_header_timeout.0,
+            connections: Arc::new(Semaphore::new(connections)),
+        }))
     }
+}
 
-    fn trusts_anybody(&self) -> bool {
-        self.insecure_skip_verify || self.tls_config.insecure_skip_verify
-    }
+/// Parses `host[:port]` or a URL, whose own scheme overrides `insecure`. Errors do not quote the text.
+pub(super) fn endpoint_url(text: &str, insecure: bool) -> anyhow::Result<Url> {
+    let url = Url::parse(&match (text.contains("://"), insecure) {
+        (true, _) => text.to_owned(),
+        (false, true) => format!("http://{text}"),
+        (false, false) => format!("https://{text}"),
+    })?;
+    ensure!(
+        matches!(url.scheme(), "http" | "https")
+            && !text.contains(['@', '?', '#'])
+            && url.as_str().parse::<http::Uri>().is_ok(),
+        "expected HOST[:PORT] or an HTTP(S) URL without credentials or a query"
+    );
+    Ok(url)
+}
 
-    /// What makes the client.
-    pub(super) fn connector(&self, env: &Env) -> anyhow::Result<Connector> {
-        let tls = &self.tls_config;
-        if tls.cert_file.as_os_str().is_empty() && tls.key_file.as_os_str().is_empty() {
-            return Ok(Connector::default());
-        }
-        let authorities = Some(&*tls.ca_file).filter(|path| !path.as_os_str().is_empty());
-        let own = (&*tls.cert_file, &*tls.key_file);
-        let certified = Certified::read(own, authorities, self.trusts_anybody(), env);
-        Ok(Connector::new(certified.context("config.http_config.tls_config")?))
-    }
+/// Bucket and container names become part of a URL unescaped.
+pub(super) fn check_name(key: &str, name: &str) -> anyhow::Result<()> {
+    ensure!(!name.is_empty(), "{key} is missing");
+    ensure!(
+        name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:$".contains(c)),
+        "{key} contains an invalid character; a path inside the bucket belongs in `prefix`"
+    );
+    Ok(())
 }
 
 /// How a failed request is tried again: 0.1 s, 0.2 s and so on, with chance in it, within a budget. `max_retries` 0 takes ours.
