@@ -1,7 +1,8 @@
 //! Finds the endpoints that the settings name, again and again: addresses as they stand, files, DNS.
 //!
 //! A file or name that cannot be read keeps its last result, and responses warn that endpoints may be missing. A name that
-//! never resolved stays in the list under its own name, so that the querier reports it as failed.
+//! never resolved, or repeatedly has no records (NXDOMAIN), stays in the list under its own name,
+//! so that the querier reports it as failed.
 
 use crate::{
     config::{self, Node},
@@ -25,10 +26,10 @@ use tokio_util::sync::CancellationToken;
 /// Most files that one pattern may match.
 const FILES_MAX: usize = 1000;
 
-/// Consecutive failed lookups of a name after which responses warn.
+/// Consecutive failed lookups of a name after which responses warn, and a name without records loses its endpoints.
 const LOOKUP_FAILURES_MAX: u32 = 3;
 
-/// Looks names up.
+/// Looks names up. A name without records gives an empty list; an error means that DNS gave no result.
 pub trait Resolve: Send + Sync {
     /// The IP addresses of a host.
     fn addresses(&self, host: String) -> BoxFuture<'_, anyhow::Result<Vec<String>>>;
@@ -66,14 +67,20 @@ impl SystemDns {
 impl Resolve for SystemDns {
     fn addresses(&self, host: String) -> BoxFuture<'_, anyhow::Result<Vec<String>>> {
         Box::pin(async move {
-            let found = self.0.lookup_ip(host).await?;
+            let found = match self.0.lookup_ip(host).await {
+                Err(error) if error.is_no_records_found() => return Ok(Vec::new()),
+                found => found?,
+            };
             Ok(found.iter().map(|address| address.to_string()).collect())
         })
     }
 
     fn services(&self, name: String) -> BoxFuture<'_, anyhow::Result<Vec<(String, u16)>>> {
         Box::pin(async move {
-            let found = self.0.srv_lookup(name).await?;
+            let found = match self.0.srv_lookup(name).await {
+                Err(error) if error.is_no_records_found() => return Ok(Vec::new()),
+                found => found?,
+            };
             let targets = found.answers().iter().filter_map(|record| match &record.data {
                 RData::SRV(service) => {
                     let host = service.target.to_utf8();
@@ -93,8 +100,8 @@ enum Spec {
     Plain(String),
     /// `dns+host:port`: all addresses of the host.
     Addresses(String, u16),
-    /// `dnssrv+name`: all targets of the service.
-    Services(String),
+    /// `dnssrv+name[:port]`: all targets of the service. A port overrides those in the records.
+    Services(String, Option<u16>),
 }
 
 impl Spec {
@@ -104,11 +111,18 @@ impl Spec {
             return Err("an endpoint is HOST:PORT, without a user or password".to_owned());
         }
         if let Some(name) = text.strip_prefix("dnssrv+").or_else(|| text.strip_prefix("dnssrvnoa+")) {
+            let (name, port) = name
+                .split_once(':')
+                .map_or((name, None), |(name, port)| (name, Some(port)));
+            let port = port
+                .map(str::parse)
+                .transpose()
+                .map_err(|_| format!("{text:?} has an invalid port"))?;
             return match name {
                 "" => Err(format!(
                     "{text:?} names no service; an example is dnssrv+_grpc._tcp.receive.example.org"
                 )),
-                name => Ok(Spec::Services(name.to_owned())),
+                name => Ok(Spec::Services(name.to_owned(), port)),
             };
         }
         let (dns, place) = match text.strip_prefix("dns+").or_else(|| text.strip_prefix("dnsdualstack+")) {
@@ -182,7 +196,13 @@ impl Discovery {
                     self.failures.remove(&spec);
                     self.names.insert(spec.clone(), found);
                 }
-                Ok(_) => self.lookup_failed(&spec, "no records"),
+                Ok(_) => {
+                    self.lookup_failed(&spec, "no records");
+                    // The old addresses may belong to another service by now.
+                    if self.failures[&spec] >= LOOKUP_FAILURES_MAX {
+                        self.names.remove(&spec);
+                    }
+                }
                 Err(error) => self.lookup_failed(&spec, &format!("{error:#}")),
             }
             match self.names.get(&spec) {
@@ -198,7 +218,7 @@ impl Discovery {
         let failures = self.failures.entry(spec.clone()).or_default();
         *failures = failures.saturating_add(1);
         if *failures >= LOOKUP_FAILURES_MAX || !self.names.contains_key(spec) {
-            let (Spec::Plain(name) | Spec::Addresses(name, _) | Spec::Services(name)) = spec;
+            let (Spec::Plain(name) | Spec::Addresses(name, _) | Spec::Services(name, _)) = spec;
             self.gaps.push(format!("endpoint name {name:?} cannot be resolved"));
         }
     }
@@ -233,9 +253,12 @@ impl Discovery {
                 let found = self.dns.addresses(host.clone()).await?;
                 Ok(found.into_iter().map(|address| join(&address, *port)).collect())
             }
-            Spec::Services(name) => {
+            Spec::Services(name, fixed) => {
                 let found = self.dns.services(name.clone()).await?;
-                Ok(found.into_iter().map(|(host, port)| join(&host, port)).collect())
+                Ok(found
+                    .into_iter()
+                    .map(|(host, port)| join(&host, fixed.unwrap_or(port)))
+                    .collect())
             }
         }
     }
@@ -247,7 +270,7 @@ fn unresolved(spec: &Spec) -> String {
         Spec::Plain(address) => address.clone(),
         Spec::Addresses(host, port) => join(host, *port),
         // The port is not known; whatever stands there cannot be reached.
-        Spec::Services(name) => join(name, 0),
+        Spec::Services(name, _) => join(name, 0),
     }
 }
 

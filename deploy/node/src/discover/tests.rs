@@ -27,8 +27,22 @@ fn words_are_taken_apart() {
     assert_eq!(Spec::parse("a:1"), Ok(Spec::Plain("a:1".into())));
     assert_eq!(Spec::parse("[::1]:1"), Ok(Spec::Plain("[::1]:1".into())));
     assert_eq!(Spec::parse("dns+a.b:99"), Ok(Spec::Addresses("a.b".into(), 99)));
-    assert_eq!(Spec::parse("dnssrv+_x._tcp.y"), Ok(Spec::Services("_x._tcp.y".into())));
-    for wrong in ["", "a", ":1", "a:port", "http://a:1", "dns+a", "dnssrv+", "a:70000"] {
+    assert_eq!(
+        Spec::parse("dnssrv+_x._tcp.y"),
+        Ok(Spec::Services("_x._tcp.y".into(), None))
+    );
+    for wrong in [
+        "",
+        "a",
+        ":1",
+        "a:port",
+        "http://a:1",
+        "dns+a",
+        "dnssrv+",
+        "dnssrv+:1",
+        "dnssrv+a:b",
+        "a:70000",
+    ] {
         assert!(Spec::parse(wrong).is_err(), "{wrong:?} was accepted");
     }
 }
@@ -116,7 +130,12 @@ fn answer(question: &[u8]) -> Vec<u8> {
     let found = records(&name.join(".").to_lowercase(), kind);
     // An answer with authority; the question is repeated, each record names it by its place.
     let mut text = question[..2].to_vec();
-    text.extend([0x84, 0, 0, 1, 0, found.len() as u8, 0, 0, 0, 0]);
+    let code = match &*name[0].to_lowercase() {
+        "gone" => 3,   // NXDOMAIN
+        "broken" => 2, // SERVFAIL
+        _ => 0,
+    };
+    text.extend([0x84, code, 0, 1, 0, found.len() as u8, 0, 0, 0, 0]);
     text.extend(&question[12..at + 5]);
     for data in found {
         text.extend([0xc0, 12]);
@@ -167,4 +186,23 @@ async fn a_name_server_gives_addresses_of_both_kinds_and_services() {
         "gone.example:3".to_owned(),
     ];
     assert_eq!(discovery.addresses().await, BTreeSet::from(expected));
+
+    // NXDOMAIN expires the last result; a failing name server does not.
+    discovery.fixed = [
+        "dns+gone.example:3",
+        "dns+broken.example:4",
+        "dnssrv+_grpc._tcp.example:5",
+    ]
+    .map(spec)
+    .into();
+    discovery.failures.clear();
+    discovery.names.insert(spec("dns+gone.example:3"), vec!["old:3".into()]);
+    discovery
+        .names
+        .insert(spec("dns+broken.example:4"), vec!["old:4".into()]);
+    for gone in ["old:3", "old:3", "gone.example:3"] {
+        let expected = ["a.example:5", "b.example:5", "old:4", gone].map(String::from);
+        assert_eq!(discovery.addresses().await, BTreeSet::from(expected));
+    }
+    assert_eq!(discovery.gaps.len(), 2);
 }
