@@ -1,4 +1,4 @@
-//! Real S3 servers that tests start where they are at hand: s3s-fs, Garage, moto. Each makes one bucket and ends with its [`Bucket`].
+//! Real S3 servers that tests start if installed: SeaweedFS, s3s-fs, Garage, moto. Each makes one bucket and ends with its [`Bucket`].
 //!
 //! A server is found in `PATH`, or by the variable that [`start`] names for it. None of them is needed to build or to run Narthex.
 
@@ -84,12 +84,15 @@ impl Drop for Bucket {
 
 /// The first server that is at hand, with its files in `dir`; says loudly when there is none, and takes a folder.
 pub fn any(dir: &Path) -> anyhow::Result<Bucket> {
+    if let Some(bucket) = seaweedfs(dir)? {
+        return Ok(bucket);
+    }
     for kind in [Kind::Garage, Kind::S3s, Kind::Moto] {
         if let Some(bucket) = start(kind, dir)? {
             return Ok(bucket);
         }
     }
-    eprintln!("NO S3 SERVER at hand (garage, s3s-fs or moto_server in PATH): the bucket is a folder");
+    eprintln!("NO S3 SERVER at hand (weed, garage, s3s-fs or moto_server in PATH): the bucket is a folder");
     let folder = dir.join("bucket");
     Ok(Bucket {
         server: None,
@@ -103,26 +106,77 @@ pub fn start(kind: Kind, dir: &Path) -> anyhow::Result<Option<Bucket>> {
     let (variable, usual) = kind.program();
     let program = std::env::var_os(variable).unwrap_or_else(|| usual.into());
     let port = free_port()?;
-    let mut command = match kind {
+    let command = match kind {
         Kind::S3s => s3s(program, dir, port)?,
         Kind::Garage => garage(program, dir, port)?,
         Kind::Moto => moto(program, port),
     };
+    // Moto gets its bucket here. The others refuse an unsigned request once they know their bucket and keys.
+    let is_ready = || match kind {
+        Kind::Moto => status(port, "PUT", BUCKET) == Some(200),
+        Kind::S3s | Kind::Garage => status(port, "GET", BUCKET) == Some(403),
+    };
+    launch(command, kind.name(), kind.region(), port, is_ready)
+}
+
+/// Starts SeaweedFS (`weed`, or the program in `NARTHEX_WEED`) with its files in `dir`; `None` if it is not installed.
+pub fn seaweedfs(dir: &Path) -> anyhow::Result<Option<Bucket>> {
+    let identities = serde_json::json!({"identities": [{
+        "name": "test",
+        "credentials": [{"accessKey": KEY, "secretKey": SECRET}],
+        "actions": ["Admin", "Read", "Write", "List"],
+    }]});
+    std::fs::write(dir.join("s3.json"), identities.to_string())?;
+    let flags = "-logtostderr server -dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false \
+                 -master.peers=none -master.volumeSizeLimitMB=256 -volume.max=50 -volume.preStopSeconds=0 \
+                 -filer -filer.localSocket=filer.sock \
+                 -s3 -s3.port.iceberg=0 -s3.iam=false -s3.localSocket=s3.sock -s3.config=s3.json";
+    let mut command = Command::new(std::env::var_os("NARTHEX_WEED").unwrap_or_else(|| "weed".into()));
+    command
+        .args(flags.split(' '))
+        .current_dir(dir)
+        .env("AWS_EC2_METADATA_DISABLED", "true");
+    let (master, filer, port) = (free_port()?, free_port()?, free_port()?);
+    for (service, port) in [
+        ("master", master),
+        ("volume", free_port()?),
+        ("filer", filer),
+        ("s3", port),
+    ] {
+        command
+            .arg(format!("-{service}.port={port}"))
+            .arg(format!("-{service}.port.grpc={}", free_port()?));
+    }
+    // A bucket is a directory of the filer, and is writable once the master can assign it a volume.
+    let is_ready = || {
+        status(port, "GET", BUCKET) == Some(403)
+            && matches!(status(filer, "POST", &format!("buckets/{BUCKET}/")), Some(201 | 409))
+            && status(master, "GET", &format!("dir/assign?collection={BUCKET}")) == Some(200)
+    };
+    launch(command, "seaweedfs", "us-east-1", port, is_ready)
+}
+
+fn launch(
+    mut command: Command,
+    name: &'static str,
+    region: &str,
+    port: u16,
+    is_ready: impl Fn() -> bool,
+) -> anyhow::Result<Option<Bucket>> {
     let server = match command.stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
         Ok(server) => server,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error).context(format!("start {}", kind.name())),
+        Err(error) => return Err(error).context(format!("start {name}")),
     };
     let mut bucket = Bucket {
         server: Some(server),
-        name: kind.name(),
+        name,
         document: format!(
             "{{type: S3, config: {{bucket: {BUCKET}, endpoint: '127.0.0.1:{port}', insecure: true, \
-             access_key: {KEY}, secret_key: {SECRET}, region: {}, max_retries: 3}}}}",
-            kind.region()
+             access_key: {KEY}, secret_key: {SECRET}, region: {region}, max_retries: 3}}}}"
         ),
     };
-    Ok(answers(&mut bucket, kind, port)?.then_some(bucket))
+    Ok(answers(&mut bucket, is_ready)?.then_some(bucket))
 }
 
 fn s3s(program: OsString, dir: &Path, port: u16) -> anyhow::Result<Command> {
@@ -162,18 +216,14 @@ fn moto(program: OsString, port: u16) -> Command {
     command
 }
 
-/// Waits until a server answers; false when it ended instead. Moto is given its bucket here; the others have it, and refuse a request without a signature once they know buckets and keys.
-fn answers(bucket: &mut Bucket, kind: Kind, port: u16) -> anyhow::Result<bool> {
-    let url = Url::parse(&format!("http://127.0.0.1:{port}"))?;
-    let (method, expected) = match kind {
-        Kind::Moto => ("PUT", 200),
-        Kind::S3s | Kind::Garage => ("GET", 403),
-    };
-    let is_up = || {
-        let path = format!("/{BUCKET}");
-        let answer = Client::new(&url, &[], Duration::from_secs(5)).send(method, &path, "", b"");
-        answer.is_ok_and(|answer| answer.status == expected)
-    };
+fn status(port: u16, method: &str, path: &str) -> Option<u16> {
+    let url = Url::parse(&format!("http://127.0.0.1:{port}")).ok()?;
+    let response = Client::new(&url, &[], Duration::from_secs(5)).send(method, &format!("/{path}"), "", b"");
+    response.ok().map(|response| response.status)
+}
+
+/// Waits until a server is ready; false if it exited instead.
+fn answers(bucket: &mut Bucket, is_up: impl Fn() -> bool) -> anyhow::Result<bool> {
     let deadline = Instant::now() + PATIENCE;
     while !is_up() {
         if let Some(status) = bucket.server.as_mut().map(Child::try_wait).transpose()?.flatten() {

@@ -97,7 +97,7 @@ async fn refusal(document: &str) -> String {
     let put = open(document)
         .put(&ObjectPath::from("o"), PutPayload::from_static(b"x"))
         .await;
-    format!("{:?}", put.unwrap_err())
+    put.unwrap_err().to_string()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -155,9 +155,38 @@ async fn a_store_that_wants_to_know_who_asks_is_shown_a_certificate() {
         (shown("client.pem", "ca.pem"), "no certificate and key"),
         (shown("client.pem", "gone.key"), "gone.key"),
         (document(", cert_file: '/a'"), "go together"),
-        (document(", server_name: a"), "server_name is not supported"),
+        (document(", server_name: 'a b'"), "server_name"),
     ] {
         let error = mistake(&document);
         assert!(error.contains("tls_config") && error.contains(reason), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_self_signed_certificate_is_trusted_only_if_listed_and_for_its_name() {
+    let dir = tempfile::tempdir().unwrap();
+    for name in ["store", "other"] {
+        let arguments = format!(
+            "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=store \
+             -addext subjectAltName=DNS:store -keyout {name}.key -out {name}.pem"
+        );
+        let made = Command::new("openssl")
+            .args(arguments.split(' '))
+            .current_dir(&dir)
+            .output();
+        assert!(made.expect("this test needs openssl").status.success());
+    }
+    let server = secure(dir.path(), false).await;
+    let document = |file, name| {
+        let tls = format!("ca_file: {:?}, server_name: '{name}'", dir.path().join(file));
+        server.document_with(&format!("{KEYS}, http_config: {{tls_config: {{{tls}}}}}"))
+    };
+    exchange(&server, &document("store.pem", "store")).await;
+    for (file, name, cause) in [
+        ("store.pem", "", "not valid for name"),
+        ("other.pem", "store", "invalid peer certificate"),
+    ] {
+        let error = refusal(&document(file, name)).await;
+        assert!(error.contains(cause), "{error}");
     }
 }

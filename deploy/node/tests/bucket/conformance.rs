@@ -212,3 +212,18 @@ async fn garage_is_a_bucket() {
 async fn s3s_is_a_bucket() {
     run_on(Kind::S3s).await;
 }
+
+/// SeaweedFS verifies signatures and checksums, so it also runs the settings that rewrite requests.
+#[tokio::test(flavor = "multi_thread")]
+async fn seaweedfs_is_a_bucket() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(bucket) = s3::seaweedfs(dir.path()).unwrap() else {
+        return eprintln!("SKIPPED: there is no weed in PATH; NARTHEX_WEED may name it");
+    };
+    run(bucket.name, open(&bucket.document)).await;
+    let fields = "prefix: 'a~é b', config: {list_objects_version: v1, part_size: 8MiB, put_user_metadata: {team: a}, ";
+    run("seaweedfs, v1", open(&bucket.document.replace("config: {", fields))).await;
+    let wrong_key = open(&bucket.document.replace("secret_key: ", "secret_key: x"));
+    let error = list_blocks(&*wrong_key).await.unwrap_err().to_string();
+    assert!(error.contains("SignatureDoesNotMatch"), "{error}");
+}

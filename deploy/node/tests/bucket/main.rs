@@ -2,9 +2,12 @@
 
 mod certificates;
 mod conformance;
+mod credentials;
 mod faults;
 mod measures;
 mod memory;
+mod mock;
 mod requests;
 mod server;
+mod settings;
 mod world;

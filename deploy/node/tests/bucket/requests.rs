@@ -1,6 +1,7 @@
 //! What requests to a bucket carry: who asks, and how objects are to be encrypted.
 
 use crate::{
+    mock::confined,
     server::{Fault, S3},
     world::open,
 };
@@ -9,7 +10,7 @@ use model::env::Fs as _;
 use object_store::{MultipartUpload as _, ObjectStoreExt as _, PutPayload, path::Path as ObjectPath};
 use sha2::{Digest as _, Sha256};
 use std::{
-    process::{Command, Stdio},
+    process::Stdio,
     sync::{Arc, Mutex},
 };
 use storage::disk::Disk;
@@ -19,7 +20,7 @@ const KEYS: &str = "insecure: true, access_key: me, secret_key: s, region: here"
 /// Requests that a server saw: method, key, query and headers.
 type Heard = Arc<Mutex<Vec<(Method, String, String, HeaderMap)>>>;
 
-fn listen(server: &S3) -> Heard {
+pub(crate) fn listen(server: &S3) -> Heard {
     let heard = Heard::default();
     let kept = heard.clone();
     server.script(move |seen| {
@@ -96,9 +97,10 @@ async fn requests_say_who_asks_and_how_to_encrypt() {
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_come_from_the_environment_when_the_document_has_none() {
     let server = S3::start().await;
+    let (narthex, _proxy) = confined().await;
     let list = |fields: &str| {
         let heard = listen(&server);
-        let ended = Command::new(env!("CARGO_BIN_EXE_narthex"))
+        let ended = narthex()
             .args([
                 "tools",
                 "bucket",
@@ -142,7 +144,13 @@ fn hmac(key: &[u8], text: &str) -> Vec<u8> {
 }
 
 /// The signature that the headers which are named as signed should have, as Amazon describes it.
-fn signature(secret: &str, method: &Method, path: &str, query: &str, headers: &HeaderMap) -> (String, Vec<String>) {
+pub(crate) fn signature(
+    secret: &str,
+    method: &Method,
+    path: &str,
+    query: &str,
+    headers: &HeaderMap,
+) -> (String, Vec<String>) {
     let text = |name: &str| headers[name].to_str().unwrap();
     let authorization = text("authorization");
     let part = |name: &str| {
@@ -214,12 +222,14 @@ async fn an_encryption_context_is_sent_and_signed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_identity_of_the_machine_is_asked_for_by_its_id() {
     let machine = S3::start().await;
+    let store = crate::mock::Mock::start(|_| (403, "refused by the store".to_owned())).await;
     let token = r#"{"access_token": "t", "expires_on": "4102444800"}"#;
     machine.put("token", token.into());
+    let (narthex, _proxy) = confined().await;
     let ask = |fields: &str| {
         let heard = listen(&machine);
-        let account = "storage_account: a, container: c, endpoint: host.invalid, max_retries: 1";
-        let ended = Command::new(env!("CARGO_BIN_EXE_narthex"))
+        let account = format!("storage_account: a, container: c, endpoint: '{}'", store.url);
+        let ended = narthex()
             .args(["tools", "bucket", "ls", "--objstore.config"])
             .arg(format!("type: AZURE\nconfig: {{{account}{fields}}}\n"))
             .env(
@@ -244,12 +254,12 @@ async fn an_identity_of_the_machine_is_asked_for_by_its_id() {
         query.contains("client_id=mine") && query.contains("resource=https"),
         "{query}"
     );
-    // It had what it asked for, and went on to the store, which does not exist.
-    assert!(said.contains("a.host.invalid"), "{said}");
+    // It had what it asked for, and went on to the store, which refuses.
+    assert!(said.contains("refused by the store"), "{said}");
     // Without an id the environment's own credentials are taken.
     let (heard, said) = ask("");
     assert!(
-        heard.lock().unwrap().is_empty() && said.contains("a.host.invalid"),
+        heard.lock().unwrap().is_empty() && said.contains("refused by the store"),
         "{said}"
     );
     let (_, said) = ask(", user_assigned_id: mine, storage_account_key: c2VjcmV0");

@@ -171,7 +171,10 @@ impl Drop for Ending {
 async fn answer_as_scripted(shared: &Shared, request: Request) -> Response<Body> {
     let (parts, body) = request.into_parts();
     let path = parts.uri.path().trim_start_matches('/');
-    let key = path.split_once('/').map_or("", |(_, key)| key).to_owned();
+    let key = path.split_once('/').map_or("", |(_, key)| key);
+    let key = percent_encoding::percent_decode_str(key)
+        .decode_utf8_lossy()
+        .into_owned();
     let seen = Seen {
         method: parts.method.clone(),
         key,
