@@ -21,7 +21,7 @@ help: ## list the verbs
 test: peers verify ## everything that must pass: style, unit, format, language and end-to-end tests on real peers, and the gate
 	$(QUICKLY) CARGO=$(CARGO) ./loadtest/run-tests
 
-peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, VictoriaMetrics; Python: moto)
+peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, VictoriaMetrics; Python: moto; micromamba: SeaweedFS)
 	./loadtest/install-peers $(S3)
 
 verify: ## formatting and lints, changes nothing (in the profile of the tests, which share its build scripts)
