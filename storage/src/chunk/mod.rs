@@ -15,6 +15,7 @@ mod xor_reader;
 mod xor_column;
 mod xor_writer;
 mod xor2;
+pub mod aggregate;
 
 pub(crate) use bits::{put_uvarint, put_varint};
 pub use histogram_writer::{HISTOGRAM_CHUNK_BYTES, HISTOGRAM_CHUNK_SAMPLES_MIN, HistogramChunk};
@@ -78,8 +79,12 @@ pub fn decode(encoding: u8, data: &[u8], range: TimeRange, out: &mut SampleBuffe
     }
 }
 
-/// How many samples a chunk says to hold.
+/// The number of samples in a chunk's header. For an aggregate chunk, the number of windows.
 pub fn sample_count(encoding: u8, data: &[u8]) -> Result<u16, ChunkError> {
+    if encoding == aggregate::ENCODING_AGGREGATE {
+        let count = aggregate::find(data, aggregate::Aggregate::Count)?;
+        return count.map_or(Ok(0), |(encoding, data)| sample_count(encoding, data));
+    }
     let header = data.first_chunk::<2>().ok_or(ChunkError::Truncated)?;
     let count = u16::from_be_bytes(*header);
     match encoding {
