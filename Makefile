@@ -39,7 +39,7 @@ e2e: peers build ## only the tests that start the binary
 	$(CARGO) test --release -p loadtest -- --nocapture
 
 cluster: build ## the long forms of the ring's tests: fifty kills, long stops, under full load (about an hour)
-	$(CARGO) test --release -p loadtest --test cluster -- --include-ignored --nocapture --test-threads 1
+	$(CARGO) test --release -p loadtest --test suite cluster:: -- --include-ignored --nocapture --test-threads 1
 
 compose: ## both stacks of deploy/compose in a docker daemon, with a receiver killed under load (root; builds images where no registry is reachable)
 	./deploy/compose/try
@@ -48,13 +48,13 @@ s3s: ## install s3s-fs, a third S3 server for the tests of buckets; not part of 
 	$(CARGO) install s3s-fs --version 0.14.1 --features binary --locked --root $(S3)
 
 buckets: build ## every kind of bucket at hand, faults, and what starts and queries over large blocks cost (minutes)
-	$(CARGO) test --release -p node --test bucket -- --include-ignored --nocapture --test-threads 1
+	$(CARGO) test --release -p node --test suite bucket:: -- --include-ignored --nocapture --test-threads 1
 
 gate: ## instructions per sample in each stage of the hot paths; fails at +2 % over loadtest/gate.txt
 	./loadtest/gate
 
 speed: ## what single parts cost: chunks, commit, replay, cut, memory through a cut, many tenants, placement (measurements, not tests)
-	$(CARGO) test --release -p storage --test speed -- --ignored --nocapture --test-threads 1
+	$(CARGO) test --release -p storage --test suite speed:: -- --ignored --nocapture --test-threads 1
 	$(CARGO) test --release -p ingest --lib bench -- --ignored --nocapture --test-threads 1 --skip bench::cut --skip bench::gate
 	for shape in a_million_series a_whole_window fifty_minutes; do \
 		$(CARGO) test --release -p ingest --lib bench::cut::$$shape -- --ignored --nocapture; done
@@ -63,13 +63,13 @@ speed: ## what single parts cost: chunks, commit, replay, cut, memory through a 
 	$(CARGO) bench -p receiver
 
 differential: build ## thousands of generated queries to Narthex and to each Prometheus at hand (NARTHEX_PEERS names a folder of newer ones)
-	$(CARGO) test --release -p loadtest --test differential -- --ignored --nocapture --test-threads 1
+	$(CARGO) test --release -p loadtest --test suite differential:: -- --ignored --nocapture --test-threads 1
 
 interop: build ## Narthex with real Thanos components (NARTHEX_PEERS names a folder with thanos and prometheus-3.14; see docs/thanos.md)
-	$(CARGO) test --release -p loadtest --test interop -- --include-ignored --test-threads 2
+	$(CARGO) test --release -p loadtest --test suite interop:: -- --include-ignored --test-threads 2
 
 fuzz: ## queries mutilated by the hundred thousand; where cargo-fuzz is, also five minutes with coverage to guide it
-	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-40} $(CARGO) test --release -p promql --test anything
+	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-40} $(CARGO) test --release -p promql --test suite anything::
 	if command -v cargo-fuzz >/dev/null; then ./fuzz/run query -max_total_time=300 -max_len=400 -timeout=20; fi
 
 model: ## ten thousand random lives of an ingester against a map (an hour or less)

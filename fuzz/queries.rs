@@ -1,5 +1,5 @@
 //! What the fuzz target `query` does with bytes: take them for a query, and evaluate it. Nothing may panic, hang or take more than the
-//! budget; what was parsed prints as something that parses again. `querier/promql/tests/anything.rs` runs the same with seeds.
+//! budget; what was parsed prints as something that parses again. `querier/promql/tests/suite/anything.rs` runs the same with seeds.
 #![allow(dead_code, reason = "the tests and the fuzz target use different parts of it")]
 
 use futures::executor::block_on;

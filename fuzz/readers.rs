@@ -1,5 +1,5 @@
 //! What the fuzz targets of `storage` do with bytes: read them to the end, whatever they are. Nothing may panic or take memory that the
-//! bytes do not account for. `storage/tests/any_bytes.rs` runs the same with mutated real files.
+//! bytes do not account for. `storage/tests/suite/any_bytes.rs` runs the same with mutated real files.
 #![allow(dead_code, reason = "each fuzz target uses one of them")]
 
 use futures::executor::block_on;

@@ -5,21 +5,27 @@ mod compare;
 pub use compare::CompareArguments;
 
 use crate::{
-    api::Api,
-    ask::{Asker, costs_table},
-    clock::{now_ms, run_name},
-    fleet::{Fleet, Shape},
-    floor::serve,
-    http::{Url, parse_header},
-    late::Late,
-    ledger::{Ledger, LedgerWorkload, Run},
-    meter::Usage,
-    outcome::{Latency, Outcome},
-    population::Workload,
-    report::{Report, progress_bar, settle, write_json},
-    verify::verify,
-    wire::Protocol,
-    write::{Observer, Order, Plan, Snappy, Writing, last_scrapes_start},
+    benchmark::floor::serve,
+    driver::{
+        ledger::{Ledger, LedgerWorkload, Run},
+        outcome::{Latency, Outcome},
+        query::{Asker, costs_table},
+        report::{Report, progress_bar, settle, write_json},
+        verify::verify,
+        write::{Observer, Order, Plan, Snappy, Writing, last_scrapes_start},
+    },
+    harness::{
+        api::Api,
+        clock::{now_ms, run_name},
+        http::{Url, parse_header},
+        meter::Usage,
+    },
+    workload::{
+        fleet::{Fleet, Shape},
+        late::Late,
+        population::Workload,
+        wire::Protocol,
+    },
 };
 use anyhow::{Context, bail, ensure};
 use clap::{Parser, ValueEnum};

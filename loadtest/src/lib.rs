@@ -8,34 +8,17 @@
 // A load generator and the tests built on it live in real time with real sockets, threads and processes.
 #![expect(clippy::disallowed_methods, reason = "this crate measures real servers from outside")]
 
-pub mod clock;
-mod families;
-pub mod population;
-pub mod fleet;
-pub mod wire;
-pub mod template;
-pub mod http;
-pub mod outcome;
-pub mod late;
-pub mod meter;
-pub mod write;
-pub mod ledger;
-pub mod api;
-pub mod verify;
-pub mod probe;
-pub mod process;
-pub mod s3;
-pub mod questions;
-pub mod ask;
-pub mod mixed;
-pub mod floor;
-pub mod contestant;
-pub mod compare;
-pub mod page;
-pub mod report;
-pub mod suite;
-pub mod markdown;
+pub mod workload;
+pub mod harness;
+pub mod driver;
+pub mod benchmark;
 pub mod command;
+
+// Released module paths.
+pub use benchmark::{compare, floor, html as page, markdown, suite, target as contestant};
+pub use driver::{ledger, mixed, outcome, query as ask, report, verify, write};
+pub use harness::{api, clock, http, meter, probe, process, s3};
+pub use workload::{fleet, late, population, queries as questions, template, wire};
 
 /// Version of this crate, which is that of Narthex.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

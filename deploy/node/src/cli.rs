@@ -2,10 +2,17 @@
 
 mod arguments;
 
-use crate::{assemble, banner, env, role::Role, serve, settings, settings::Settings, tools};
+use crate::{
+    assemble, env,
+    ops::banner,
+    server,
+    settings::{self, Settings},
+    tools,
+};
 use anyhow::{Context, anyhow};
 use arguments::Arguments;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use config::role::Role;
 use model::env::Env;
 use std::{ffi::OsString, io, net::SocketAddr, panic, process::ExitCode};
 use tokio::{
@@ -186,7 +193,7 @@ async fn run_server(role: Role, settings: Settings, env: Env) -> anyhow::Result<
         &assembly.bucket_shown,
     ));
     stop_on_signal(stop.clone())?;
-    serve::serve_rpc(
+    server::serve_rpc(
         rpc_listener,
         assembly.readiness(),
         assembly.services.clone(),
@@ -194,7 +201,7 @@ async fn run_server(role: Role, settings: Settings, env: Env) -> anyhow::Result<
         &env,
         stop.clone(),
     );
-    serve::serve(listener, assembly.front.clone(), assembly.web.clone(), env, stop).await;
+    server::serve(listener, assembly.front.clone(), assembly.web.clone(), env, stop).await;
     assembly.shutdown().await;
     tracing::info!("stopped");
     Ok(ExitCode::SUCCESS)

@@ -1,30 +1,20 @@
-//! The binary `narthex`: settings, roles, assemble, tools, self-observability.
+//! The `narthex` binary: settings, listeners, operator routes, wiring and tools.
 //!
-//! Parts become a process here: only this crate knows the receiver, the ingester and the querier at once, binds sockets,
-//! reads settings and touches the real clock, disk and network (see [`env`]).
+//! Only this crate parses the command line, binds sockets and provides the real clock, disk and network ([`env`]).
+//! A module imports only from those above it.
 
-pub mod config;
-pub mod role;
-pub mod settings;
 pub mod env;
-pub mod watch;
-pub mod objstore;
-pub mod discover;
-pub mod metrics;
-pub mod tls;
-pub mod between;
-pub mod web;
-mod request_line;
-pub mod serve;
-mod calls;
-pub mod status;
-pub mod banner;
-pub mod ring;
-pub mod members;
-pub mod limits;
-mod memory;
-pub mod tenancy;
-pub mod admin;
+pub mod settings;
+pub mod server;
+pub mod ops;
 pub mod assemble;
 pub mod tools;
 pub mod cli;
+
+// Released module paths.
+pub use config::{reload as watch, role};
+pub use membership::{limits, readers as members};
+pub use ops::{admin, banner, metrics, status};
+pub use server as serve;
+pub use server::{auth as web, grpc_tls as between, tenancy, tls};
+pub use settings::{bucket as objstore, endpoints as discover, ring};

@@ -6,6 +6,11 @@ mod store;
 mod tenancy;
 mod values;
 mod unused;
+pub(crate) mod memory;
+pub(crate) mod relabel;
+pub mod bucket;
+pub mod endpoints;
+pub mod ring;
 
 pub(crate) use file::merge;
 pub use file::{is_role, with_config_file};

@@ -2,17 +2,23 @@
 
 use super::{LoadArguments, parse_duration};
 use crate::{
-    clock::{now_ms, today},
-    compare::{Extent, Row, contest, questions_table, table},
-    contestant::{Binaries, Contestant},
-    http::Url,
-    markdown::{benchmarks, contents},
-    mixed::with_room,
-    page::{page, suite_page},
-    report::{progress_bar, write_json},
-    suite,
-    wire::Protocol,
-    write::{Plan, one_window_start},
+    benchmark::{
+        compare::{Extent, Row, contest, questions_table, table},
+        html::{page, suite_page},
+        markdown::{benchmarks, contents},
+        suite,
+        target::{Binaries, Contestant},
+    },
+    driver::{
+        mixed::with_room,
+        report::{progress_bar, write_json},
+        write::{Plan, one_window_start},
+    },
+    harness::{
+        clock::{now_ms, today},
+        http::Url,
+    },
+    workload::wire::Protocol,
 };
 use anyhow::{Context, bail, ensure};
 use clap::ValueEnum;

@@ -16,6 +16,7 @@ pub mod histogram;
 pub mod sample;
 pub mod metadata;
 pub mod matcher;
+pub mod glob;
 pub mod external;
 pub mod verdict;
 pub mod push;

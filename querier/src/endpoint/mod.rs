@@ -8,6 +8,7 @@ mod health;
 mod scope;
 mod remote;
 mod set;
+pub mod discovery;
 
 pub use health::EndpointStatus;
 pub use remote::Endpoint;

@@ -6,7 +6,6 @@
 
 mod build;
 pub mod file;
-pub mod glob;
 mod go_random;
 mod json;
 mod ketama;
@@ -18,8 +17,8 @@ use super::{
     spread::Zones,
 };
 use file::{Endpoint, FileError};
-use glob::Glob;
 use ketama::Ketama;
+use model::glob::Glob;
 use parking_lot::Mutex;
 use shard::Sharding;
 use std::{

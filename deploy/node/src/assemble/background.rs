@@ -1,7 +1,7 @@
 //! Work that goes on in the background of a process: the bucket is searched, and readiness is found out.
 
-use crate::ring::Membership;
 use ingest::Ingester;
+use membership::Membership;
 use model::env::Env;
 use std::{sync::Arc, time::Duration};
 use storage::gateway::Gateway;

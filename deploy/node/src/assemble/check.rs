@@ -2,18 +2,18 @@
 
 use super::{labels, translate};
 use crate::{
-    banner, between,
-    config::Node,
-    discover,
-    limits::LimitBook,
-    objstore, ring,
-    role::Role,
-    settings::Settings,
-    tenancy,
-    watch::{self, SettingsFiles},
+    ops::banner,
+    server::{grpc_tls, tenancy},
+    settings::{Settings, bucket, endpoints},
 };
 use anyhow::Context;
 use axum::Router;
+use config::{
+    Node,
+    reload::{self, SettingsFiles},
+    role::Role,
+};
+use membership::{limits::LimitBook, member};
 use model::env::Env;
 use prometheus_client::registry::Registry;
 use std::{io, sync::Arc};
@@ -30,14 +30,14 @@ pub(crate) fn check(role: Role, settings: &Settings, env: &Env) -> anyhow::Resul
     if let Some(path) = &tenants.limits_file {
         Arc::<LimitBook>::default().follow_file(path.clone(), &files)?;
     }
-    between::open(role, settings, &files)?;
+    grpc_tls::open(role, settings, &files)?;
     let _ = tenancy::guard(Router::new(), tenants, &tenancy::open_web(tenants, &files)?, env)?;
-    discover::endpoint_settings(settings, &*env.fs)?;
+    endpoints::endpoint_settings(settings, &*env.fs)?;
     if role.queries() {
-        discover::check(settings, &*env.fs)?;
+        querier::endpoint::discovery::check(&settings.into(), &*env.fs)?;
     }
     if role.ingests() {
-        ring::check(settings, env)?;
+        member::check(&settings.into(), settings.grpc_address, env)?;
         tenancy::follow_shaping(tenants, &files, drop)?;
     }
     if role.reads_bucket(settings.objstore_config.is_some() || settings.objstore_config_file.is_some()) {
@@ -55,10 +55,10 @@ pub(crate) fn check(role: Role, settings: &Settings, env: &Env) -> anyhow::Resul
 fn check_bucket(role: Role, settings: &Settings, env: &Env) -> anyhow::Result<()> {
     let text = match (&settings.objstore_config, &settings.objstore_config_file) {
         (Some(text), _) => text.clone(),
-        (None, Some(path)) => watch::read(env, path).context("--objstore.config-file")?,
+        (None, Some(path)) => reload::read(env, path).context("--objstore.config-file")?,
         (None, None) => return Ok(()),
     };
-    let Err(error) = objstore::open_document(&text, env) else {
+    let Err(error) = bucket::open_document(&text, env) else {
         return Ok(());
     };
     // A receiver creates a missing bucket directory.

@@ -1,12 +1,8 @@
 //! The settings of the process in the words of each part.
 
-use crate::{
-    limits::LimitBook,
-    memory::Shares,
-    objstore,
-    settings::{QUERY_SAMPLES_MAX_DEFAULT, Settings},
-};
+use crate::settings::{QUERY_SAMPLES_MAX_DEFAULT, Settings, bucket, memory::Shares};
 use ingest::{IngestSettings, OutOfOrderWindows, SeriesLimits, SyncPolicy};
+use membership::limits::LimitBook;
 use model::{env::Env, external::COPY_LABEL};
 use querier::{Dedup, QuerierSettings, SAMPLE_BYTES};
 use receiver::ReceiverSettings;
@@ -23,7 +19,7 @@ pub(super) fn gateway(settings: &Settings, env: &Env) -> anyhow::Result<GatewayS
         min_time: store.store_min_time,
         max_time: store.store_max_time,
         writes_manifest: store.store_manifest,
-        selector: objstore::selector(store, env)?,
+        selector: bucket::selector(store, env)?,
         consistency_delay: store.store_consistency_delay,
         deletion_marks_delay: store.store_ignore_deletion_marks_delay,
         cache_memory_bytes: store.store_cache_memory_bytes,

@@ -1,7 +1,6 @@
 //! Argument handling common to all subcommands: the settings file, and keeping secrets out of help and usage errors.
 
 use crate::{
-    config,
     settings::{self, Settings},
     tools::import,
 };

@@ -1,12 +1,9 @@
 //! The settings file: its keys become flags that precede those of the command line, so one parser checks both.
 
 use super::Settings;
-use crate::{
-    config::{self, Error, Node},
-    role::Role,
-};
 use anyhow::Context;
 use clap::{Arg, ArgAction, Args as _, Command};
+use config::{self, Error, Node, role::Role};
 use std::{
     collections::BTreeMap,
     ffi::{OsStr, OsString},

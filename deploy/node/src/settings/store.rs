@@ -1,8 +1,8 @@
 //! What can be set about the store gateway.
 
 use super::values::{duration, time_bound};
-use crate::config::parse_bytes;
 use clap::Args;
+use config::parse_bytes;
 use std::{path::PathBuf, time::Duration};
 use storage::gateway::TimeBound;
 

@@ -1,8 +1,8 @@
 //! Finds settings that are given but have no effect. They are warnings, so that all roles can share one file.
 
 use super::Settings;
-use crate::{config, role::Role};
 use clap::Command;
+use config::{self, role::Role};
 
 impl Settings {
     /// Why the flag `name` has no effect on a server with these settings; `None` if it has one.

@@ -1,7 +1,7 @@
 //! How values of settings are written.
 
-use crate::config::parse_bytes;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use config::parse_bytes;
 use std::{
     net::{Ipv4Addr, SocketAddr, ToSocketAddrs as _},
     time::Duration,

@@ -1,9 +1,10 @@
 //! `narthex tools bucket ls|inspect|verify|mark` and `narthex tools block inspect|verify`: what lies in a bucket, whether it is whole,
 //! and what is to become of it.
 
-use crate::{banner::say, config::Secret, env, objstore, watch};
+use crate::{env, ops::banner::say, settings::bucket};
 use anyhow::Context;
 use clap::{Args, Subcommand, ValueEnum};
+use config::{Secret, reload};
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
     env::{Env, Fs},
@@ -267,10 +268,10 @@ impl BlockTool {
 fn open_bucket(options: &Options, env: &Env) -> anyhow::Result<Arc<dyn ObjectStore>> {
     let text = match (&options.config, &options.config_file) {
         (Some(text), _) => text.expose().to_owned(),
-        (None, Some(path)) => watch::read(env, path)?,
-        (None, None) => return Ok(objstore::open_own(&options.data_dir, env)?.store),
+        (None, Some(path)) => reload::read(env, path)?,
+        (None, None) => return Ok(bucket::open_own(&options.data_dir, env)?.store),
     };
-    Ok(objstore::open_document(&text, env)?.store)
+    Ok(bucket::open_document(&text, env)?.store)
 }
 
 async fn find(options: &Options, env: &Env) -> anyhow::Result<(Arc<dyn ObjectStore>, Vec<Found>)> {

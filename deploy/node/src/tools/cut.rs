@@ -1,7 +1,7 @@
 //! `narthex tools cut`: asks a running process to cut and ship its head now.
 
 use super::server::{Credentials, server, shown};
-use crate::banner::say;
+use crate::ops::banner::say;
 use anyhow::{Context, bail};
 use clap::Args;
 use std::{process::ExitCode, time::Duration};

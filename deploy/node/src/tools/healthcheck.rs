@@ -1,7 +1,7 @@
 //! `narthex healthcheck`: for container images that hold no shell and no curl.
 
 use super::server::Credentials;
-use crate::{banner::say, settings::listening};
+use crate::{ops::banner::say, settings::listening};
 use anyhow::Context;
 use clap::Args;
 use std::{

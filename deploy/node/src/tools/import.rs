@@ -1,6 +1,10 @@
 //! `narthex tools import`: what a Prometheus has in its data folder goes into the bucket, the last hours included.
 
-use crate::{banner::say, env, objstore, settings::Settings};
+use crate::{
+    env,
+    ops::banner::say,
+    settings::{Settings, bucket},
+};
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use model::{env::Fs, label::Labels, select::Chunk, tenant::Tenant, time::Timestamp};
@@ -80,7 +84,7 @@ impl Import {
             }
         }
         let _lock = keep_stopped(&*env.fs, &self.prometheus_data)?;
-        let bucket = objstore::open(&self.settings, &env)?;
+        let bucket = bucket::open(&self.settings, &env)?;
         let folder = self.settings.data_dir.join(WORK_DIR);
         // What an import left that did not end: blocks get the same ids again, so nothing comes twice.
         if env.fs.list(&folder).is_ok() {

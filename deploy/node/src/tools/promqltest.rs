@@ -1,6 +1,6 @@
 //! `narthex tools promqltest`: PromQL test scripts against the engine of this binary.
 
-use crate::banner::say;
+use crate::ops::banner::say;
 use anyhow::Context;
 use clap::Args;
 use std::{

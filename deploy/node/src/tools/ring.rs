@@ -1,7 +1,7 @@
 //! `narthex tools ring`: shows and changes the ring of a running process over its HTTP API.
 
 use super::server::{Credentials, server, shown};
-use crate::banner::say;
+use crate::ops::banner::say;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use cluster::group::Group;
@@ -89,7 +89,7 @@ impl Ring {
                 if *json {
                     say(serde_json::to_string_pretty(&shown)?);
                 } else {
-                    say(crate::ring::http::text(&shown).trim_end());
+                    say(membership::member::http::text(&shown).trim_end());
                 }
                 return Ok(ExitCode::SUCCESS);
             }
@@ -103,7 +103,7 @@ impl Ring {
         };
         let url = format!("{base}/{change}");
         let shown = answer(client.post(&url).json(&wish), &url).await?;
-        print!("{}", crate::ring::http::text(&shown["data"]));
+        print!("{}", membership::member::http::text(&shown["data"]));
         Ok(ExitCode::SUCCESS)
     }
 }

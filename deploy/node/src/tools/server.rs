@@ -1,8 +1,8 @@
 //! The process that a tool talks to: its address as people write it, and a client for it.
 
-use crate::config::Secret;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
+use config::Secret;
 use reqwest::{
     Certificate, Client, ClientBuilder, Identity, Url,
     header::{AUTHORIZATION, HeaderValue},

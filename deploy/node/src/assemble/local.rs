@@ -1,0 +1,104 @@
+//! Wiring of the process's own data: the bucket, the store gateway and the ingester.
+
+use super::{Build, labels, translate};
+use crate::settings::bucket;
+use anyhow::{Context, anyhow};
+use ingest::{Ingester, Labelled};
+use membership::limits::SeriesMetrics;
+use model::{env::Env, label::Labels};
+use querier::Source;
+use std::{path::Path, sync::Arc};
+use storage::{bucket::MeteredBucket, gateway::Gateway};
+
+/// What a process reads from by itself.
+pub(super) struct Local {
+    pub(super) ingester: Option<Arc<Ingester>>,
+    pub(super) gateway: Option<Arc<Gateway>>,
+    pub(super) bucket_shown: String,
+    /// External labels of the head.
+    pub(super) external: Labels,
+}
+
+impl Local {
+    /// The head is one of the copies that the members of a ring hold.
+    pub(super) fn sources(&self) -> Vec<Source> {
+        let mut sources = Vec::new();
+        if let Some(ingester) = &self.ingester {
+            sources.push(Source::replica("head", Arc::new(Labelled(ingester.clone()))));
+        }
+        if let Some(gateway) = &self.gateway {
+            sources.push(Source::sole("bucket", gateway.clone()));
+        }
+        sources
+    }
+}
+
+impl Build<'_> {
+    /// Opens what the role keeps or reads by itself.
+    pub(super) fn open_local(&mut self) -> anyhow::Result<Local> {
+        let (settings, env, registry) = (self.settings, &self.env, &mut self.registry);
+        let mut local = Local {
+            ingester: None,
+            gateway: None,
+            bucket_shown: String::new(),
+            external: labels::visible(settings)?,
+        };
+        let configured = settings.objstore_config.is_some() || settings.objstore_config_file.is_some();
+        if !self.role.reads_bucket(configured) {
+            return Ok(local);
+        }
+        let bucket = match self.role.ingests() {
+            true => bucket::open(settings, env)?,
+            false => bucket::open_to_read(settings, env)?,
+        };
+        let store = MeteredBucket::wrap(bucket.store, env.clock.clone(), registry);
+        let gateway_settings = translate::gateway(settings, env)?;
+        // Else every block would be set aside, and answers be empty.
+        try_folder(env, &gateway_settings.cache_dir)?;
+        let gateway = Gateway::new(env.clone(), store.clone(), gateway_settings, registry);
+        local.gateway = Some(Arc::new(gateway.with_ha_labels(settings.query_replica_labels.clone())));
+        local.bucket_shown = bucket.shown;
+        if self.role.ingests() {
+            let (ingest, labels) = (
+                translate::ingest(settings, &self.book),
+                membership::member::tenant_labels(&settings.into(), env),
+            );
+            let ingester = Ingester::open_with_labels(env.clone(), ingest, labels, store, registry)?;
+            registry.register_collector(Box::new(SeriesMetrics {
+                book: self.book.clone(),
+                ingester: ingester.clone(),
+            }));
+            local.ingester = Some(ingester);
+        }
+        Ok(local)
+    }
+}
+
+/// Adds what to do about a folder that belongs to another user, the usual first failure of containers with folders of their host.
+pub(super) fn whose_folder(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
+    // Not every layer passes on the error of the system itself, but all pass on its words.
+    let text = format!("{error:#}");
+    match crate::env::user().filter(|_| text.contains("Permission denied")) {
+        Some(user) => anyhow!(
+            "{text}; this process runs as user {user}: `chown -R {user} {dir}` gives it its data folder, --data.dir names another",
+            dir = data_dir.display()
+        ),
+        None => error,
+    }
+}
+
+/// Fails where files cannot be made in a folder, which is made first.
+fn try_folder(env: &Env, folder: &Path) -> anyhow::Result<()> {
+    let file = folder.join("writable");
+    let tried = env.fs.create_dir(folder).and_then(|()| {
+        // What a process that ended meanwhile has left.
+        let _ = env.fs.remove_file(&file);
+        env.fs.create(&file)?;
+        env.fs.remove_file(&file)
+    });
+    match tried {
+        // A full disk passes; who is up meanwhile says what is there.
+        Err(error) if error.kind() == std::io::ErrorKind::StorageFull => Ok(()),
+        tried => tried.with_context(|| format!("write in {}", folder.display())),
+    }
+}

@@ -1,0 +1,151 @@
+//! Wiring of the read path: the fan-out, its sources and the querier.
+
+use super::{Build, background, labels, local::Local, query_runtime, translate};
+use crate::{
+    ops::status::Status,
+    settings::{
+        Settings,
+        endpoints::{self, Discovery, SystemDns},
+    },
+};
+use axum::{Router, middleware};
+use cluster::{follow::Follower, peers::MESSAGE_BYTES_MAX};
+use config::role::Role;
+use ingest::Labelled;
+use membership::{
+    Membership,
+    deletion::Everywhere,
+    readers::{self, Ring},
+};
+use model::admin::Administer;
+use proto::grpc::unary::Asker;
+use querier::{EndpointSet, EndpointSettings, Fanout, Policy, Querier};
+use receiver::replicate::transport::GrpcPeers;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// What a process reads from.
+pub(super) struct Reading {
+    pub(super) policy: Policy,
+    pub(super) fanout: Arc<Fanout>,
+    /// Processes that the settings name.
+    pub(super) endpoints: Arc<EndpointSet>,
+    /// The members of a ring.
+    pub(super) members: Arc<EndpointSet>,
+}
+
+impl Build<'_> {
+    pub(super) fn open_reading(&mut self, local: &Local) -> anyhow::Result<Reading> {
+        let policy = match self.settings.query_partial_response {
+            true => Policy::Partial,
+            false => Policy::Strict,
+        };
+        let fanout = Fanout::new(Vec::new())
+            .with_policy(policy)
+            .with_patience(self.env.clock.clone())
+            .with_metrics(&mut self.registry);
+        fanout.set_sources(local.sources(), 0);
+        let fanout = Arc::new(fanout);
+        let endpoint_settings = endpoints::endpoint_settings(self.settings, &*self.env.fs)?;
+        let member_settings = EndpointSettings {
+            between_nodes: Some(self.security.clone()),
+            ..endpoint_settings.clone()
+        };
+        let set = |settings, group, replicated| {
+            let set = EndpointSet::new(self.env.clone(), settings, group, replicated, fanout.clone());
+            Arc::new(set)
+        };
+        Ok(Reading {
+            policy,
+            endpoints: set(endpoint_settings, "endpoints", false),
+            members: set(member_settings, "ring", true),
+            fanout,
+        })
+    }
+
+    /// Begins to look for everything that is not here; what the process is not ready without turns true.
+    pub(super) fn follow_others(
+        &self,
+        local: &Local,
+        reading: &Reading,
+        membership: Option<&Arc<Membership>>,
+    ) -> anyhow::Result<Vec<watch::Receiver<bool>>> {
+        let (settings, env, interval) = (self.settings, &self.env, self.settings.endpoint_interval);
+        let mut needed = Vec::new();
+        if self.role.queries() && !(settings.endpoints.is_empty() && settings.endpoint_files.is_empty()) {
+            let discovery = Discovery::new(settings, env.fs.clone(), Arc::new(SystemDns::new()?))?;
+            let endpoints = reading.endpoints.clone();
+            needed.push(endpoints::follow(
+                discovery,
+                endpoints,
+                interval,
+                env,
+                self.stop.clone(),
+            ));
+        }
+        if let Some(gateway) = local.gateway.clone() {
+            let synced = background::follow_bucket(gateway, settings.store_sync_interval, env, self.stop.clone());
+            needed.extend((self.role == Role::Store).then_some(synced));
+        }
+        let is_named = |settings: &Settings| {
+            !(settings.endpoints.is_empty() && settings.endpoint_files.is_empty() && settings.cluster_join.is_empty())
+        };
+        if self.role == Role::Query && local.gateway.is_none() && !is_named(settings) {
+            tracing::warn!(
+                "nothing to read from is named, so answers will be empty: give --endpoint HOST:PORT, or --cluster.join for a ring"
+            );
+        }
+        if let Some(ingester) = &local.ingester {
+            let own = (ingester.clone(), local.external.clone());
+            labels::watch_members(own, reading.members.clone(), settings, env, self.stop.clone());
+        }
+        if let Some(ring) = self.ring(membership) {
+            let (set, fanout) = (reading.members.clone(), reading.fanout.clone());
+            let asked = readers::follow(ring, set, fanout, interval, env, self.stop.clone());
+            needed.extend((self.role == Role::Query).then_some(asked));
+        }
+        Ok(needed)
+    }
+
+    /// The ring whose members are read.
+    fn ring(&self, membership: Option<&Arc<Membership>>) -> Option<Ring> {
+        if let Some(membership) = membership {
+            return Some(Ring::Own(membership.clone()));
+        }
+        let seeds = self.settings.cluster_join.clone();
+        let reads = self.role == Role::Query && !seeds.is_empty();
+        reads.then(|| {
+            let (peers, clock) = (Arc::new(GrpcPeers::new(self.security.clone())), self.env.clock.clone());
+            Ring::Other(Follower::start(seeds, peers, clock, &*self.env.spawn))
+        })
+    }
+
+    /// What changes data here and at the other members, if the operator has switched it on.
+    fn administer(&self, local: &Local, membership: Option<&Arc<Membership>>) -> Option<Arc<dyn Administer>> {
+        let ingester = local.ingester.clone().filter(|_| self.settings.web_enable_admin_api)?;
+        let own = local.gateway.as_ref()?.report_undeleted(Arc::new(Labelled(ingester)));
+        let Some(membership) = membership else { return Some(own) };
+        let ring = Ring::Own(membership.clone());
+        Some(Arc::new(Everywhere {
+            own,
+            others: Arc::new(move || ring.others()),
+            asker: Arc::new(Asker::new(MESSAGE_BYTES_MAX, self.security.clone())),
+            env: self.env.clone(),
+        }))
+    }
+
+    /// What answers PromQL.
+    pub(super) fn querier(&mut self, local: &Local, reading: &Reading, membership: Option<&Arc<Membership>>) -> Router {
+        let status = Arc::new(Status::new(
+            self.settings,
+            &self.env,
+            self.metrics.clone(),
+            local.ingester.clone(),
+            self.administer(local, membership),
+        ));
+        let settings = translate::querier(self.settings, &self.env);
+        let (env, fanout) = (self.env.clone(), reading.fanout.clone());
+        let routes = querier::http::routes(Querier::new(env.clone(), settings, fanout, status, &mut self.registry));
+        routes.layer(middleware::from_fn_with_state(env, query_runtime::answer))
+    }
+}

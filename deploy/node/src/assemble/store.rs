@@ -1,0 +1,115 @@
+//! Wiring of the gRPC services: StoreAPI and, on receivers, the write services.
+
+use super::{Build, background::IsReady, labels, local::Local, query::Reading, query_runtime};
+use anyhow::Context;
+use axum::middleware;
+use config::role::Role;
+use membership::{Membership, readers};
+use model::{env::Env, external::TENANT_LABEL, label::Labels, select::SelectTenants, time::TimeRange};
+use proto::{
+    grpc::{Routes, thanos_write::WriteableStore},
+    thanos::{Description, StoreService},
+};
+use querier::{EndpointSet, Fanout};
+use std::{collections::BTreeSet, sync::Arc};
+
+/// The span that holds nothing.
+const NOTHING: TimeRange = TimeRange::new(i64::MAX, i64::MIN);
+
+impl Build<'_> {
+    /// What is answered to other queriers.
+    pub(super) fn store_service(
+        &self,
+        local: &Local,
+        reading: &Reading,
+        membership: Option<&Arc<Membership>>,
+        is_ready: IsReady,
+    ) -> StoreService {
+        // Endpoints are not passed on by a process that has data of its own: two that name each other would ask in circles.
+        let shared: Arc<dyn SelectTenants> = match self.role {
+            Role::Query => reading.fanout.clone(),
+            Role::All | Role::Receive | Role::Store => {
+                let own = Fanout::new(Vec::new()).with_policy(reading.policy);
+                own.set_sources(local.sources(), 0);
+                readers::served(own, membership)
+            }
+        };
+        let passed_on = match self.role {
+            Role::Query => vec![reading.endpoints.clone(), reading.members.clone()],
+            Role::All | Role::Receive | Role::Store => Vec::new(),
+        };
+        let describe = describe(self.role, local, passed_on, is_ready);
+        let view = labels::ThanosView {
+            inner: shared.clone(),
+            show_tenant: self.settings.store.store_show_tenant_label,
+            members: reading.members.clone(),
+        };
+        StoreService::new(shared, describe, querier::endpoint::selectors_of)
+            .with_thanos_view(Arc::new(view))
+            .with_default_tenant(self.default_tenant.clone())
+            .with_concurrency(self.settings.store.store_concurrency)
+            .with_chunk_encoder(storage::chunk::encode_samples)
+    }
+}
+
+/// Everything that is answered over gRPC.
+pub(super) fn services_of(
+    service: StoreService,
+    taking: Option<(&Membership, WriteableStore)>,
+    env: Env,
+) -> anyhow::Result<Routes> {
+    let store = proto::thanos::routes(service).layer(middleware::from_fn_with_state(env, query_runtime::stream));
+    let takes_writes = taking.is_some();
+    let services = match taking {
+        Some((membership, thanos)) => {
+            let services = membership.services().add_service(thanos);
+            Routes::from(services.into_axum_router().merge(store))
+        }
+        None => Routes::from(store),
+    };
+    proto::thanos::add_reflection(services, takes_writes).context("describe the gRPC services")
+}
+
+/// What the process says of itself to queriers, and of the processes that it passes on; nothing until it is ready. That is looked up each
+/// time: the others ask this one as soon as they know it for a member.
+fn describe(
+    role: Role,
+    local: &Local,
+    passed_on: Vec<Arc<EndpointSet>>,
+    is_ready: IsReady,
+) -> impl Fn() -> Option<Description> + Send + Sync + 'static {
+    let gateway = local.gateway.clone();
+    let head = local.ingester.is_some().then(|| local.external.clone());
+    move || {
+        if !is_ready() {
+            return None;
+        }
+        let mut sets = BTreeSet::new();
+        // What is in the head cannot be told without looking at every series.
+        let mut range = head.as_ref().map_or(NOTHING, |_| TimeRange::ALL);
+        if let Some((labels, blocks)) = gateway.as_ref().map(|gateway| gateway.holds()) {
+            sets.extend(labels);
+            range = TimeRange::new(range.min.min(blocks.min), range.max.max(blocks.max));
+        }
+        let mut anything = gateway.as_ref().is_some_and(|gateway| gateway.may_hold_more());
+        if anything {
+            range = TimeRange::ALL;
+        }
+        for (labels, held) in passed_on.iter().map(|endpoints| endpoints.holds()) {
+            range = TimeRange::new(range.min.min(held.min), range.max.max(held.max));
+            anything |= labels.is_empty() && held != NOTHING;
+            sets.extend(labels.iter().map(|set| set.without(|name| name == TENANT_LABEL)));
+        }
+        // An empty set matches every query.
+        if anything {
+            sets = BTreeSet::from([Labels::empty()]);
+        }
+        // The head comes first: ring members compare its labels with their own.
+        sets.retain(|set| Some(set) != head.as_ref());
+        Some(Description {
+            component: role.component(),
+            label_sets: head.iter().cloned().chain(sets).collect(),
+            range,
+        })
+    }
+}

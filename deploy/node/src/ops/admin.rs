@@ -1,0 +1,174 @@
+//! The routes `/`, `/-/healthy`, `/-/ready` and `/metrics`, and administrative operations.
+
+use crate::{
+    ops::{
+        banner,
+        metrics::{Shown, classic},
+    },
+    server::auth::Web,
+};
+use axum::{
+    Json, Router,
+    extract::State,
+    http::{HeaderMap, StatusCode, Uri, header},
+    response::{IntoResponse, Response},
+    routing::{get, post},
+};
+use config::role::Role;
+use ingest::Ingester;
+use membership::Membership;
+use serde_json::json;
+use std::{net::SocketAddr, sync::Arc};
+use storage::gateway::Gateway;
+use tokio::sync::watch;
+
+/// What the routes need.
+pub struct Admin {
+    /// What the process is for.
+    pub role: Role,
+    /// Whether everything is served.
+    pub ready: watch::Receiver<bool>,
+    /// Whose progress and cut this is, in a process that takes samples.
+    pub ingester: Option<Arc<Ingester>>,
+    /// Told to look again after a cut, in a process that reads the bucket.
+    pub gateway: Option<Arc<Gateway>>,
+    /// What `/metrics` shows.
+    pub metrics: Shown,
+    /// Without a ring there is nowhere to write; none in a process that takes no samples.
+    pub membership: Option<Arc<Membership>>,
+    /// For the hints on the first page.
+    pub address: SocketAddr,
+    /// The same.
+    pub web: Arc<Web>,
+    /// Whether operations that change data are served.
+    pub admin_api: bool,
+}
+
+/// The routes.
+pub fn routes(admin: Arc<Admin>) -> Router {
+    Router::new()
+        .route("/", get(first_page).fallback(nothing_here))
+        .route("/-/healthy", get(|| async { "Narthex is healthy.\n" }))
+        .route("/-/ready", get(ready))
+        .route("/metrics", get(metrics))
+        .route("/api/v1/admin/cut", post(cut).put(cut))
+        .fallback(nothing_here)
+        .with_state(admin)
+}
+
+async fn first_page(State(admin): State<Arc<Admin>>) -> String {
+    let version = env!("CARGO_PKG_VERSION");
+    let ask = "Ask: the Prometheus HTTP API is at /api/v1/query and its siblings; in Grafana add a data source of type Prometheus with this \
+               address.";
+    match admin.role {
+        Role::All | Role::Receive => format!(
+            "Narthex {version} takes Prometheus remote write and answers PromQL.\n\nSend samples, in prometheus.yml:\n\n{}\n\
+             {ask}\nSee: /metrics, /-/ready, /ring, /api/v1/status/tsdb\n",
+            banner::remote_write_block(admin.address, &admin.web),
+        ),
+        Role::Query => format!(
+            "Narthex {version} answers PromQL over other processes. Samples go to a receiver.\n\n{ask}\nSee: /metrics, /-/ready\n"
+        ),
+        Role::Store => format!(
+            "Narthex {version} serves the blocks of a bucket to queriers, over gRPC: give them --endpoint with that address.\n\n\
+             See: /metrics, /-/ready\n"
+        ),
+    }
+}
+
+/// Most who come here have mistyped a path, or send something that is not taken.
+async fn nothing_here(State(admin): State<Arc<Admin>>) -> (StatusCode, &'static str) {
+    let text = match admin.role {
+        Role::All | Role::Receive => {
+            "There is nothing at this path. Remote write goes to /api/v1/write, queries go to /api/v1/query; / helps with the first steps, \
+             /api/v1/openapi.yaml lists everything.\n"
+        }
+        Role::Query => {
+            "There is nothing at this path. Queries go to /api/v1/query, remote write to a receiver; /api/v1/openapi.yaml lists everything.\n"
+        }
+        Role::Store => {
+            "There is nothing at this path. Queries and remote write go to other processes; / says how they get here.\n"
+        }
+    };
+    (StatusCode::NOT_FOUND, text)
+}
+
+/// 200 once everything is served, before that 503 with the progress of the start; 503 again for who has lost its place in the ring.
+async fn ready(State(admin): State<Arc<Admin>>) -> Response {
+    let hindrance = admin.membership.as_ref().and_then(|membership| membership.hindrance());
+    if *admin.ready.borrow() && hindrance.is_none() {
+        return "Narthex is ready.\n".into_response();
+    }
+    let text = match (&admin.ingester, hindrance) {
+        (Some(ingester), Some(hindrance)) if ingester.is_ready() => format!("Narthex is not ready: {hindrance}.\n"),
+        (Some(ingester), _) => {
+            let progress = ingester.progress();
+            format!(
+                "Narthex is starting: {} of {} bytes of the write-ahead log are replayed.\n",
+                progress.bytes_done, progress.bytes_total
+            )
+        }
+        (None, _) => "Narthex is starting: it looks through the bucket or asks its endpoints.\n".to_owned(),
+    };
+    (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], text).into_response()
+}
+
+async fn metrics(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> Response {
+    let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
+    let is_open = accept.is_some_and(|accept| accept.contains("application/openmetrics-text"));
+    match admin.metrics.text() {
+        Ok(text) if is_open => {
+            let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+            ([(header::CONTENT_TYPE, kind)], text).into_response()
+        }
+        Ok(text) => {
+            let kind = "text/plain; version=0.0.4; charset=utf-8";
+            ([(header::CONTENT_TYPE, kind)], classic(&text)).into_response()
+        }
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("encode metrics: {error}\n")).into_response(),
+    }
+}
+
+/// Cuts everything in memory into blocks, ships them, and lists them.
+async fn cut(State(admin): State<Arc<Admin>>, uri: Uri) -> Response {
+    if !admin.admin_api {
+        let text = format!("{} is off; start with --web.enable-admin-api to serve it", uri.path());
+        return error(StatusCode::FORBIDDEN, "unavailable", &text);
+    }
+    let Some(ingester) = &admin.ingester else {
+        let text = "this process takes no samples and has nothing to cut";
+        return error(StatusCode::NOT_FOUND, "not_found", text);
+    };
+    let blocks = match ingester.cut_now().await {
+        Ok(blocks) => blocks,
+        Err(failure) => return error(StatusCode::SERVICE_UNAVAILABLE, "unavailable", &failure.to_string()),
+    };
+    if let Some(gateway) = &admin.gateway
+        && let Err(failure) = gateway.sync().await
+    {
+        tracing::warn!(error = %failure, "the bucket could not be listed after a cut; the next look will find the blocks");
+    }
+    let blocks: Vec<_> = blocks
+        .iter()
+        .map(|block| {
+            json!({
+                "ulid": block.ulid.to_string(),
+                "tenant": block.tenant.as_str(),
+                "minTime": block.min_time,
+                "maxTime": block.max_time,
+                "series": block.series,
+                "samples": block.samples,
+            })
+        })
+        .collect();
+    Json(json!({"status": "success", "data": {"blocks": blocks}})).into_response()
+}
+
+/// The error envelope of the Prometheus API.
+fn error(status: StatusCode, kind: &str, text: &str) -> Response {
+    (
+        status,
+        Json(json!({"status": "error", "errorType": kind, "error": text})),
+    )
+        .into_response()
+}

@@ -1,0 +1,141 @@
+//! The start-up banner and the logging set-up.
+
+use crate::{server::auth::Web, settings::Settings};
+use anyhow::{Context, bail};
+use config::role::Role;
+use std::{
+    fmt::Display,
+    io::{IsTerminal, Write as _},
+    net::SocketAddr,
+};
+use tracing_subscriber::{EnvFilter, filter::LevelFilter};
+
+/// Libraries that tell what only their authors read; of openraft that is every failed call to a member that is away, several times a second.
+/// What matters of it is told by the cluster itself. The clients of object stores tell each attempt of a request that they repeat. A directive of the settings for one of them wins.
+const QUIET: &str = "openraft=off,sled=warn,object_store=warn";
+
+/// Prints a line for people. Who reads may have read enough (`| head`) or have no room for more: that is no reason to end, as `println!`
+/// would.
+pub fn say(line: impl Display) {
+    let _ = writeln!(std::io::stdout(), "{line}");
+}
+
+/// What `--log.level` lets through. A word that is no level would be taken for a module, so that `warning` silenced everything.
+pub(crate) fn filter(text: &str) -> anyhow::Result<EnvFilter> {
+    let is_word = |part: &&str| part.chars().all(|c| c.is_ascii_alphabetic());
+    for word in text.split(',').map(str::trim).filter(is_word) {
+        if word.parse::<LevelFilter>().is_err() {
+            bail!("{word:?} is no log level (--log.level): error, warn, info, debug, trace, or off");
+        }
+    }
+    // The audit log stays on at the levels warn and error.
+    let audit = if text.trim() == "off" { "off" } else { "info" };
+    EnvFilter::try_new(format!("{QUIET},audit={audit},{text}"))
+        .with_context(|| format!("{text:?} is no log filter (--log.level)"))
+}
+
+/// Sends log lines to standard error, as the settings say.
+pub fn start_logging(settings: &Settings) -> anyhow::Result<()> {
+    let filter = filter(&settings.log_level)?;
+    let lines = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        // A line that cannot be written is lost. To say so on the same closed pipe or full disk would be a panic in whatever logs.
+        .log_internal_errors(false)
+        .with_ansi(std::io::stderr().is_terminal());
+    if settings.log_format == "json" {
+        lines.json().init()
+    } else {
+        lines.with_target(false).init()
+    }
+    Ok(())
+}
+
+/// Sends warnings and errors of a tool to standard error.
+pub(crate) fn start_tool_logging() {
+    let lines = tracing_subscriber::fmt()
+        .with_env_filter(format!("{QUIET},warn"))
+        .with_writer(std::io::stderr);
+    // Fails only if logging has already started.
+    let _ = lines
+        .log_internal_errors(false)
+        .with_ansi(false)
+        .with_target(false)
+        .without_time()
+        .try_init();
+}
+
+/// The block that a Prometheus user pastes.
+pub fn remote_write_block(address: SocketAddr, web: &Web) -> String {
+    let place = place(address, web);
+    format!("remote_write:\n  - name: narthex\n    url: {place}/api/v1/write\n")
+}
+
+/// Where others find a process that listens on `address`. One that listens on all addresses does not know which of them others can use.
+fn place(address: SocketAddr, web: &Web) -> String {
+    let scheme = if web.access().tls.is_some() { "https" } else { "http" };
+    match address.ip().is_unspecified() {
+        true => format!("{scheme}://HOST:{}", address.port()),
+        false => format!("{scheme}://{address}"),
+    }
+}
+
+/// What is printed at the start.
+pub fn welcome(role: Role, settings: &Settings, address: SocketAddr, web: &Web, bucket: &str) -> String {
+    let block = remote_write_block(address, web)
+        .lines()
+        .map(|line| format!("      {line}\n"))
+        .collect::<String>();
+    let reach = if web.access().protections.authenticates() {
+        "as the web configuration file says"
+    } else if address.ip().is_loopback() {
+        "loopback only, no authentication; --http.address opens it to others"
+    } else {
+        "open to the network WITHOUT authentication; HOST is this machine's name or address"
+    };
+    let place = place(address, web);
+    let send = format!("  Send     paste into prometheus.yml:\n\n{block}\n");
+    let query = format!("  Query    {place}   (Prometheus API; in Grafana a data source of type Prometheus)\n");
+    let store = format!(
+        "  StoreAPI {}   (for `narthex query --endpoint`, or a Thanos querier)\n",
+        settings.grpc_address
+    );
+    let data = settings.data_dir.display();
+    let data = match bucket {
+        "" => String::new(),
+        bucket => format!("  Data     {data}   (bucket: {bucket})\n"),
+    };
+    let (shown, stop) = match role {
+        Role::All | Role::Receive => (format!("{send}{query}{data}"), "; nothing acknowledged is ever lost"),
+        Role::Store => (format!("{store}{data}"), ""),
+        Role::Query => (format!("{query}{store}{data}"), ""),
+    };
+    format!(
+        "\nnarthex {version}: {role}\n\n{shown}  Reach    {reach}\n  Stop     Ctrl-C{stop}\n",
+        version = env!("CARGO_PKG_VERSION"),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_misspelt_level_is_refused_and_not_taken_for_a_module() {
+        for text in ["info", "WARN", "off", "ingest=debug,info", "ingest::cut=trace"] {
+            assert!(filter(text).is_ok(), "{text}");
+        }
+        for text in ["warning", "verbose", "info,warning", "ingest=loud"] {
+            assert!(filter(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_block_names_a_place_that_others_can_use() {
+        let block = |address: &str| remote_write_block(address.parse().unwrap(), &Web::open());
+        assert!(block("127.0.0.1:10902").contains("http://127.0.0.1:10902/api/v1/write"));
+        for all in ["0.0.0.0:10902", "[::]:10902"] {
+            assert!(block(all).contains("http://HOST:10902/api/v1/write"), "{all}");
+        }
+    }
+}

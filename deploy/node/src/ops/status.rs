@@ -1,0 +1,126 @@
+//! Provides the data of the `/api/v1/status/*` routes.
+
+use crate::{
+    ops::{metrics::Shown, openapi},
+    settings::Settings,
+};
+use futures::future::BoxFuture;
+use ingest::{Cardinality, Ingester};
+use model::{admin::Administer, env::Env, select::SelectError, tenant::Tenant, time::Timestamp};
+use parking_lot::Mutex;
+use querier::status::{HeadStats, OtherCall, StatusProvider};
+use std::sync::Arc;
+use storage::block::BlockMeta;
+
+/// Settings, start time and head of this process.
+pub struct Status {
+    flags: Vec<(String, String)>,
+    started: Timestamp,
+    env: Env,
+    /// `None` in a process without a head.
+    ingester: Option<Arc<Ingester>>,
+    metrics: Shown,
+    /// What changes data; `None` where the operator has not switched it on.
+    admin: Option<Arc<dyn Administer>>,
+}
+
+impl Status {
+    /// For a process that starts now.
+    pub fn new(
+        settings: &Settings,
+        env: &Env,
+        metrics: Shown,
+        ingester: Option<Arc<Ingester>>,
+        admin: Option<Arc<dyn Administer>>,
+    ) -> Self {
+        Self {
+            flags: settings.shown(),
+            started: env.clock.now(),
+            env: env.clone(),
+            ingester,
+            metrics,
+            admin,
+        }
+    }
+}
+
+impl StatusProvider for Status {
+    fn version(&self) -> String {
+        env!("CARGO_PKG_VERSION").to_owned()
+    }
+
+    fn revision(&self) -> String {
+        String::new()
+    }
+
+    fn flags(&self) -> Vec<(String, String)> {
+        self.flags.clone()
+    }
+
+    fn config(&self) -> String {
+        // Flow strings of JSON are YAML, whatever a value holds.
+        self.flags
+            .iter()
+            .map(|(name, value)| format!("{name}: {}\n", serde_json::json!(value)))
+            .collect()
+    }
+
+    fn other_calls(&self) -> Vec<OtherCall> {
+        openapi::other_calls(self.ingester.is_some())
+    }
+
+    fn metrics(&self) -> String {
+        self.metrics.text().unwrap_or_default()
+    }
+
+    fn started(&self) -> Timestamp {
+        self.started
+    }
+
+    fn admin(&self) -> Option<Arc<dyn Administer>> {
+        self.admin.clone()
+    }
+
+    fn blocks(&self, tenant: &Tenant) -> Vec<String> {
+        let blocks = self.ingester.iter().flat_map(|ingester| ingester.blocks(tenant));
+        let shown = blocks.map(|meta| {
+            // What Thanos adds is for buckets; Prometheus does not have it here either.
+            let plain = BlockMeta { thanos: None, ..meta };
+            String::from_utf8_lossy(&plain.to_json()).into_owned()
+        });
+        shown.collect()
+    }
+
+    /// Counting walks all series of the tenant, so it happens where computing hurts nobody.
+    fn head_stats(&self, tenant: &Tenant, limit: usize) -> BoxFuture<'_, Result<HeadStats, SelectError>> {
+        let Some(ingester) = self.ingester.clone() else {
+            return Box::pin(async { Ok(HeadStats::default()) });
+        };
+        let tenant = tenant.clone();
+        let result = Arc::new(Mutex::new(None));
+        let told = result.clone();
+        let count = move || *told.lock() = Some(shown(ingester.stats(&tenant, limit)));
+        Box::pin(async move {
+            self.env.spawn.blocking("head-stats", Box::new(count)).await;
+            let counted = result.lock().take();
+            counted.ok_or_else(|| SelectError::Unavailable("the head could not be counted".to_owned()))
+        })
+    }
+}
+
+/// The ingester's numbers in the words of the API.
+fn shown(stats: ingest::HeadStats) -> HeadStats {
+    let list = |items: Vec<Cardinality>| items.into_iter().map(|item| (item.name, item.count)).collect();
+    let (min_time, max_time) = stats.time.unwrap_or_default();
+    HeadStats {
+        series: stats.series,
+        label_pairs: stats.label_pairs,
+        chunks: stats.chunks,
+        min_time,
+        max_time,
+        series_by_metric: list(stats.series_by_metric),
+        values_by_label: list(stats.values_by_label),
+        bytes_by_label: list(stats.bytes_by_label),
+        series_by_pair: list(stats.series_by_pair),
+    }
+}

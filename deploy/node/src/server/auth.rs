@@ -1,0 +1,28 @@
+//! Access control for the HTTP listener: TLS, authentication, roles and the tenant of a request.
+//!
+//! [`Web`] follows the web configuration file. [`Guard`] runs before every route and checks the caller's credentials
+//! against the permission in [`ROUTES`].
+
+mod routes;
+mod denial;
+mod grant;
+mod users;
+mod credentials;
+mod rate_limit;
+mod config;
+mod tenant;
+mod cross_site;
+mod audit;
+mod guard;
+
+pub use crate::server::tls::certificate::Field;
+pub use config::{Access, Web};
+pub use cross_site::refuse_other_sites;
+pub use guard::Guard;
+pub use routes::{Permission, ROUTES};
+pub use tenant::Tenancy;
+pub(crate) use {cross_site::is_cross_site, tenant::strip_path_tenant};
+
+/// The certificate that a client showed and that was verified, as DER. An extension of its requests.
+#[derive(Debug, Clone)]
+pub struct PeerCertificate(pub std::sync::Arc<[u8]>);

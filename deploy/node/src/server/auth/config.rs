@@ -1,0 +1,198 @@
+//! The web configuration file in Prometheus's format, extended by `bearer_tokens`, `client_certificates` and roles.
+//!
+//! Files that it names lie beside it unless their path is absolute. All of them are looked at again and again, so that certificates can be
+//! exchanged while the process runs.
+
+use super::{
+    credentials::{self, Certificate, Token, User},
+    denial::Reason,
+    rate_limit::{RateLimit, RateLimitConfig},
+    users::Users,
+};
+use crate::server::tls::{Protections, ServerTls, read_all, without_digest};
+use anyhow::{Context, ensure};
+use axum::http::HeaderMap;
+use config::{
+    self,
+    reload::{self, SettingsFiles},
+};
+use model::env::{Clock, Env};
+use parking_lot::RwLock;
+use prometheus_client::{
+    metrics::{counter::Counter, family::Family},
+    registry::Registry,
+};
+use rustls::ServerConfig;
+use serde::Deserialize;
+use std::{
+    collections::HashMap,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct File {
+    tls_server_config: Option<ServerTls>,
+    http_server_config: HttpServer,
+    rate_limit: RateLimitConfig,
+    basic_auth_users: HashMap<String, User>,
+    bearer_tokens: Vec<Token>,
+    client_certificates: Vec<Certificate>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct HttpServer {
+    http2: Option<bool>,
+    headers: HashMap<String, String>,
+}
+
+/// One version of the file, ready for use.
+#[derive(Default)]
+pub struct Access {
+    /// `None` when the listener serves plain HTTP.
+    pub tls: Option<Arc<ServerConfig>>,
+    pub(crate) protections: Protections,
+    pub(super) users: Users,
+    /// Added to every response.
+    pub(super) headers: HeaderMap,
+    pub(super) rate_limit: Option<(RateLimit, Arc<dyn Clock>)>,
+}
+
+/// The current web configuration.
+#[derive(Default)]
+pub struct Web {
+    current: RwLock<Arc<Access>>,
+    denied: Family<[(&'static str, &'static str); 1], Counter>,
+}
+
+impl Web {
+    /// Without a file: plain HTTP for everybody.
+    pub fn open() -> Arc<Self> {
+        Arc::default()
+    }
+
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        Reason::ALL.into_iter().for_each(|reason| drop(self.denied(reason)));
+        registry.register(
+            "narthex_http_requests_denied",
+            "HTTP requests refused by access control",
+            self.denied.clone(),
+        );
+    }
+
+    pub(super) fn denied(&self, reason: Reason) -> Counter {
+        self.denied.get_or_create_owned(&[("reason", reason.label())])
+    }
+
+    /// Follows a file and those that it names.
+    pub fn follow(path: PathBuf, files: &SettingsFiles) -> anyhow::Result<Arc<Self>> {
+        let web = Self::open();
+        let (told, world) = (Arc::clone(&web), files.env.clone());
+        let file = path.clone();
+        let read = move |env: &Env| {
+            let text = reload::read(env, &file)?;
+            let tls = config::parse::<File>(&text)
+                .with_context(|| file.display().to_string())?
+                .tls_server_config;
+            let named = tls.iter().flat_map(ServerTls::files).collect();
+            read_all(env, text, &file, named)
+        };
+        let apply = move |text: &str| {
+            let access = access(without_digest(text), &path, &world).with_context(|| path.display().to_string())?;
+            let previous = told.access();
+            access.protections.ensure_keeps(previous.protections)?;
+            access.users.ensure_keeps_restrictions(&previous.users)?;
+            *told.current.write() = Arc::new(access);
+            Ok(())
+        };
+        files.follow("web configuration", read, apply)?;
+        Ok(web)
+    }
+
+    /// What is in force now.
+    pub fn access(&self) -> Arc<Access> {
+        Arc::clone(&self.current.read())
+    }
+}
+
+fn access(text: &str, path: &Path, env: &Env) -> anyhow::Result<Access> {
+    let file: File = config::parse(text)?;
+    let certificate_roles = !file.client_certificates.is_empty();
+    let users = credentials::users(file.basic_auth_users, file.bearer_tokens, file.client_certificates)?;
+    let tls = file.tls_server_config.and_then(ServerTls::if_configured);
+    let protections = Protections {
+        requires_credentials: !users.is_empty(),
+        certificate_roles,
+        ..tls.as_ref().map(ServerTls::protections).unwrap_or_default()
+    };
+    ensure!(
+        protections.verifies_certificates || !certificate_roles,
+        "client_certificates needs client_ca_file and client_auth_type in tls_server_config"
+    );
+    let mut tls = tls
+        .map(|tls| tls.config(path, env))
+        .transpose()
+        .context("tls_server_config")?;
+    match (&mut tls, file.http_server_config.http2) {
+        (Some(tls), Some(false)) => tls.alpn_protocols.retain(|protocol| protocol != b"h2"),
+        (None, Some(false)) => tracing::warn!("http_server_config.http2 has no effect without TLS"),
+        _ => {}
+    }
+    let rate_limit = RateLimit::new(file.rate_limit).context("rate_limit")?;
+    Ok(Access {
+        tls: tls.map(Arc::new),
+        protections,
+        users,
+        headers: HeaderMap::try_from(&file.http_server_config.headers).context("http_server_config.headers")?,
+        rate_limit: rate_limit.map(|limit| (limit, env.clock.clone())),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mistakes_are_named() {
+        let env = crate::env::real(tokio::runtime::Runtime::new().unwrap().handle().clone());
+        for (text, phrase) in [
+            ("basic_auth_users: {a: secret}", "no bcrypt hash"),
+            ("bearer_tokens: [{token: secret}]", "tenant"),
+            ("bearer_tokens: [{token: secret, tenant: a, roles: }]", "roles is empty"),
+            (
+                "bearer_tokens: [{token: secret, roles: [read], tenants: }]",
+                "tenants is empty",
+            ),
+            ("bearer_tokens: [{token: secret, roles: [raed]}]", "read"),
+            ("basic_auth_users: {a: {password_hash: secret, role: [read]}}", "roles"),
+            ("client_certificates: [{common_name: a}]", "client_ca_file"),
+            ("rate_limit: {interval: 1s}", "burst"),
+            ("basic_auth_user: {}", "basic_auth_user"),
+            ("bearer_tokens: [{tenant: a/b, token: x}]", "tenant"),
+            ("bearer_tokens: [{tenant: a}]", "either token"),
+            ("bearer_tokens: [{tenant: a, token_sha256: zz}]", "64"),
+            ("bearer_tokens: [{tenant: a, token: x}, {tenant: b, token: x}]", "twice"),
+            (
+                "tls_server_config: {cert_file: /nowhere, key_file: /nowhere}",
+                "cert_file",
+            ),
+            ("tls_server_config: {cert_file: /nowhere}", "key_file is missing"),
+        ] {
+            let error = match access(text, Path::new("/x/web.yml"), &env) {
+                Ok(_) => panic!("{text} was accepted"),
+                Err(error) => format!("{error:#}"),
+            };
+            assert!(error.contains(phrase), "{text}: {error}");
+            assert!(!error.contains("secret"), "{error}");
+        }
+        for fine in [
+            "",
+            "tls_server_config: {}",
+            "http_server_config: {http2: true, headers: {X-Frame-Options: deny}}",
+        ] {
+            assert!(access(fine, Path::new("web.yml"), &env).unwrap().users.is_empty());
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Runs before every route: authenticates the caller, checks the route's permission and resolves the tenant.
+//!
+//! If a request presents several credentials, each must allow it. Routes then find the tenant in one header.
+
+use super::{
+    Access, Field, PeerCertificate, Web,
+    audit::Action,
+    cross_site,
+    denial::{Denial, Reason},
+    grant::{Grant, Tenants},
+    routes::Permission,
+    tenant::{self, PathTenant, Tenancy},
+    users::Users,
+};
+use crate::server::tls::certificate::Names;
+use axum::{
+    extract::{MatchedPath, Request},
+    http::{HeaderMap, HeaderValue, header},
+    middleware::Next,
+    response::{IntoResponse, Response},
+};
+use base64::{Engine, prelude::BASE64_STANDARD};
+use config::Secret;
+use model::{env::Spawn, tenant::TENANT_HEADERS};
+use receiver::http::BoundTenant;
+use std::sync::Arc;
+
+/// The access control layer.
+pub struct Guard {
+    /// Credentials and TLS.
+    pub web: Arc<Web>,
+    /// How requests name their tenant.
+    pub tenancy: Tenancy,
+    /// Runs password checks.
+    pub spawn: Arc<dyn Spawn>,
+}
+
+/// The content of the Authorization header.
+enum Credentials {
+    None,
+    Basic { user: String, password: Secret },
+    Bearer(Secret),
+}
+
+impl Guard {
+    /// As a layer of the router.
+    pub async fn stand(guard: Arc<Self>, mut request: Request, next: Next) -> Response {
+        let (access, permission, mut grants) = (guard.web.access(), Permission::of(&request), Vec::new());
+        let admitted = guard.admit(&mut request, &access, permission, &mut grants).await;
+        let action = permission
+            .is_some_and(Permission::is_admin)
+            .then(|| Action::new(&request, &grants));
+        let mut response = match (admitted, action) {
+            (Ok(()), None) => next.run(request).await,
+            (Ok(()), Some(action)) => action.run(request, next).await,
+            (Err(denial), action) => {
+                guard.web.denied(denial.reason).inc();
+                let response = denial.into_response();
+                action.inspect(|action| action.log("denied", Some(response.status()), None));
+                response
+            }
+        };
+        response.headers_mut().extend(access.headers.clone());
+        response
+    }
+
+    /// Fills `grants` with the caller's verified credentials, even if the request is then denied.
+    async fn admit(
+        &self,
+        request: &mut Request,
+        access: &Access,
+        permission: Option<Permission>,
+        grants: &mut Vec<Grant>,
+    ) -> Result<(), Denial> {
+        if permission == Some(Permission::Public) {
+            return Ok(());
+        }
+        if access
+            .rate_limit
+            .as_ref()
+            .is_some_and(|(limit, clock)| !limit.allows(clock.monotonic()))
+        {
+            let reason = if permission == Some(Permission::Write) {
+                Reason::WriteRateLimit
+            } else {
+                Reason::RateLimit
+            };
+            return Err(reason.because("too many requests (rate_limit in the web configuration file)"));
+        }
+        let credentials = credentials(request.headers());
+        let names = request
+            .extensions()
+            .get::<PeerCertificate>()
+            .map(|certificate| Names::of(&certificate.0));
+        let listed = names.as_ref().and_then(|names| access.users.certificate(names));
+        if !access.users.is_empty() && (listed.is_none() || !matches!(credentials, Credentials::None)) {
+            grants.push(self.header_grant(&access.users, &credentials).await?);
+        }
+        // Scrapers and operators need no tenant certificate for the pages outside the API.
+        let is_page = matches!(request.uri().path(), "/" | "/metrics" | "/ring");
+        grants.extend(self.certificate_grant(names.as_ref(), listed, is_page)?);
+        cross_site::check(request, permission)?;
+        match permission {
+            Some(permission) => grants.iter().try_for_each(|grant| grant.check_permission(permission))?,
+            // Without a matched path the response is 404.
+            None if grants.is_empty() || request.extensions().get::<MatchedPath>().is_none() => {}
+            None => return Err(Reason::UndeclaredRoute.because("this route declares no role")),
+        }
+        if grants.iter().any(Grant::is_tenant_bound) {
+            request.extensions_mut().insert(BoundTenant);
+        }
+        // Without credentials in the file, a proxy has checked the password or nobody has.
+        let unverified_user = match &credentials {
+            Credentials::Basic { user, .. } if access.users.is_empty() => Some(&**user),
+            _ => None,
+        };
+        match permission.is_none_or(Permission::concerns_one_tenant) {
+            true => self.resolve_tenant(request, grants, unverified_user),
+            false => Ok(()),
+        }
+    }
+
+    async fn header_grant(&self, users: &Users, credentials: &Credentials) -> Result<Grant, Denial> {
+        let grant = match credentials {
+            Credentials::Bearer(token) => users.bearer(token),
+            Credentials::Basic { user, password } => users.user(user, password, &*self.spawn).await,
+            Credentials::None => None,
+        };
+        let mut grant = grant
+            .cloned()
+            .ok_or_else(|| Reason::Credentials.because("credentials are missing or wrong"))?;
+        if let Credentials::Basic { user, .. } = credentials
+            && self.tenancy.basic_auth
+            && grant.tenants == Tenants::Unset
+        {
+            grant.tenants = Tenants::Only([tenant::parse("the user", user)?].into());
+        }
+        Ok(grant)
+    }
+
+    /// The grant of a client certificate: its `listed` entry, limited to the tenant in `--tenant.certificate-field`.
+    fn certificate_grant(
+        &self,
+        names: Option<&Names>,
+        listed: Option<&Grant>,
+        tenant_is_optional: bool,
+    ) -> Result<Option<Grant>, Denial> {
+        let get = |field| names.and_then(|names| names.get(field));
+        let mut grant = listed.cloned().unwrap_or_else(|| Grant {
+            name: format!(
+                "certificate {}",
+                get(Field::CommonName).unwrap_or("without a common name")
+            ),
+            ..Grant::default()
+        });
+        match self
+            .tenancy
+            .certificate_field
+            .filter(|_| grant.tenants == Tenants::Unset)
+            .map(get)
+        {
+            Some(Some(id)) => grant.tenants = Tenants::Only([tenant::parse("the certificate", id)?].into()),
+            Some(None) if !tenant_is_optional => {
+                return Err(Reason::InvalidTenant.because("no client certificate has the field that names the tenant"));
+            }
+            _ => {}
+        }
+        Ok(names.map(|_| grant))
+    }
+
+    fn resolve_tenant(
+        &self,
+        request: &mut Request,
+        grants: &[Grant],
+        unverified_user: Option<&str>,
+    ) -> Result<(), Denial> {
+        if grants.is_empty() && self.tenancy.is_standard() && request.extensions().get::<PathTenant>().is_none() {
+            return Ok(());
+        }
+        let requested = self.tenancy.requested(request, unverified_user)?;
+        let implied = grants.iter().find_map(Grant::only_tenant);
+        let tenant = requested.as_ref().or(implied).unwrap_or(&self.tenancy.default);
+        grants.iter().try_for_each(|grant| grant.check_tenant(tenant))?;
+        let value = HeaderValue::from_str(tenant.as_str()).expect("tenant ids are printable ASCII");
+        let [thanos, org] = TENANT_HEADERS;
+        request.headers_mut().remove(org);
+        request.headers_mut().insert(thanos, value);
+        Ok(())
+    }
+}
+
+fn credentials(headers: &HeaderMap) -> Credentials {
+    let value = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let Some((scheme, rest)) = value.and_then(|value| value.split_once(' ')) else {
+        return Credentials::None;
+    };
+    if scheme.eq_ignore_ascii_case("bearer") {
+        return Credentials::Bearer(rest.trim().into());
+    }
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return Credentials::None;
+    }
+    let decoded = BASE64_STANDARD.decode(rest.trim()).ok();
+    let text = decoded.and_then(|bytes| String::from_utf8(bytes).ok());
+    match text.as_deref().and_then(|text| text.split_once(':')) {
+        Some((user, password)) => Credentials::Basic {
+            user: user.to_owned(),
+            password: password.into(),
+        },
+        None => Credentials::None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use axum::{Router, body::Body, middleware, routing::get};
+    use tower::ServiceExt as _;
+
+    #[tokio::test]
+    async fn an_undeclared_route_is_denied_to_an_unrestricted_credential() {
+        let guard = Arc::new(Guard {
+            web: Web::open(),
+            tenancy: Tenancy {
+                headers: Vec::new(),
+                default: Default::default(),
+                basic_auth: false,
+                certificate_field: None,
+            },
+            spawn: crate::env::real(tokio::runtime::Handle::current()).spawn,
+        });
+        let layer = middleware::from_fn(move |request, next| Guard::stand(guard.clone(), request, next));
+        let router = Router::new()
+            .route("/metrics", get(async || ""))
+            .route("/new", get(async || ""))
+            .layer(layer);
+        for (path, expected) in [("/metrics", 200), ("/new", 403), ("/missing", 404)] {
+            let request = Request::get(path)
+                .extension(PeerCertificate([].into()))
+                .body(Body::empty())
+                .unwrap();
+            assert_eq!(
+                router.clone().oneshot(request).await.unwrap().status(),
+                expected,
+                "{path}"
+            );
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Looks up the grant of a password, a token or a client certificate.
+//!
+//! Checking a bcrypt hash costs some fifty milliseconds of a core on purpose. What was found right is therefore remembered, under a hash of
+//! its own, and few checks run at the same time, so that wrong guesses cannot take the machine away from those who know.
+
+use super::{Field, grant::Grant};
+use crate::server::tls::certificate::Names;
+use anyhow::{bail, ensure};
+use config::Secret;
+use model::env::Spawn;
+use parking_lot::Mutex;
+use sha2::{Digest, Sha256};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
+
+/// Passwords found right that are remembered.
+const REMEMBERED_MAX: usize = 1_000;
+
+/// Longer user names and passwords are wrong without a look; bcrypt itself reads only 72 bytes.
+const CREDENTIAL_BYTES_MAX: usize = 1_024;
+
+type Sum = [u8; 32];
+
+/// What identifies a credential.
+#[derive(PartialEq, Eq, Hash)]
+pub(super) enum Identity {
+    User(String),
+    /// The token's hash, so that the duration of a lookup reveals nothing about the token.
+    Token(Sum),
+    /// A subject field, or an alternative name if `None`.
+    Certificate(Option<Field>, String),
+}
+
+/// All configured credentials.
+#[derive(Default)]
+pub(super) struct Users {
+    /// bcrypt hashes by user name.
+    pub(super) passwords: HashMap<String, Secret>,
+    grants: HashMap<Identity, Grant>,
+    right: Mutex<HashSet<Sum>>,
+    /// Held during a bcrypt check.
+    checking: tokio::sync::Mutex<()>,
+}
+
+impl Users {
+    pub(super) fn add(&mut self, identity: Identity, grant: Grant) -> anyhow::Result<()> {
+        ensure!(
+            self.grants.insert(identity, grant).is_none(),
+            "the credential is listed twice"
+        );
+        Ok(())
+    }
+
+    /// Whether requests need no credentials.
+    pub(super) fn is_empty(&self) -> bool {
+        self.grants.is_empty()
+    }
+
+    /// Fails if a credential gains access only because a key is missing.
+    pub(super) fn ensure_keeps_restrictions(&self, previous: &Users) -> anyhow::Result<()> {
+        for (identity, grant) in &self.grants {
+            if let Some(key) = previous
+                .grants
+                .get(identity)
+                .and_then(|previous| grant.dropped_key(previous))
+            {
+                bail!(
+                    "removing {key} from {:?} needs a restart; to widen its access, list the new values",
+                    grant.name
+                );
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn bearer(&self, token: &Secret) -> Option<&Grant> {
+        self.grants.get(&Identity::Token(sum(&[token.expose().as_bytes()])))
+    }
+
+    /// The most specific entry that matches a verified certificate.
+    pub(super) fn certificate(&self, names: &Names) -> Option<&Grant> {
+        let alternatives = names.alternatives.iter().map(|name| (None, name));
+        let mut all = alternatives.chain(names.subject.iter().map(|(field, value)| (Some(*field), value)));
+        all.find_map(|(field, value)| self.grants.get(&Identity::Certificate(field, value.clone())))
+    }
+
+    pub(super) async fn user(&self, user: &str, password: &Secret, spawn: &dyn Spawn) -> Option<&Grant> {
+        let is_right = self.is_right(user, password.expose(), spawn).await;
+        self.grants.get(&Identity::User(user.to_owned())).filter(|_| is_right)
+    }
+
+    /// Whether the password is that of the user.
+    async fn is_right(&self, user: &str, password: &str, spawn: &dyn Spawn) -> bool {
+        if user.len() > CREDENTIAL_BYTES_MAX || password.len() > CREDENTIAL_BYTES_MAX {
+            return false;
+        }
+        // An unknown user takes as long as a known one with a wrong password.
+        let known = self.passwords.get(user);
+        let Some(hash) = known.or_else(|| self.passwords.values().next()).cloned() else {
+            return false;
+        };
+        let key = sum(&[user.as_bytes(), password.as_bytes(), hash.expose().as_bytes()]);
+        if known.is_some() && self.right.lock().contains(&key) {
+            return true;
+        }
+        let _checking = self.checking.lock().await;
+        let is_right = Arc::new(Mutex::new(false));
+        let (told, password) = (Arc::clone(&is_right), password.to_owned());
+        let check = move || *told.lock() = bcrypt::verify(password, hash.expose()).unwrap_or(false);
+        spawn.blocking("bcrypt", Box::new(check)).await;
+        let is_right = *is_right.lock() && known.is_some();
+        if is_right {
+            let mut right = self.right.lock();
+            if right.len() >= REMEMBERED_MAX {
+                right.clear();
+            }
+            right.insert(key);
+        }
+        is_right
+    }
+}
+
+/// A hash of texts, each with its length, so that no two lists of texts meet.
+pub(super) fn sum(texts: &[&[u8]]) -> Sum {
+    let mut hash = Sha256::new();
+    match texts {
+        [only] => hash.update(only),
+        texts => texts.iter().for_each(|text| {
+            hash.update((text.len() as u64).to_le_bytes());
+            hash.update(text);
+        }),
+    }
+    hash.finalize().into()
+}

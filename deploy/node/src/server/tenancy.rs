@@ -1,0 +1,94 @@
+//! Applies the tenancy settings: the guard in front of all routes, and the rewriting of incoming series.
+
+use crate::{
+    server::auth::{Field, Guard, Tenancy, Web, strip_path_tenant},
+    settings::TenancySettings,
+};
+use anyhow::{Context, ensure};
+use axum::{Router, extract::Request, middleware};
+use config::{
+    self,
+    reload::{self, SettingsFiles},
+};
+use model::{env::Env, tenant::DEFAULT_TENANT};
+use receiver::{Receiver, shape::Shaping};
+use std::sync::Arc;
+use tower::util::MapRequest;
+
+/// TLS and users as the settings say, followed while the process runs.
+pub fn open_web(settings: &TenancySettings, files: &SettingsFiles) -> anyhow::Result<Arc<Web>> {
+    match &settings.web_config_file {
+        Some(path) => Web::follow(path.clone(), files),
+        None => Ok(Web::open()),
+    }
+}
+
+/// Whether nobody has to look at requests before those whom they are for.
+pub fn is_open(settings: &TenancySettings) -> bool {
+    settings.web_config_file.is_none()
+        && settings.headers.is_empty()
+        && settings.default == DEFAULT_TENANT
+        && !settings.basic_auth
+        && settings.certificate_field.is_none()
+}
+
+/// Puts access control before the routes, and serves them below `/t/TENANT` too.
+pub fn guard(router: Router, settings: &TenancySettings, web: &Arc<Web>, env: &Env) -> anyhow::Result<Router> {
+    let headers = settings.headers.iter().map(|name| {
+        let header = name.parse();
+        header.with_context(|| format!("--tenant.header {name:?} is no name of a header"))
+    });
+    let tenancy = Tenancy {
+        headers: headers.collect::<anyhow::Result<_>>()?,
+        default: settings.default_tenant()?,
+        basic_auth: settings.basic_auth,
+        certificate_field: settings.certificate_field.as_deref().and_then(Field::named),
+    };
+    let guard = Arc::new(Guard {
+        web: Arc::clone(web),
+        tenancy,
+        spawn: Arc::clone(&env.spawn),
+    });
+    let stand = move |request: Request, next: middleware::Next| Guard::stand(Arc::clone(&guard), request, next);
+    let guarded: Router = router.layer(middleware::from_fn(stand)).with_state(());
+    Ok(Router::new().fallback_service(MapRequest::new(guarded, strip_path_tenant)))
+}
+
+/// Tells the receiver what becomes of series, now and when the file with the rules changes.
+pub fn shape(receiver: &Arc<Receiver>, settings: &TenancySettings, files: &SettingsFiles) -> anyhow::Result<()> {
+    let receiver = Arc::clone(receiver);
+    follow_shaping(settings, files, move |shaping| receiver.shape_by(shaping))
+}
+
+/// Passes the relabel rules and the tenant label to `install`, now and after each reload.
+pub(crate) fn follow_shaping(
+    settings: &TenancySettings,
+    files: &SettingsFiles,
+    install: impl Fn(Shaping) + Send + Sync + 'static,
+) -> anyhow::Result<()> {
+    let tenant_label = settings.series_label.clone();
+    if let Some(name) = &tenant_label {
+        ensure!(
+            model::label::is_legacy_name(name) && name != model::label::METRIC_NAME,
+            "--tenant.series-label {name:?} is no name of a label that can be taken out"
+        );
+    }
+    let Some(path) = settings.relabel_config_file.clone() else {
+        if tenant_label.is_some() {
+            install(Shaping {
+                tenant_label,
+                ..Shaping::default()
+            });
+        }
+        return Ok(());
+    };
+    let shown = path.display().to_string();
+    let apply = move |text: &str| {
+        let relabel = crate::settings::relabel::relabel_rules(text).with_context(|| shown.clone())?;
+        let tenant_label = tenant_label.clone();
+        install(Shaping { relabel, tenant_label });
+        Ok(())
+    };
+    let read = move |env: &Env| reload::read(env, &path);
+    files.follow("relabelling", read, apply)
+}

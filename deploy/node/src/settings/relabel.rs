@@ -1,0 +1,44 @@
+//! Prometheus's `relabel_configs`, for incoming series and for selecting blocks.
+
+use config::Node;
+use receiver::relabel::Relabel;
+use storage::bucket::Selector;
+
+/// Parses and validates a list of rules.
+pub(crate) fn relabel_rules(text: &str) -> anyhow::Result<Relabel> {
+    Relabel::new(Node::parse(text)?.decode()?).map_err(anyhow::Error::msg)
+}
+
+/// Selects the blocks that the rules do not drop.
+pub(crate) fn block_selector(text: &str) -> anyhow::Result<Selector> {
+    let rules = relabel_rules(text)?;
+    if !rules.is_empty() && !rules.can_drop() {
+        tracing::warn!("the selector rules have no effect: none of them keeps or drops blocks");
+    }
+    Ok(Selector::from_filter(move |labels| rules.apply(labels).is_some()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::label::Labels;
+    use storage::block::BlockMeta;
+
+    #[test]
+    fn a_blank_replacement_removes_the_label() {
+        let rules = relabel_rules("- target_label: a\n  replacement:\n").unwrap();
+        let rest = Labels::empty().with("b", "2");
+        assert_eq!(rules.apply(rest.with("a", "1")), Some(rest));
+    }
+
+    #[test]
+    fn selectors_take_the_same_rules() {
+        let rules = "- {action: Keep, source_labels: [zone, __block_id], regex: 01;0+, replacement: $1}";
+        let selector = block_selector(rules).unwrap();
+        let selected = ["01", "1", ""].map(|zone| {
+            let labels = [("zone".to_owned(), zone.to_owned())].into();
+            selector.selects(&BlockMeta::new(ulid::Ulid::nil(), 0, 1).with_thanos(labels, "receive"))
+        });
+        assert_eq!(selected, [true, false, false]);
+    }
+}

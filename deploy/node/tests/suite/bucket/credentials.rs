@@ -1,0 +1,181 @@
+//! Credential providers, each against a mock on loopback.
+
+use crate::bucket::mock::{Mock, bucket_ls};
+use model::env::Fs as _;
+use serde_json::json;
+use storage::disk::Disk;
+use tempfile::TempDir;
+
+const EXPIRY: &str = "2100-01-01T00:00:00Z";
+
+fn file(dir: &TempDir, name: &str, text: &str) -> String {
+    let path = dir.path().join(name);
+    Disk.create(&path).unwrap().append(text.as_bytes()).unwrap();
+    path.display().to_string()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn aws_sources() {
+    let mock = Mock::start(|request| {
+        let keys =
+            |id| json!({"AccessKeyId": id, "SecretAccessKey": "s", "Token": "t", "Expiration": EXPIRY}).to_string();
+        let role = |action, id| {
+            format!(
+                "<R><{action}Result><Credentials><AccessKeyId>{id}</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
+             <SessionToken>t</SessionToken><Expiration>{EXPIRY}</Expiration></Credentials></{action}Result></R>"
+            )
+        };
+        let has = |text| request.contains(text);
+        (
+            200,
+            match () {
+                () if has("WebIdentityToken=jwt") => role("AssumeRoleWithWebIdentity", "web"),
+                () if has("Credential=named/") && has("RoleArn=arn") && has("ExternalId=x") => {
+                    role("AssumeRole", "assumed")
+                }
+                () if has("/container") && has("authorization: pass") => keys("container"),
+                () if has("/security-credentials/role") => keys("instance"),
+                () if has("/latest/") => "role".to_owned(),
+                () => "<ListBucketResult/>".to_owned(),
+            },
+        )
+    })
+    .await;
+    let (dir, url) = (TempDir::new().unwrap(), &*mock.url);
+    let jwt = file(&dir, "jwt", "jwt");
+    let keys = file(
+        &dir,
+        "keys",
+        "[default]\naws_access_key_id=usual\naws_secret_access_key=s\n\
+        [a]\r\naws_access_key_id = named # note\r\naws_secret_access_key = s\r\n",
+    );
+    let config = file(
+        &dir,
+        "config",
+        &format!(
+            "[profile role]\nrole_arn=arn\nsource_profile=a\nexternal_id=x\n\
+        [profile web]\nrole_arn=arn\nweb_identity_token_file={jwt}\n\
+        [profile sso]\nsso_session=s\n[profile loop]\nrole_arn=arn\nsource_profile=loop\n"
+        ),
+    );
+    let profile = |name| {
+        vec![
+            ("AWS_SHARED_CREDENTIALS_FILE", &*keys),
+            ("AWS_CONFIG_FILE", &*config),
+            ("AWS_PROFILE", name),
+        ]
+    };
+    let document = format!("{{type: S3, config: {{bucket: b, endpoint: '{url}', sts_endpoint: '{url}'}}}}");
+    let (container, elsewhere) = (format!("{url}/container"), format!("{url}/elsewhere"));
+    for (mut variables, id) in [
+        (profile(""), "usual"),
+        (profile("a"), "named"),
+        (profile("role"), "assumed"),
+        (profile("web"), "web"),
+        (
+            vec![("AWS_WEB_IDENTITY_TOKEN_FILE", &*jwt), ("AWS_ROLE_ARN", "arn")],
+            "web",
+        ),
+        (
+            vec![
+                ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &*container),
+                ("AWS_CONTAINER_AUTHORIZATION_TOKEN", "pass"),
+            ],
+            "container",
+        ),
+        (vec![("AWS_EC2_METADATA_DISABLED", "false")], "instance"),
+    ] {
+        variables.push(("AWS_ENDPOINT_URL_S3", &elsewhere));
+        bucket_ls(&document, &variables).await.unwrap();
+        mock.assert_last(&["GET /b?", &format!("Credential={id}/")]);
+    }
+    for (name, part) in [
+        ("sso", "sso_session is not supported"),
+        ("loop", "cycle"),
+        ("absent", "neither"),
+    ] {
+        let error = bucket_ls(&document, &profile(name)).await.unwrap_err();
+        assert!(error.contains(part), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn google_accounts() {
+    let mock = Mock::start(|request| {
+        let has = |text| request.contains(text);
+        (
+            200,
+            match () {
+                () if has("GET /subject") && has("a: b") => json!({"id": "jwt"}).to_string(),
+                () if has("subject_token=jwt") && has("audience=pool") => {
+                    json!({"access_token": "federated"}).to_string()
+                }
+                () if has("refresh_token=r") => json!({"access_token": "user"}).to_string(),
+                () if has("POST /as") && has("Bearer federated") => {
+                    json!({"accessToken": "impersonated", "expireTime": EXPIRY}).to_string()
+                }
+                () => "<ListBucketResult><Contents><Key>a//b</Key></Contents></ListBucketResult>".to_owned(),
+            },
+        )
+    })
+    .await;
+    let (dir, url) = (TempDir::new().unwrap(), &*mock.url);
+    let external = json!({
+        "type": "external_account", "audience": "pool", "subject_token_type": "jwt", "token_url": url,
+        "credential_source": {"file": file(&dir, "jwt", "jwt\n")},
+    });
+    let mut impersonating = external.clone();
+    impersonating["service_account_impersonation_url"] = format!("{url}/as").into();
+    impersonating["credential_source"] = json!({
+        "url": format!("{url}/subject"), "headers": {"a": "b"},
+        "format": {"type": "json", "subject_token_field_name": "id"},
+    });
+    let user = json!({
+        "type": "authorized_user", "client_id": "c", "client_secret": "s", "refresh_token": "r", "token_uri": url,
+    });
+    for (account, token) in [(external, "federated"), (impersonating, "impersonated"), (user, "user")] {
+        let account = account.to_string();
+        for (inline, path) in [(&*account, ""), ("", &*file(&dir, token, &account))] {
+            let document = json!({"type": "GCS", "config": {"bucket": "bb", "service_account": inline}});
+            let variables = [("STORAGE_EMULATOR_HOST", url), ("GOOGLE_APPLICATION_CREDENTIALS", path)];
+            bucket_ls(&document.to_string(), &variables).await.unwrap();
+            mock.assert_last(&["GET /bb?", &format!("Bearer {token}")]);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn azure_credentials_in_the_document_override_the_environment() {
+    let mock = Mock::start(|request| match request.contains("client_secret=PLANTED") {
+        true => (200, json!({"access_token": "app", "expires_in": 3600}).to_string()),
+        false if request.contains("/denied") => (403, "AuthenticationFailed".to_owned()),
+        false => (
+            200,
+            "\u{feff}<EnumerationResults><Blobs><Blob><Name>a//b</Name></Blob></Blobs></EnumerationResults>".to_owned(),
+        ),
+    })
+    .await;
+    let url = &*mock.url;
+    let connection = |rest| format!("storage_connection_string: 'BlobEndpoint={url}/a;{rest};'");
+    let variables = [("AZURE_STORAGE_TOKEN", "other"), ("AZURE_AUTHORITY_HOST", url)];
+    for (fields, sent) in [
+        (connection("AccountName=a;AccountKey=PLANTEDA"), "SharedKey a:"),
+        (
+            connection("SharedAccessSignature=sv=1&sig=PLANTED%2B"),
+            "sig=PLANTED%2B",
+        ),
+        (
+            format!("endpoint: '{url}/a', az_tenant_id: t, client_id: c, client_secret: PLANTED"),
+            "Bearer app",
+        ),
+    ] {
+        let document = |name| format!("{{type: AZURE, config: {{storage_account: a, container: {name}, {fields}}}}}");
+        bucket_ls(&document("c"), &variables).await.unwrap();
+        mock.assert_last(&["GET /a/c?", sent]);
+        let error = bucket_ls(&document("denied"), &variables).await.unwrap_err();
+        assert!(
+            error.contains("AuthenticationFailed") && !error.contains("PLANTED"),
+            "{error}"
+        );
+    }
+}

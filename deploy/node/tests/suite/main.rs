@@ -1,0 +1,9 @@
+//! Tests of the binary: commands, roles, access control and object stores.
+
+mod between_nodes;
+mod bucket;
+mod commands;
+mod identity;
+mod import;
+mod roles;
+mod tenants;

@@ -1,0 +1,8 @@
+//! The side-by-side benchmark and its reports.
+
+pub mod floor;
+pub mod target;
+pub mod compare;
+pub mod html;
+pub mod suite;
+pub mod markdown;

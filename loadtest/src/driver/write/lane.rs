@@ -1,0 +1,446 @@
+//! One connection: makes the requests for its share of the series, and sends them one after the other.
+
+use super::{Ending, Observer, Order, Part, Plan, Snappy, bodies::Bodies, tenant_name};
+use crate::{
+    driver::outcome::Tally,
+    harness::http::Client,
+    workload::{
+        late::Late,
+        population::{Workload, mix},
+        template::Template,
+        wire::{Body, LabelTable},
+    },
+};
+use std::{
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+/// One connection with its share of the series.
+pub(super) struct Lane<'a, W> {
+    plan: &'a Plan,
+    workload: &'a W,
+    observer: &'a dyn Observer,
+    stop: &'a AtomicBool,
+    progress: &'a (dyn Fn(u64) + Sync),
+    number: usize,
+    /// Numbers of its series in the workload, and the labels of their first generation in the same order.
+    series: Vec<usize>,
+    labels: LabelTable,
+    /// When the first request of the run was due, and samples per second of this connection.
+    started: Instant,
+    rate: Option<f64>,
+    sent: u64,
+    client: Client,
+    encoder: snap::raw::Encoder,
+    compressed: Vec<u8>,
+    /// Requests that were made ahead, if any are.
+    made: Option<(Vec<Made>, Bodies)>,
+    tally: Tally,
+}
+
+/// A request that only has to be sent.
+struct Made {
+    /// Where its body is among those that were made ahead.
+    body: Range<usize>,
+    message_bytes: u64,
+    samples: u64,
+    series: Arc<[usize]>,
+    first_scrape: u64,
+    scrapes: u64,
+    /// Whether it is part of the scrapes, so that the observer hears of it; the others lie between two.
+    regular: bool,
+}
+
+impl Made {
+    fn part(&self) -> Part<'_> {
+        Part {
+            series: &self.series,
+            first_scrape: self.first_scrape,
+            scrapes: self.scrapes,
+        }
+    }
+}
+
+/// A request body, compressed ahead if possible, with its series and the generations of them it was made for.
+struct Ready {
+    series: Arc<[usize]>,
+    body: Body,
+    template: Option<Template>,
+    generations: u64,
+}
+
+/// Values and timestamps of a request, in the order of its samples.
+struct Samples<'a, W> {
+    workload: &'a W,
+    part: &'a Part<'a>,
+    /// Timestamp of scrape 0.
+    start: i64,
+    step: i64,
+}
+
+impl<W: Workload> Samples<'_, W> {
+    /// Hands each sample to `set`.
+    #[inline]
+    fn each(&self, mut set: impl FnMut(usize, f64, i64)) {
+        let mut sample = 0;
+        for &series in self.part.series {
+            let start = self.start + self.workload.delay(series);
+            for scrape in self.part.first_scrape..self.part.first_scrape + self.part.scrapes {
+                let timestamp = start + scrape as i64 * self.step;
+                set(sample, self.workload.value(series, scrape, timestamp), timestamp);
+                sample += 1;
+            }
+        }
+    }
+}
+
+impl<'a, W: Workload> Lane<'a, W> {
+    pub(super) fn new(
+        plan: &'a Plan,
+        workload: &'a W,
+        number: usize,
+        observer: &'a dyn Observer,
+        stop: &'a AtomicBool,
+        progress: &'a (dyn Fn(u64) + Sync),
+    ) -> Self {
+        // Whole batches, or tenants, go round the connections, so that batches stay full.
+        let per_batch = plan.batch / plan.samples_each;
+        let unit = |series: usize| workload.tenant(series).unwrap_or(series / per_batch);
+        let series: Vec<usize> = (0..workload.series())
+            .filter(|&series| unit(series) % plan.connections == number)
+            .collect();
+        let first = series
+            .iter()
+            .map(|&series| workload.labels(series, workload.generation(series, 0)));
+        let share = series.len() as f64 / workload.series().max(1) as f64;
+        Self {
+            plan,
+            workload,
+            observer,
+            stop,
+            progress,
+            number,
+            labels: LabelTable::new(plan.protocol, first),
+            series,
+            started: Instant::now(),
+            rate: plan.rate.map(|rate| rate * share),
+            sent: 0,
+            client: Client::new(&plan.url, &plan.headers, plan.timeout),
+            encoder: snap::raw::Encoder::new(),
+            compressed: Vec::new(),
+            made: None,
+            tally: Tally::new(),
+        }
+    }
+
+    /// Samples in its scrapes.
+    pub(super) fn samples(&self) -> u64 {
+        self.series.len() as u64 * self.plan.scrapes
+    }
+
+    pub(super) fn make_ahead(&mut self) {
+        self.made = Some((Vec::new(), Bodies::new()));
+        self.walk();
+    }
+
+    pub(super) fn run(mut self, started: Instant) -> Tally {
+        self.started = started;
+        let Some((made, bodies)) = self.made.take() else {
+            self.walk();
+            return self.tally;
+        };
+        for request in made {
+            if !self.send(bodies.get(request.body.clone()), &request) {
+                break;
+            }
+        }
+        self.tally
+    }
+
+    /// Makes the requests one after the other; each is sent, or kept to be sent later.
+    fn walk(&mut self) {
+        let mut members: Vec<u32> = (0..self.series.len() as u32).collect();
+        let mut ready: Vec<Ready> = Vec::new();
+        let mut batches = self.batches(&members);
+        for first_scrape in (0..self.plan.scrapes).step_by(self.plan.samples_each) {
+            let scrapes = (self.plan.samples_each as u64).min(self.plan.scrapes - first_scrape);
+            if self.plan.order == Order::Shuffled {
+                shuffle(&mut members, mix(first_scrape ^ (self.number as u64) << 48));
+                // Whole batches stay together when tenants must not mix in a request.
+                members.sort_by_key(|&member| self.tenant(member));
+                batches = self.batches(&members);
+            }
+            if self.plan.order == Order::Shuffled || scrapes != self.plan.samples_each as u64 {
+                ready.clear();
+            }
+            for (number, range) in batches.iter().enumerate() {
+                if !self.send_batch(&members[range.clone()], number, first_scrape, scrapes, &mut ready) {
+                    return;
+                }
+            }
+            if !self.send_late(first_scrape) {
+                return;
+            }
+        }
+    }
+
+    /// Cuts the members into requests: full ones, none with two tenants.
+    fn batches(&self, members: &[u32]) -> Vec<Range<usize>> {
+        let per_batch = self.plan.batch / self.plan.samples_each;
+        let (mut batches, mut start) = (Vec::new(), 0);
+        for end in 1..=members.len() {
+            let full = end - start == per_batch || end == members.len();
+            if full || self.tenant(members[end]) != self.tenant(members[start]) {
+                batches.push(start..end);
+                start = end;
+            }
+        }
+        batches
+    }
+
+    fn tenant(&self, member: u32) -> Option<usize> {
+        self.workload.tenant(self.series[member as usize])
+    }
+
+    /// Sends a batch of a scrape, its body made anew only if it changed; `false` when the run is to stop.
+    fn send_batch(
+        &mut self,
+        members: &[u32],
+        number: usize,
+        first_scrape: u64,
+        scrapes: u64,
+        ready: &mut Vec<Ready>,
+    ) -> bool {
+        let generations = self.generations(members, first_scrape);
+        if ready.get(number).is_none_or(|ready| ready.generations != generations) {
+            let body = self.body(members, first_scrape, scrapes as usize, generations);
+            let patched = self.plan.snappy == Snappy::Patched;
+            let template = patched.then(|| Template::new(&body));
+            let made = Ready {
+                series: self.numbers(members),
+                body,
+                template,
+                generations,
+            };
+            match ready.get_mut(number) {
+                Some(old) => *old = made,
+                None => ready.push(made),
+            }
+        }
+        self.deliver(&mut ready[number], first_scrape, scrapes, true)
+    }
+
+    /// What members of this connection are called in the workload.
+    fn numbers(&self, members: &[u32]) -> Arc<[usize]> {
+        members.iter().map(|&member| self.series[member as usize]).collect()
+    }
+
+    /// Sends the samples that come late with a scrape; `false` when the run is to stop.
+    fn send_late(&mut self, scrape: u64) -> bool {
+        let Some(late) = self.plan.late else { return true };
+        // One round for each age, so that a request holds one moment.
+        for age in 0..Late::AGES {
+            let Some(old) = scrape.checked_sub(late.lag(age, self.plan.step)) else {
+                continue;
+            };
+            let members: Vec<u32> = (0..self.series.len() as u32)
+                .filter(|&member| late.scrape(self.series[member as usize], scrape, self.plan.step) == Some(old))
+                .collect();
+            for range in self.batches(&members) {
+                let members = &members[range];
+                let generations = self.generations(members, old);
+                let mut ready = Ready {
+                    series: self.numbers(members),
+                    body: self.body(members, old, 1, generations),
+                    template: None,
+                    generations,
+                };
+                if !self.deliver(&mut ready, old, 1, false) {
+                    return false;
+                }
+            }
+        }
+        true
+    }
+
+    /// A number that differs when any of the series was replaced.
+    fn generations(&self, members: &[u32], scrape: u64) -> u64 {
+        members
+            .iter()
+            .map(|&member| self.workload.generation(self.series[member as usize], scrape))
+            .sum()
+    }
+
+    fn body(&self, members: &[u32], scrape: u64, scrapes: usize, generations: u64) -> Body {
+        if generations == self.generations(members, 0) {
+            return self.labels.body(members, scrapes);
+        }
+        let labels = members.iter().map(|&member| {
+            let series = self.series[member as usize];
+            self.workload.labels(series, self.workload.generation(series, scrape))
+        });
+        let all: Vec<u32> = (0..members.len() as u32).collect();
+        LabelTable::new(self.plan.protocol, labels).body(&all, scrapes)
+    }
+
+    /// Fills a request in, and sends it or keeps it; `false` when the run is to stop.
+    fn deliver(&mut self, ready: &mut Ready, first_scrape: u64, scrapes: u64, regular: bool) -> bool {
+        // Not before it is due: it is as old as its samples.
+        if self.made.is_none() && !self.wait_until(self.due()) {
+            return false;
+        }
+        let mut request = Made {
+            body: 0..0,
+            message_bytes: ready.body.bytes().len() as u64,
+            samples: ready.body.samples() as u64,
+            series: Arc::clone(&ready.series),
+            first_scrape,
+            scrapes,
+            regular,
+        };
+        self.fill(ready, &request.part(), if regular { 0 } else { -self.plan.step / 2 });
+        let compressed = std::mem::take(&mut self.compressed);
+        let body = ready.template.as_ref().map_or(&compressed[..], Template::bytes);
+        let goes_on = match &mut self.made {
+            Some((made, bodies)) => {
+                request.body = bodies.add(body);
+                made.push(request);
+                !self.stop.load(Ordering::Relaxed)
+            }
+            None => self.send(body, &request),
+        };
+        self.compressed = compressed;
+        goes_on
+    }
+
+    /// When the next request is to leave.
+    fn due(&self) -> Instant {
+        let passed = self.rate.map(|rate| Duration::from_secs_f64(self.sent as f64 / rate));
+        passed.map_or_else(Instant::now, |passed| self.started + passed)
+    }
+
+    /// Sends one request when it is due, until it is answered for good, refused, or given up; `false` when the run is to stop.
+    fn send(&mut self, body: &[u8], request: &Made) -> bool {
+        let due = self.due();
+        if !self.wait_until(due) {
+            return false;
+        }
+        self.sent += request.samples;
+        self.tally.message_bytes += request.message_bytes;
+        self.tally.body_bytes += body.len() as u64;
+        if request.regular {
+            self.observer.sending(&request.part());
+        }
+        let tenant = request.series.first().and_then(|&series| self.workload.tenant(series));
+        let ending = self.attempt_all(body, tenant);
+        if request.regular {
+            self.observer.ended(&request.part(), ending);
+        }
+        self.tally_ending(ending, request, due);
+        true
+    }
+
+    /// Puts values and timestamps in and, unless that was done ahead, compresses; `shift` moves all samples in time.
+    fn fill(&mut self, ready: &mut Ready, part: &Part<'_>, shift: i64) {
+        let samples = Samples {
+            workload: self.workload,
+            part,
+            start: self.plan.start + shift,
+            step: self.plan.step,
+        };
+        if let Some(template) = &mut ready.template {
+            return samples.each(|sample, value, timestamp| template.set(sample, value, timestamp));
+        }
+        samples.each(|sample, value, timestamp| ready.body.set(sample, value, timestamp));
+        let message = ready.body.bytes();
+        self.compressed.resize(snap::raw::max_compress_len(message.len()), 0);
+        let length = self
+            .encoder
+            .compress(message, &mut self.compressed)
+            .expect("the buffer is large enough");
+        self.compressed.truncate(length);
+    }
+
+    fn tally_ending(&mut self, ending: Ending, request: &Made, due: Instant) {
+        let samples = request.samples;
+        match ending {
+            Ending::Acknowledged => {
+                self.tally.samples += samples;
+                let waited = due.elapsed().as_micros() as u64;
+                self.tally.acks.record(waited).expect("the histogram grows as needed");
+                if request.first_scrape > 0 {
+                    self.tally
+                        .later_acks
+                        .record(waited)
+                        .expect("the histogram grows as needed");
+                }
+            }
+            Ending::Refused => self.tally.refused += samples,
+            Ending::Unknown => self.tally.unknown += samples,
+        }
+        (self.progress)(samples);
+    }
+
+    fn attempt_all(&mut self, body: &[u8], tenant: Option<usize>) -> Ending {
+        let mut pause = Duration::from_millis(30);
+        let mut always = self.plan.protocol.headers().to_owned();
+        if let Some(tenant) = tenant {
+            always.push_str(&format!("{}: {}\r\n", self.plan.tenant_header, tenant_name(tenant)));
+        }
+        for attempt in 0..=self.plan.retries {
+            let mut headers = always.clone();
+            if attempt > 0 {
+                headers.push_str(&format!("Retry-Attempt: {attempt}\r\n"));
+            }
+            let answer = self.client.post(&self.plan.url.path, &headers, body);
+            let mut wait = pause;
+            match answer {
+                Ok(answer) if (200..300).contains(&answer.status) => return Ending::Acknowledged,
+                Ok(answer) if answer.status >= 500 || answer.status == 429 => {
+                    self.tally.count_error(answer.status.to_string());
+                    let asked = answer.header("retry-after").and_then(|value| value.parse().ok());
+                    wait = asked.map_or(pause, Duration::from_secs).min(self.plan.backoff_max);
+                }
+                Ok(answer) => {
+                    self.tally.count_error(answer.status.to_string());
+                    self.tally.first_refusal.get_or_insert_with(|| answer.text());
+                    return Ending::Refused;
+                }
+                Err(error) => self.tally.count_error(format!("connection: {}", error.kind())),
+            }
+            if attempt == self.plan.retries || !self.wait_until(Instant::now() + wait) {
+                break;
+            }
+            pause = (pause * 2).min(self.plan.backoff_max);
+        }
+        Ending::Unknown
+    }
+
+    /// Waits; `false` when the run is to stop.
+    fn wait_until(&self, due: Instant) -> bool {
+        loop {
+            if self.stop.load(Ordering::Relaxed) {
+                return false;
+            }
+            let left = due.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                return true;
+            }
+            thread::sleep(left.min(Duration::from_millis(50)));
+        }
+    }
+}
+
+/// Puts `members` in an order that depends on `seed` alone (Fisher-Yates).
+fn shuffle(members: &mut [u32], seed: u64) {
+    for last in (1..members.len()).rev() {
+        let other = mix(seed.wrapping_add(last as u64)) % (last as u64 + 1);
+        members.swap(last, other as usize);
+    }
+}

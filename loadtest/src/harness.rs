@@ -1,0 +1,9 @@
+//! Starts, queries and measures real servers, for tests and benchmarks.
+
+pub mod clock;
+pub mod http;
+pub mod meter;
+pub mod api;
+pub mod probe;
+pub mod process;
+pub mod s3;

@@ -1,0 +1,240 @@
+//! Real S3 servers that tests start if installed: SeaweedFS, s3s-fs, Garage, moto. Each makes one bucket and ends with its [`Bucket`].
+//!
+//! A server is found in `PATH`, or by the variable that [`start`] names for it. None of them is needed to build or to run Narthex.
+
+use crate::harness::{
+    http::{Client, Url},
+    process::free_port,
+};
+use anyhow::{Context, bail};
+use std::{
+    ffi::OsString,
+    path::Path,
+    process::{Child, Command, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+
+const BUCKET: &str = "blocks";
+const KEY: &str = "GK0123456789abcdef01234567";
+const SECRET: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
+
+/// How long a server may take until it answers.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// The servers that are known, the most exact first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// Files behind S3, with signatures that are checked.
+    S3s,
+    /// A store of its own.
+    Garage,
+    /// Amazon's services in memory.
+    Moto,
+}
+
+impl Kind {
+    /// All of them.
+    pub const ALL: [Self; 3] = [Self::S3s, Self::Garage, Self::Moto];
+
+    /// What it is called.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::S3s => "s3s-fs",
+            Self::Garage => "garage",
+            Self::Moto => "moto",
+        }
+    }
+
+    /// The variable that may name its program, and the name under which it is looked for else.
+    pub fn program(self) -> (&'static str, &'static str) {
+        match self {
+            Self::S3s => ("NARTHEX_S3S", "s3s-fs"),
+            Self::Garage => ("NARTHEX_GARAGE", "garage"),
+            Self::Moto => ("NARTHEX_MOTO", "moto_server"),
+        }
+    }
+
+    fn region(self) -> &'static str {
+        match self {
+            Self::Garage => "garage",
+            Self::S3s | Self::Moto => "us-east-1",
+        }
+    }
+}
+
+/// A bucket that ends with its server.
+#[derive(Debug)]
+pub struct Bucket {
+    server: Option<Child>,
+    /// What kind of server it is.
+    pub name: &'static str,
+    /// How Narthex is told of it.
+    pub document: String,
+}
+
+impl Drop for Bucket {
+    fn drop(&mut self) {
+        if let Some(server) = &mut self.server {
+            let _ = server.kill();
+            let _ = server.wait();
+        }
+    }
+}
+
+/// The first server that is at hand, with its files in `dir`; says loudly when there is none, and takes a folder.
+pub fn any(dir: &Path) -> anyhow::Result<Bucket> {
+    if let Some(bucket) = seaweedfs(dir)? {
+        return Ok(bucket);
+    }
+    for kind in [Kind::Garage, Kind::S3s, Kind::Moto] {
+        if let Some(bucket) = start(kind, dir)? {
+            return Ok(bucket);
+        }
+    }
+    eprintln!("NO S3 SERVER at hand (weed, garage, s3s-fs or moto_server in PATH): the bucket is a folder");
+    let folder = dir.join("bucket");
+    Ok(Bucket {
+        server: None,
+        name: "folder",
+        document: format!("{{type: FILESYSTEM, config: {{directory: '{}'}}}}", folder.display()),
+    })
+}
+
+/// Starts a server of this kind with its files in `dir`; `None` when there is none on this machine that runs.
+pub fn start(kind: Kind, dir: &Path) -> anyhow::Result<Option<Bucket>> {
+    let (variable, usual) = kind.program();
+    let program = std::env::var_os(variable).unwrap_or_else(|| usual.into());
+    let port = free_port()?;
+    let command = match kind {
+        Kind::S3s => s3s(program, dir, port)?,
+        Kind::Garage => garage(program, dir, port)?,
+        Kind::Moto => moto(program, port),
+    };
+    // Moto gets its bucket here. The others refuse an unsigned request once they know their bucket and keys.
+    let is_ready = || match kind {
+        Kind::Moto => status(port, "PUT", BUCKET) == Some(200),
+        Kind::S3s | Kind::Garage => status(port, "GET", BUCKET) == Some(403),
+    };
+    launch(command, kind.name(), kind.region(), port, is_ready)
+}
+
+/// Starts SeaweedFS (`weed`, or the program in `NARTHEX_WEED`) with its files in `dir`; `None` if it is not installed.
+pub fn seaweedfs(dir: &Path) -> anyhow::Result<Option<Bucket>> {
+    let identities = serde_json::json!({"identities": [{
+        "name": "test",
+        "credentials": [{"accessKey": KEY, "secretKey": SECRET}],
+        "actions": ["Admin", "Read", "Write", "List"],
+    }]});
+    std::fs::write(dir.join("s3.json"), identities.to_string())?;
+    let flags = "-logtostderr server -dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false \
+                 -master.peers=none -master.volumeSizeLimitMB=256 -volume.max=50 -volume.preStopSeconds=0 \
+                 -filer -filer.localSocket=filer.sock \
+                 -s3 -s3.port.iceberg=0 -s3.iam=false -s3.localSocket=s3.sock -s3.config=s3.json";
+    let mut command = Command::new(std::env::var_os("NARTHEX_WEED").unwrap_or_else(|| "weed".into()));
+    command
+        .args(flags.split(' '))
+        .current_dir(dir)
+        .env("AWS_EC2_METADATA_DISABLED", "true");
+    let (master, filer, port) = (free_port()?, free_port()?, free_port()?);
+    for (service, port) in [
+        ("master", master),
+        ("volume", free_port()?),
+        ("filer", filer),
+        ("s3", port),
+    ] {
+        command
+            .arg(format!("-{service}.port={port}"))
+            .arg(format!("-{service}.port.grpc={}", free_port()?));
+    }
+    // A bucket is a directory of the filer, and is writable once the master can assign it a volume.
+    let is_ready = || {
+        status(port, "GET", BUCKET) == Some(403)
+            && matches!(status(filer, "POST", &format!("buckets/{BUCKET}/")), Some(201 | 409))
+            && status(master, "GET", &format!("dir/assign?collection={BUCKET}")) == Some(200)
+    };
+    launch(command, "seaweedfs", "us-east-1", port, is_ready)
+}
+
+fn launch(
+    mut command: Command,
+    name: &'static str,
+    region: &str,
+    port: u16,
+    is_ready: impl Fn() -> bool,
+) -> anyhow::Result<Option<Bucket>> {
+    let server = match command.stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
+        Ok(server) => server,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error).context(format!("start {name}")),
+    };
+    let mut bucket = Bucket {
+        server: Some(server),
+        name,
+        document: format!(
+            "{{type: S3, config: {{bucket: {BUCKET}, endpoint: '127.0.0.1:{port}', insecure: true, \
+             access_key: {KEY}, secret_key: {SECRET}, region: {region}, max_retries: 3}}}}"
+        ),
+    };
+    Ok(answers(&mut bucket, is_ready)?.then_some(bucket))
+}
+
+fn s3s(program: OsString, dir: &Path, port: u16) -> anyhow::Result<Command> {
+    // A bucket is a folder there.
+    std::fs::create_dir_all(dir.join("files").join(BUCKET))?;
+    let mut command = Command::new(program);
+    command
+        .args(["--host", "127.0.0.1", "--port", &port.to_string()])
+        .args(["--access-key", KEY, "--secret-key", SECRET])
+        .arg(dir.join("files"));
+    Ok(command)
+}
+
+fn garage(program: OsString, dir: &Path, port: u16) -> anyhow::Result<Command> {
+    let (rpc, shown) = (free_port()?, dir.display());
+    let settings = format!(
+        "metadata_dir = '{shown}/meta'\ndata_dir = '{shown}/objects'\ndb_engine = 'lmdb'\nreplication_factor = 1\n\
+         rpc_bind_addr = '127.0.0.1:{rpc}'\nrpc_public_addr = '127.0.0.1:{rpc}'\nrpc_secret = '{SECRET}'\n\
+         [s3_api]\napi_bind_addr = '127.0.0.1:{port}'\ns3_region = 'garage'\nroot_domain = '.s3.local'\n"
+    );
+    let file = dir.join("garage.toml");
+    std::fs::write(&file, settings)?;
+    let mut command = Command::new(program);
+    command
+        .arg("-c")
+        .arg(&file)
+        .args(["server", "--single-node", "--default-bucket"])
+        .env("GARAGE_DEFAULT_BUCKET", BUCKET)
+        .env("GARAGE_DEFAULT_ACCESS_KEY", KEY)
+        .env("GARAGE_DEFAULT_SECRET_KEY", SECRET);
+    Ok(command)
+}
+
+fn moto(program: OsString, port: u16) -> Command {
+    let mut command = Command::new(program);
+    command.args(["-H", "127.0.0.1", "-p", &port.to_string()]);
+    command
+}
+
+fn status(port: u16, method: &str, path: &str) -> Option<u16> {
+    let url = Url::parse(&format!("http://127.0.0.1:{port}")).ok()?;
+    let response = Client::new(&url, &[], Duration::from_secs(5)).send(method, &format!("/{path}"), "", b"");
+    response.ok().map(|response| response.status)
+}
+
+/// Waits until a server is ready; false if it exited instead.
+fn answers(bucket: &mut Bucket, is_up: impl Fn() -> bool) -> anyhow::Result<bool> {
+    let deadline = Instant::now() + PATIENCE;
+    while !is_up() {
+        if let Some(status) = bucket.server.as_mut().map(Child::try_wait).transpose()?.flatten() {
+            // A launcher whose server is not installed, mostly.
+            eprintln!("{} ended with {status} before it answered", bucket.name);
+            return Ok(false);
+        }
+        if Instant::now() > deadline {
+            bail!("{} does not answer after {PATIENCE:?}", bucket.name);
+        }
+        thread::sleep(Duration::from_millis(100));
+    }
+    Ok(true)
+}

@@ -1,0 +1,266 @@
+//! One tenant sends ten times what it may, and its neighbour notices nothing; and a limit is that of the ring, wherever samples enter.
+
+use crate::cluster::ring::Cluster;
+use loadtest::{
+    clock::{now_ms, run_name},
+    http::Client,
+    ledger::{Ledger, LedgerWorkload, Run},
+    outcome::Outcome,
+    process::{Launch, Server},
+    write::{Plan, last_scrapes_start, write},
+};
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+    time::{Duration, Instant},
+};
+
+/// Samples per second that the noisy tenant may send.
+const LIMIT: f64 = 5_000.0;
+
+/// The buckets of tenants hold so many seconds' worth.
+const BURST_SECONDS: f64 = 10.0;
+
+/// Samples per request of whoever floods or is measured against a limit.
+const BATCH: usize = 200;
+
+/// Of the bystander, whose waiting times are to be many: a percentile of a hundred requests is chance.
+const BYSTANDER_BATCH: usize = 40;
+
+/// Sends at this pace as `tenant` until `stop`.
+fn send(server: &Server, tenant: &str, rate: f64, batch: usize, stop: &AtomicBool) -> anyhow::Result<Outcome> {
+    let (scrapes, step) = (3_500, 1_000);
+    let run = Run {
+        name: run_name() + tenant,
+        series: 2_000,
+        start: last_scrapes_start(now_ms(), scrapes, step),
+        step,
+    };
+    let plan = Plan {
+        headers: vec![("X-Scope-OrgID".to_owned(), tenant.to_owned())],
+        scrapes,
+        start: run.start,
+        step,
+        batch,
+        connections: 2,
+        rate: Some(rate),
+        retries: 0,
+        backoff_max: Duration::from_millis(100),
+        ..Plan::new(server.launch().write_url(), now_ms())
+    };
+    let ledger = Ledger::new(run.clone(), None)?;
+    write(&plan, &LedgerWorkload(run), &ledger, stop, &|_| ())
+}
+
+/// What the bystander sees for so long, with a noisy neighbour or without.
+fn beside(server: &Server, noise: Option<f64>, length: Duration) -> anyhow::Result<(Outcome, Option<Outcome>)> {
+    let stop = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let bystander = scope.spawn(|| send(server, "bystander", 4_000.0, BYSTANDER_BATCH, &stop));
+        let noisy = noise.map(|rate| {
+            scope.spawn({
+                let stop = &stop;
+                move || send(server, "noisy", rate, BATCH, stop)
+            })
+        });
+        thread::sleep(length);
+        stop.store(true, Ordering::Relaxed);
+        let noisy = noisy
+            .map(|noisy| noisy.join().expect("the writer does not panic"))
+            .transpose()?;
+        Ok((bystander.join().expect("the writer does not panic")?, noisy))
+    })
+}
+
+/// Beside a neighbour within its limit and one at ten times it, in turn: the bystander may wait `slack` times as long, and `more`
+/// milliseconds, going by the middle one of the rounds.
+fn isolation(rounds: usize, length: Duration, slack: f64, more: f64) -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let limits = dir.path().join("limits.yml");
+    std::fs::write(
+        &limits,
+        format!("tenants: {{noisy: {{samples_per_second_max: {LIMIT}}}}}\n"),
+    )?;
+    let server = Launch::narthex(dir.path())?
+        .with(&format!("--limits.file={}", limits.display()))
+        .start()?;
+    let (mut quiet, mut loud) = (Vec::new(), Vec::new());
+    for _ in 0..rounds {
+        // One who keeps to its limit is there as well, so that the machine does much the same work in both.
+        for (rate, waited) in [(LIMIT, &mut quiet), (LIMIT * 10.0, &mut loud)] {
+            let (bystander, noisy) = beside(&server, Some(rate), length)?;
+            assert_eq!((bystander.refused, bystander.unknown), (0, 0), "{:?}", bystander.errors);
+            waited.push(bystander.ack_ms.p99);
+            let noisy = noisy.expect("it was sent");
+            println!(
+                "neighbour at {rate} samples per second, {:.0} taken: bystander p50 {} ms, p99 {} ms",
+                noisy.samples as f64 / noisy.seconds,
+                bystander.ack_ms.p50,
+                bystander.ack_ms.p99,
+            );
+            let most = LIMIT * (noisy.seconds + BURST_SECONDS) + 2_000.0;
+            assert!((noisy.samples as f64) <= most, "{} of {most}", noisy.samples);
+            assert!(rate <= LIMIT || noisy.unknown > 0, "nothing was refused");
+        }
+    }
+    let [quiet, loud] = [quiet, loud].map(|mut waited| {
+        waited.sort_by(f64::total_cmp);
+        waited[waited.len() / 2]
+    });
+    let bound = slack * quiet + more;
+    assert!(
+        loud <= bound,
+        "{loud} ms of {bound} ms, {quiet} ms beside a quiet neighbour"
+    );
+    Ok(())
+}
+
+/// Sends to these nodes for so long, at so many samples per second each; gives what became of it.
+fn send_to(cluster: &Cluster, nodes: &[usize], rate: f64, length: Duration) -> anyhow::Result<Vec<Outcome>> {
+    let stop = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let senders = nodes.iter().map(|node| {
+            let (server, stop) = (cluster.nodes[*node].server.as_ref().expect("it runs"), &stop);
+            scope.spawn(move || send(server, "bounded", rate, BATCH, stop))
+        });
+        let senders: Vec<_> = senders.collect();
+        thread::sleep(length);
+        stop.store(true, Ordering::Relaxed);
+        let ended = senders
+            .into_iter()
+            .map(|sender| sender.join().expect("the writer does not panic"));
+        ended.collect()
+    })
+}
+
+#[test]
+fn a_limit_holds_for_the_ring_and_one_node_may_take_all_of_it() -> anyhow::Result<()> {
+    let cluster = Cluster::start(3, 3)?;
+    limit(
+        &cluster,
+        "bounded",
+        &format!(r#"{{"samples_per_second_max":{LIMIT},"samples_burst_max":{LIMIT}}}"#),
+    )?;
+
+    let alone = send_to(&cluster, &[0], LIMIT * 0.8, Duration::from_secs(6))?;
+    println!("through one node: {} samples, {:?}", alone[0].samples, alone[0].errors);
+    assert_eq!((alone[0].refused, alone[0].unknown), (0, 0), "{:?}", alone[0].errors);
+
+    let length = Duration::from_secs(12);
+    let all = send_to(&cluster, &[0, 1, 2], LIMIT, length)?;
+    let taken: u64 = all.iter().map(|outcome| outcome.samples).sum();
+    // Two spans until each sees the others, at three times the rate; requests on their way.
+    let most = LIMIT * (length.as_secs_f64() + 2.0 * 5.0) + 3.0 * 2_000.0;
+    println!("through three nodes at three times the limit: {taken} samples in {length:?}, at most {most}");
+    assert!((taken as f64) < most, "{taken} of {most}");
+    assert!(taken as f64 > LIMIT * length.as_secs_f64() * 0.5, "{taken}");
+    Ok(())
+}
+
+/// Sets the limits of a tenant for the ring.
+fn limit(cluster: &Cluster, tenant: &str, limits: &str) -> anyhow::Result<()> {
+    let mut client = Client::new(&cluster.nodes[0].launch.url, &[], Duration::from_secs(10));
+    let wish = format!(r#"{{"tenant":"{tenant}","limits":{limits}}}"#);
+    let headers = "content-type: application/json\r\n";
+    let answer = client.post("/api/v1/cluster/ring/limits", headers, wish.as_bytes())?;
+    anyhow::ensure!(answer.status == 200, "{}", answer.text());
+    cluster.wait("all know the limit", |ring| ring["tenants"][tenant].is_object())
+}
+
+#[test]
+fn while_a_node_is_away_the_others_take_its_share_of_a_rate() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(3, 3)?;
+    limit(
+        &cluster,
+        "bounded",
+        &format!(r#"{{"samples_per_second_max":{LIMIT},"samples_burst_max":{LIMIT}}}"#),
+    )?;
+    cluster.kill(2)?;
+    // More than two thirds of the limit through one node: what nobody else takes is its own.
+    let alone = send_to(&cluster, &[0], LIMIT * 0.8, Duration::from_secs(5))?;
+    println!(
+        "one away, through one: {} samples, {:?}",
+        alone[0].samples, alone[0].errors
+    );
+    assert_eq!((alone[0].refused, alone[0].unknown), (0, 0), "{:?}", alone[0].errors);
+    let length = Duration::from_secs(10);
+    let both = send_to(&cluster, &[0, 1], LIMIT, length)?;
+    let taken: u64 = both.iter().map(|outcome| outcome.samples).sum();
+    let most = LIMIT * (length.as_secs_f64() + 2.0 * 5.0) + 2.0 * 2_000.0;
+    println!("one away, through two at twice the limit: {taken} samples in {length:?}, at most {most}");
+    assert!((taken as f64) < most, "{taken} of {most}");
+    assert!(taken as f64 > LIMIT * length.as_secs_f64() * 0.6, "{taken}");
+    Ok(())
+}
+
+/// Series that the tenant `bounded` may have on a node, as it says.
+fn share(cluster: &Cluster, node: usize) -> anyhow::Result<f64> {
+    let server = cluster.nodes[node].server.as_ref().expect("it runs");
+    let text = server.api().get("/metrics")?.text();
+    let shown = text
+        .lines()
+        .find_map(|line| line.strip_prefix("narthex_tenant_active_series_max{tenant=\"bounded\"} "));
+    Ok(shown.unwrap_or("0").parse()?)
+}
+
+/// Sends so many new series of the tenant `bounded` through a node, twice.
+fn new_series(cluster: &Cluster, node: usize, series: usize) -> anyhow::Result<Outcome> {
+    let server = cluster.nodes[node].server.as_ref().expect("it runs");
+    let (scrapes, step) = (2, 1_000);
+    let run = Run {
+        name: run_name(),
+        series,
+        start: last_scrapes_start(now_ms(), scrapes, step),
+        step,
+    };
+    let plan = Plan {
+        headers: vec![("X-Scope-OrgID".to_owned(), "bounded".to_owned())],
+        scrapes,
+        start: run.start,
+        step,
+        batch: 200,
+        connections: 1,
+        ..Plan::new(server.launch().write_url(), now_ms())
+    };
+    let ledger = Ledger::new(run.clone(), None)?;
+    write(&plan, &LedgerWorkload(run), &ledger, &AtomicBool::new(false), &|_| ())
+}
+
+/// Two copies on three nodes: a node has two thirds of the series, and all of them while another is away. It still has them when that one
+/// is back, and after it was itself restarted.
+#[test]
+fn a_node_keeps_what_it_took_of_a_tenant_while_another_was_away() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(3, 2)?;
+    limit(&cluster, "bounded", r#"{"active_series_max":3000}"#)?;
+    cluster.kill(2)?;
+    let taken = new_series(&cluster, 0, 2_400)?;
+    assert_eq!((taken.refused, taken.unknown), (0, 0), "{:?}", taken.errors);
+    assert_eq!((share(&cluster, 0)?, share(&cluster, 1)?), (3000.0, 3000.0));
+    cluster.restart(2)?;
+    // What is known of the ring is written down some seconds later; it began with one node.
+    let noted = cluster.nodes[0].launch.data.join("ring-nodes");
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !std::fs::read_to_string(&noted).is_ok_and(|text| text.starts_with("1 ") && text.contains("\n3 ")) {
+        anyhow::ensure!(Instant::now() < deadline, "{} was not written", noted.display());
+        thread::sleep(Duration::from_millis(100));
+    }
+    cluster.kill(0)?;
+    cluster.restart(0)?;
+    cluster.wait_active(3)?;
+    let more = new_series(&cluster, 0, 100)?;
+    assert_eq!((more.refused, more.unknown), (0, 0), "{:?}", more.errors);
+    assert_eq!(share(&cluster, 0)?, 3000.0);
+    Ok(())
+}
+
+#[test]
+fn a_tenant_over_its_limit_costs_its_neighbour_nothing() -> anyhow::Result<()> {
+    // Short, and beside other tests: this is to find a flood that blocks, the long form measures.
+    isolation(1, Duration::from_secs(8), 5.0, 500.0)
+}
+
+#[test]
+#[ignore = "takes minutes; make cluster runs it"]
+fn a_tenant_over_its_limit_for_a_minute_costs_its_neighbour_nothing() -> anyhow::Result<()> {
+    isolation(7, Duration::from_secs(12), 1.25, 1.0)
+}

@@ -1,0 +1,227 @@
+//! What can be said about how two answers differ, and what a part of a query begins with.
+
+use crate::differential::{
+    ask::{Outcome, Point, Points},
+    blame::{Case, numbers, series},
+    compare::{Aspect, close, same_point, same_points},
+};
+use std::collections::BTreeMap;
+
+/// The values of all series at each step, smallest first.
+fn by_step(outcome: &Outcome) -> BTreeMap<i64, Vec<Vec<f64>>> {
+    let mut steps: BTreeMap<i64, Vec<Vec<f64>>> = BTreeMap::new();
+    for (at, point) in series(outcome).iter().flat_map(|(_, points)| points) {
+        steps.entry(*at).or_default().push(numbers(point));
+    }
+    let order = |left: &Vec<f64>, right: &Vec<f64>| {
+        let pairs = left.iter().zip(right).map(|(left, right)| left.total_cmp(right));
+        pairs.fold(left.len().cmp(&right.len()), |found, next| found.then(next))
+    };
+    steps.values_mut().for_each(|values| values.sort_by(order));
+    steps
+}
+
+fn same_numbers(ours: &[f64], theirs: &[f64]) -> bool {
+    ours.len() == theirs.len() && ours.iter().zip(theirs).all(|(ours, theirs)| close(*ours, *theirs))
+}
+
+fn by_labels(outcome: &Outcome) -> BTreeMap<&str, &Points> {
+    let all = series(outcome).iter();
+    all.map(|(labels, points)| (labels.as_str(), points)).collect()
+}
+
+/// A label set as text, without the name of the metric.
+fn without_name(labels: &str) -> String {
+    const NAME: &str = "\"__name__\": String(\"";
+    let Some((before, rest)) = labels.split_once(NAME) else {
+        return labels.to_owned();
+    };
+    let rest = rest.split_once("\")").map_or(rest, |(_, rest)| rest);
+    format!("{before}{}", rest.trim_start_matches(", "))
+}
+
+pub(crate) fn outer_operators(part: &str) -> Vec<&str> {
+    const OPERATORS: [&str; 16] = [
+        "+", "-", "*", "/", "%", "^", "==", "!=", "<", "<=", ">", ">=", "and", "or", "unless", "atan2",
+    ];
+    let (mut depth, mut quoted, mut escaped, mut begin) = (0, false, false, 0);
+    let mut outer = Vec::new();
+    for (at, c) in part.char_indices() {
+        match c {
+            _ if escaped => escaped = false,
+            '\\' if quoted => escaped = true,
+            '"' => quoted = !quoted,
+            _ if quoted => {}
+            '(' | '[' | '{' => {
+                if depth == 0 {
+                    outer.push(&part[begin..at]);
+                }
+                depth += 1;
+            }
+            ')' | ']' | '}' => {
+                depth -= 1;
+                begin = at + 1;
+            }
+            _ => {}
+        }
+    }
+    outer.push(part.get(begin..).unwrap_or_default());
+    let words = outer.into_iter().flat_map(|text| text.split(' '));
+    words.filter(|word| OPERATORS.contains(word)).collect()
+}
+
+impl Case {
+    /// Whether the part is nothing but a call of this function or aggregation.
+    pub(crate) fn is_call(&self, name: &str) -> bool {
+        let part = self.part.trim_start_matches('(');
+        part.strip_prefix(name)
+            .is_some_and(|rest| [" ", "("].iter().any(|next| rest.starts_with(next)))
+            && self.operators().is_empty()
+    }
+
+    pub(crate) fn aspect(&self) -> Aspect {
+        self.difference.aspect
+    }
+
+    pub(crate) fn detail(&self) -> &str {
+        &self.difference.detail
+    }
+
+    /// Whether the difference is an annotation that both sides have, apart from what `normalize` removes.
+    pub(crate) fn same_annotation(&self, normalize: fn(&str) -> Option<String>) -> bool {
+        let note = self.detail().split_once(": ").and_then(|(_, note)| normalize(note));
+        let has_note = |outcome: &Outcome| match outcome {
+            Outcome::Success { warnings, infos, .. } => warnings.iter().chain(infos).any(|own| normalize(own) == note),
+            Outcome::Failure { .. } => false,
+        };
+        note.is_some() && has_note(&self.ours) && has_note(&self.theirs)
+    }
+
+    /// The operators of the part that stand outside of all brackets and texts, one after the other.
+    pub(crate) fn operators(&self) -> Vec<&str> {
+        outer_operators(&self.part)
+    }
+
+    /// Whether both sides have the same number of values at every step.
+    pub(crate) fn same_counts(&self) -> bool {
+        let counts = |outcome| -> Vec<(i64, usize)> {
+            let steps = by_step(outcome).into_iter();
+            steps.map(|(at, values)| (at, values.len())).collect()
+        };
+        counts(&self.ours) == counts(&self.theirs)
+    }
+
+    /// Whether both sides have the same values at every step, whatever series they belong to.
+    pub(crate) fn same_values(&self) -> bool {
+        let (ours, theirs) = (by_step(&self.ours), by_step(&self.theirs));
+        ours.len() == theirs.len()
+            && ours.iter().zip(&theirs).all(|((at, ours), (their_at, theirs))| {
+                at == their_at
+                    && ours.len() == theirs.len()
+                    && ours.iter().zip(theirs).all(|(ours, theirs)| same_numbers(ours, theirs))
+            })
+    }
+
+    /// Whether theirs is our answer with some series or points left out.
+    pub(crate) fn theirs_are_some_of_ours(&self) -> bool {
+        let ours = by_labels(&self.ours);
+        series(&self.theirs).iter().all(|(labels, theirs)| {
+            let ours = ours.get(labels.as_str()).copied();
+            let has = |(at, point): &(i64, Point)| {
+                let found = ours.and_then(|ours| ours.iter().find(|(time, _)| time == at));
+                found.is_some_and(|(_, ours)| same_point(ours, point))
+            };
+            theirs.iter().all(has)
+        })
+    }
+
+    /// Whether the values of all series together are the same at each step.
+    pub(crate) fn same_totals(&self) -> bool {
+        let totals = |outcome| -> Vec<(i64, f64)> {
+            let steps = by_step(outcome).into_iter();
+            steps.map(|(at, values)| (at, values.iter().flatten().sum())).collect()
+        };
+        totals(&self.ours) == totals(&self.theirs)
+    }
+
+    /// Whether the answers are the same at their first step.
+    pub(crate) fn same_at_first(&self) -> bool {
+        let theirs = by_labels(&self.theirs);
+        let first = |points: &Points| points.first().cloned();
+        series(&self.ours).iter().all(|(labels, ours)| {
+            let theirs = theirs.get(labels.as_str()).and_then(|theirs| first(theirs));
+            matches!((first(ours), theirs), (Some(ours), Some(theirs)) if ours.0 == theirs.0 && same_point(&ours.1, &theirs.1))
+        })
+    }
+
+    /// Whether the answers are the same but for series with this in their labels.
+    pub(crate) fn differs_only_in(&self, words: &str) -> bool {
+        let (ours, theirs) = (by_labels(&self.ours), by_labels(&self.theirs));
+        let without = |all: &BTreeMap<&str, &Points>| all.keys().filter(|labels| !labels.contains(words)).count();
+        let has = |(labels, ours): (&&str, &&Points)| {
+            labels.contains(words) || theirs.get(labels).is_some_and(|theirs| same_points(ours, theirs))
+        };
+        !ours.is_empty() && without(&ours) == without(&theirs) && ours.iter().all(has)
+    }
+
+    /// Whether the answers are the same but for names of metrics.
+    pub(crate) fn same_but_names(&self) -> bool {
+        let nameless = |outcome| {
+            let mut all: Vec<(String, Points)> = series(outcome)
+                .iter()
+                .map(|(labels, points)| (without_name(labels), points.clone()))
+                .collect();
+            all.sort_by(|left, right| left.0.cmp(&right.0));
+            all
+        };
+        let (ours, theirs) = (nameless(&self.ours), nameless(&self.theirs));
+        ours.len() == theirs.len()
+            && ours
+                .iter()
+                .zip(&theirs)
+                .all(|(ours, theirs)| ours.0 == theirs.0 && same_points(&ours.1, &theirs.1))
+    }
+
+    /// Whether `holds` for every pair of points that differ; false when one side has a series or a point that the other has not.
+    pub(crate) fn points_differ_by(&self, holds: impl Fn(&Point, &Point) -> bool) -> bool {
+        let theirs = by_labels(&self.theirs);
+        let agree = |(ours, theirs): (&(i64, Point), &(i64, Point))| {
+            ours.0 == theirs.0 && (same_point(&ours.1, &theirs.1) || holds(&ours.1, &theirs.1))
+        };
+        theirs.len() == series(&self.ours).len()
+            && series(&self.ours).iter().all(|(labels, ours)| {
+                let theirs = theirs.get(labels.as_str());
+                theirs.is_some_and(|theirs| ours.len() == theirs.len() && ours.iter().zip(*theirs).all(agree))
+            })
+    }
+
+    /// Whether numbers differ by no more than the last bits of the numbers that they were made of, as sums do that are next to zero.
+    pub(crate) fn within_last_bits(&self) -> bool {
+        // Beside huge numbers everything would be within their last bits.
+        const MAGNITUDE_MAX: f64 = 1e15;
+        let bits = 1e-12 * self.magnitude;
+        let near = |(ours, theirs): (&f64, &f64)| (ours - theirs).abs() <= bits || close(*ours, *theirs);
+        self.magnitude < MAGNITUDE_MAX
+            && self.points_differ_by(|ours, theirs| {
+                let (ours, theirs) = (numbers(ours), numbers(theirs));
+                ours.len() == theirs.len() && ours.iter().zip(&theirs).all(near)
+            })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn operators_inside_of_brackets_and_texts_do_not_count() {
+        for (part, expected) in [
+            ("sum by (job) (a + b)", &[][..]),
+            ("a{x=\" ) - \\\" + \"} * on (job) (b - c) ^ 2 % 4", &["*", "^", "%"]),
+            ("rate(a[5m] offset -2m) unless b", &["unless"]),
+            ("-(a)", &["-"]),
+        ] {
+            assert_eq!(outer_operators(part), expected, "{part}");
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Every read API returns the same result wherever the data is stored and whichever processes serve it.
+//!
+//! One seeded data set has series labels that collide with external labels, HA pairs, two tenants, native histograms
+//! and late samples. The head's responses are checked against a model, and are the reference for every other read
+//! path. To cover a new path, start its processes and call [`Reference::check`]. `NARTHEX_SEED` selects other data.
+#![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
+
+mod deployment;
+mod data;
+mod reads;
+mod external_labels;
+
+use anyhow::{Context, ensure};
+use data::{DataSet, SELECTORS, promql};
+use deployment::{Deployment, client, cut, eventually, grpc};
+use loadtest::{http::form, process::Server};
+use reads::{Responses, api, check_model, read_everything};
+
+fn data_set() -> DataSet {
+    DataSet::generate(std::env::var("NARTHEX_SEED").map_or(1, |seed| seed.parse().unwrap()))
+}
+
+/// Whether a read path has the exemplars, which blocks do not store.
+#[derive(PartialEq)]
+enum Exemplars {
+    Present,
+    Absent,
+}
+
+struct Reference {
+    data: DataSet,
+    responses: Responses,
+}
+
+impl Reference {
+    /// Writes the data set to an empty `server` and records the responses of its head.
+    fn record(server: &Server) -> anyhow::Result<Self> {
+        let data = data_set();
+        data.write(server, false)?;
+        data.write(server, true)?;
+        wait_until_complete(server)?;
+        SELECTORS
+            .iter()
+            .try_for_each(|selector| check_model(server, &data, selector))?;
+        let responses = read_everything(server, &data)?;
+        ensure!(
+            responses.values().any(|response| response.contains("trace_id")),
+            "no exemplars"
+        );
+        Ok(Self { data, responses })
+    }
+
+    fn check(&self, path: &str, server: &Server, exemplars: Exemplars) -> anyhow::Result<()> {
+        wait_until_complete(server).context(path.to_owned())?;
+        for (request, response) in read_everything(server, &self.data).context(path.to_owned())? {
+            if exemplars == Exemplars::Present || !request.contains("query_exemplars") {
+                let expected = &self.responses[&request];
+                ensure!(
+                    response == *expected,
+                    "{path}: {request}\nexpected {expected}\ngot {response}"
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Waits until start-up warnings end. From then on, responses must be correct.
+fn wait_until_complete(server: &Server) -> anyhow::Result<()> {
+    eventually(|| api(&mut client(server, "main"), "query", &[("query", "none[2h]")]).map(drop))
+}
+
+#[test]
+fn head_local_block_bucket_and_store_agree() -> anyhow::Result<()> {
+    let deployment = Deployment::new()?;
+    // This process ignores the bucket's blocks, so that only its local ones can serve.
+    let launch = deployment.process("", 0)?.with("--store.max-time=2000-01-01T00:00:00Z");
+    let node = launch.start()?;
+    let reference = Reference::record(&node)?;
+    reference.check(
+        "querier over head",
+        &deployment.querier(0, &[&node])?,
+        Exemplars::Present,
+    )?;
+    cut(&node)?;
+    node.kill()?;
+    let node = launch.start()?;
+    reference.check("local block", &node, Exemplars::Absent)?;
+    reference.check("bucket alone", &deployment.process("", 1)?.start()?, Exemplars::Absent)?;
+    let store = deployment.process("store", 0)?.start()?;
+    let querier = deployment.querier(1, &[&store])?;
+    reference.check("store and querier", &querier, Exemplars::Absent)?;
+    reference.check(
+        "stacked queriers",
+        &deployment.querier(2, &[&querier, &node])?,
+        Exemplars::Absent,
+    )
+}
+
+#[test]
+fn a_ring_with_a_node_down_agrees_with_one_head() -> anyhow::Result<()> {
+    let reference = Reference::record(&Deployment::new()?.process("", 0)?.start()?)?;
+    let deployment = Deployment::new()?;
+    let mut ring = deployment.ring(|_| Vec::new())?;
+    reference.data.write(&ring[0], false)?;
+    ring.remove(2).kill()?;
+    reference.data.write(&ring[1], true)?;
+    reference.check("ring member", &ring[0], Exemplars::Present)?;
+    cut(&ring[0])?;
+    let querier = deployment
+        .process("query", 0)?
+        .with(&format!("--cluster.join={}", grpc(ring[1].launch())));
+    reference.check("querier over a partly cut ring", &querier.start()?, Exemplars::Present)?;
+    cut(&ring[1])?;
+    drop(ring);
+    reference.check(
+        "copies in the bucket",
+        &deployment.process("", 3)?.start()?,
+        Exemplars::Absent,
+    )
+}
+
+#[test]
+fn a_deletion_removes_exactly_what_its_selector_returns() -> anyhow::Result<()> {
+    let (single, cluster) = (Deployment::new()?, Deployment::new()?);
+    for servers in [vec![single.process("", 0)?.start()?], cluster.ring(|_| Vec::new())?] {
+        let mut data = data_set();
+        // Writing through each member ensures that no copy is still in flight during a deletion.
+        for server in &servers {
+            data.write(server, false)?;
+            data.write(server, true)?;
+            wait_until_complete(server)?;
+        }
+        for selector in &SELECTORS[1..] {
+            let path = format!(
+                "/api/v1/admin/tsdb/delete_series?{}",
+                form(&[("match[]", &promql(selector))])
+            );
+            let response = client(&servers[0], "acme").post(&path, "", &[])?;
+            ensure!(response.status == 204, "{path}: {}", response.text());
+            data.delete("acme", selector);
+            check_model(&servers[servers.len() - 1], &data, SELECTORS[0]).context(path)?;
+        }
+        ensure!(data.select("acme", SELECTORS[0]).is_empty());
+    }
+    Ok(())
+}

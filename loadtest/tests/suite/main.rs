@@ -1,0 +1,17 @@
+//! End-to-end tests: real Narthex processes beside real peers.
+
+mod bad_input;
+mod clients;
+mod cluster;
+mod commands;
+mod crash;
+mod differential;
+mod end_to_end;
+mod equivalence;
+mod features;
+mod first_minutes;
+mod full_disk;
+mod interop;
+mod ledger;
+mod released;
+mod split;

@@ -1,0 +1,187 @@
+//! Compatibility with the released version: its data opens whole, and its flags, routes and metrics still exist.
+//!
+//! The fixture was written by that version and must never be regenerated:
+//! - `data.tar.gz`: data directories left by SIGKILL. `one` is a single node; `ring-0` to `ring-2` are a ring with three
+//!   copies over `ring-bucket`. They hold blocks, a checkpoint, WAL, late samples, native histograms and two tenants.
+//! - `answers.json`: per tenant, the result of [`QUERY`] at `time`.
+//! - `surface.txt`: flags, routes and metric names.
+//!
+//! This is a test binary of its own because the ring's ports are fixed by its data.
+#![expect(clippy::disallowed_methods, reason = "tests live in real time beside real servers")]
+
+use anyhow::{Context, ensure};
+use loadtest::{
+    api::Api,
+    clock::now_ms,
+    process::{Launch, Server, narthex_binary},
+};
+use serde_json::Value;
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/suite/released/35140cd/data.tar.gz");
+const ANSWERS: &str = include_str!("released/35140cd/answers.json");
+const SURFACE: &str = include_str!("released/35140cd/surface.txt");
+const QUERY: &str = r#"{job="kept"}[1d]"#;
+const RING: [&str; 3] = ["127.0.0.1:21801", "127.0.0.1:21811", "127.0.0.1:21821"];
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+fn surface(kind: &str) -> Vec<&'static str> {
+    let entries: Vec<_> = SURFACE
+        .lines()
+        .filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '))
+        .collect();
+    assert!(!entries.is_empty(), "the fixture lists no {kind}");
+    entries
+}
+
+fn unpack() -> anyhow::Result<tempfile::TempDir> {
+    let dir = tempfile::tempdir()?;
+    ensure!(
+        Command::new("tar")
+            .args(["-xzf", DATA, "-C"])
+            .arg(dir.path())
+            .status()?
+            .success()
+    );
+    Ok(dir)
+}
+
+/// A node on the unpacked data directory `name`.
+fn launch(dir: &Path, name: &str) -> anyhow::Result<Launch> {
+    let home = dir.join(format!("{name}-home"));
+    std::fs::create_dir(&home)?;
+    std::fs::rename(dir.join(name), home.join("data"))?;
+    loop {
+        let launch = Launch::narthex(&home)?;
+        if !RING.iter().any(|address| launch.command_line().contains(address)) {
+            return Ok(launch
+                .with("--web.enable-admin-api")
+                .with("--enable-feature=search-api"));
+        }
+    }
+}
+
+/// The first response that claims to be complete must be the recorded one.
+fn check_answers(server: &Server, setup: &str) -> anyhow::Result<()> {
+    let answers: Value = serde_json::from_str(ANSWERS)?;
+    let time = answers["time"].to_string();
+    let parameters = [("query", QUERY), ("time", &time), ("partial_response", "false")];
+    for (tenant, expected) in answers[setup].as_object().context("recorded answers")? {
+        let mut api = Api::new(
+            &server.launch().url,
+            &[("THANOS-TENANT".to_owned(), tenant.clone())],
+            TIMEOUT,
+        );
+        let started = Instant::now();
+        let data = loop {
+            match api.call::<Value>("/api/v1/query", &parameters) {
+                Ok((data, _)) => break data,
+                Err(error) => ensure!(started.elapsed() < TIMEOUT, "{error:#}\n{}", server.log_tail()),
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        };
+        assert_eq!(&data["result"], expected, "{setup}, tenant {tenant}");
+    }
+    Ok(())
+}
+
+/// Writes a sample, cuts the head, and checks routes and metrics.
+fn check_surface(server: &Server) -> anyhow::Result<()> {
+    let (now, started) = (now_ms(), Instant::now());
+    while server.probe().push_one("upgraded", now, 1.0)?.status != 204 {
+        ensure!(started.elapsed() < TIMEOUT, "writes fail\n{}", server.log_tail());
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    server.api().call::<Value>("/api/v1/admin/cut", &[])?;
+    assert_eq!(server.api().get("/api/v1/no_such_route")?.status, 404);
+    for route in surface("route") {
+        let status = server.api().get(&route.replace(['{', '}'], ""))?.status;
+        assert!(matches!(status, 200 | 204 | 400 | 405), "{route}: {status}");
+    }
+    let metrics = server.api().get("/metrics")?.text();
+    let mut missing = surface("metric");
+    missing.retain(|name| !metrics.contains(&format!("# TYPE {name} ")));
+    assert_eq!(missing, [""; 0]);
+    Ok(())
+}
+
+#[test]
+fn a_single_node_keeps_its_data_routes_and_metrics() -> anyhow::Result<()> {
+    let dir = unpack()?;
+    let launch = launch(dir.path(), "one")?;
+    let server = launch.start()?;
+    check_answers(&server, "one")?;
+    check_surface(&server)?;
+    server.kill()?;
+    check_answers(&launch.start()?, "one")
+}
+
+#[test]
+fn a_ring_keeps_its_data_routes_and_metrics() -> anyhow::Result<()> {
+    let dir = unpack()?;
+    let bucket = dir.path().join("ring-bucket");
+    let mut servers = Vec::new();
+    for (number, address) in RING.iter().enumerate() {
+        let mut launch = launch(dir.path(), &format!("ring-{number}"))?;
+        launch
+            .arguments
+            .retain(|argument| !argument.starts_with("--grpc.address"));
+        launch.arguments.insert(0, "receive".to_owned());
+        // Without --cluster.join, the members can only come from the stored ring.
+        let launch = launch.with(&format!("--grpc.address={address}")).with(&format!(
+            "--objstore.config={{type: FILESYSTEM, config: {{directory: {bucket:?}}}}}"
+        ));
+        servers.push(launch.spawn()?);
+    }
+    for server in &mut servers {
+        server.wait_ready(TIMEOUT)?;
+        check_answers(server, "ring")?;
+        let ring = server.api().get("/ring")?.text();
+        assert!(
+            ring.contains("copies 3") && RING.iter().all(|address| ring.contains(address)),
+            "{ring}"
+        );
+    }
+    check_surface(&servers[0])?;
+    servers.remove(0).kill()?;
+    servers.iter().try_for_each(|server| check_answers(server, "ring"))
+}
+
+#[test]
+fn every_flag_is_still_accepted() -> anyhow::Result<()> {
+    let run = |command: &str, arguments: &[&str]| -> anyhow::Result<(bool, String)> {
+        let output = Command::new(narthex_binary()?)
+            .args(command.split_whitespace())
+            .args(arguments)
+            .output()?;
+        Ok((
+            output.status.success(),
+            String::from_utf8([output.stdout, output.stderr].concat())?,
+        ))
+    };
+    // For a flag that the help does not list, such as an alias.
+    let is_parsed = |command, flag| -> anyhow::Result<bool> {
+        let (success, text) = run(command, &[flag, "--help"])?;
+        Ok(success || text.contains("a value is required"))
+    };
+    assert!(is_parsed("", "--data.dir")? && !is_parsed("", "--no-such-flag")?);
+    let mut commands: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for entry in surface("flag") {
+        let (command, flag) = entry.rsplit_once(' ').unwrap_or(("", entry));
+        commands.entry(command).or_default().push(flag);
+    }
+    for (command, flags) in commands {
+        let (success, help) = run(command, &["--help"])?;
+        assert!(success, "narthex {command}: {help}");
+        for flag in flags {
+            let is_listed = help.lines().any(|line| line.split_whitespace().next() == Some(flag));
+            assert!(is_listed || is_parsed(command, flag)?, "narthex {command} {flag}");
+        }
+    }
+    Ok(())
+}

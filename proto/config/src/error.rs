@@ -1,0 +1,125 @@
+//! Configuration errors, which locate a mistake without quoting values.
+
+use serde::de::{Expected, Unexpected};
+use std::fmt;
+
+/// Longer keys are neither quoted nor compared with known keys.
+const KEY_BYTES_MAX: usize = 64;
+
+/// A mistake in a document.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Error {
+    message: String,
+    line: Option<usize>,
+    /// Such as `.bearer_tokens[1].tenant`.
+    path: String,
+}
+
+impl Error {
+    pub(super) fn new(message: impl fmt::Display) -> Self {
+        Self {
+            message: message.to_string(),
+            line: None,
+            path: String::new(),
+        }
+    }
+
+    /// A missing space or quote turns a secret into a key (`{token:abc}`, `{token: a,bc}`). So a key is quoted only if
+    /// it is nearly a known one, or has a value and looks like the name of a setting.
+    pub(super) fn unknown_key(key: &str, has_value: bool, known: &[&str]) -> Self {
+        let near = nearest(key, known);
+        let typo = near.is_some_and(|near| strsim::osa_distance(&near.to_lowercase(), &key.to_lowercase()) <= 3);
+        let unusual = key.chars().filter(|c| c.is_ascii_digit() || c.is_ascii_uppercase());
+        let name = match is_name(key) && (typo || has_value && unusual.count() <= 2) {
+            true => format!(" {key:?}"),
+            false => String::new(),
+        };
+        Self::new(match near {
+            Some(near) => format!("unknown key{name}; did you mean {near:?}?"),
+            None if (1..=30).contains(&known.len()) => format!("unknown key{name}; valid keys: {}", known.join(", ")),
+            None => format!("unknown key{name}"),
+        })
+    }
+
+    pub(super) fn with_hint(mut self, hint: impl fmt::Display) -> Self {
+        self.message = format!("{}; {hint}", self.message);
+        self
+    }
+
+    /// Sets the line, unless a nested value already did.
+    pub(super) fn at(mut self, line: usize) -> Self {
+        self.line.get_or_insert(line);
+        self
+    }
+
+    /// Prepends `key` to the path of the error.
+    pub fn under_key(mut self, key: &str) -> Self {
+        self.path = format!(".{}{}", if is_name(key) { key } else { "?" }, self.path);
+        self
+    }
+
+    pub(super) fn under_index(mut self, index: usize) -> Self {
+        self.path = format!("[{index}]{}", self.path);
+        self
+    }
+}
+
+fn is_name(key: &str) -> bool {
+    key.len() <= KEY_BYTES_MAX && key.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c))
+}
+
+/// The known name that `name` most resembles, if any is close.
+pub fn nearest<'k>(name: &str, known: &[&'k str]) -> Option<&'k str> {
+    let name = (name.len() <= KEY_BYTES_MAX).then(|| name.to_lowercase())?;
+    let scored = known
+        .iter()
+        .map(|known| (strsim::jaro_winkler(&known.to_lowercase(), &name), *known));
+    let (score, best) = scored.max_by(|a, b| a.0.total_cmp(&b.0))?;
+    (score > 0.8).then_some(best)
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(line) = self.line {
+            write!(f, "line {line}: ")?;
+        }
+        if !self.path.is_empty() {
+            write!(f, "{}: ", self.path.trim_start_matches('.'))?;
+        }
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for Error {}
+
+/// Overrides every default message that would quote the input.
+impl serde::de::Error for Error {
+    fn custom<T: fmt::Display>(message: T) -> Self {
+        Self::new(message)
+    }
+
+    fn invalid_type(_: Unexpected<'_>, expected: &dyn Expected) -> Self {
+        Self::new(format_args!("expected {expected}"))
+    }
+
+    fn invalid_value(_: Unexpected<'_>, expected: &dyn Expected) -> Self {
+        Self::new(format_args!("value is invalid or out of range; expected {expected}"))
+    }
+
+    fn unknown_variant(variant: &str, known: &'static [&'static str]) -> Self {
+        let hint = nearest(variant, known).map(|near| format!("; did you mean {near:?}?"));
+        Self::new(format_args!(
+            "expected one of {}{}",
+            known.join(", "),
+            hint.unwrap_or_default()
+        ))
+    }
+
+    fn unknown_field(key: &str, known: &'static [&'static str]) -> Self {
+        Self::unknown_key(key, false, known)
+    }
+
+    fn missing_field(key: &'static str) -> Self {
+        Self::new(format_args!("missing key {key:?}"))
+    }
+}

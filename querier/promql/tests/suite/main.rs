@@ -1,0 +1,9 @@
+//! Integration tests of the PromQL parser and engine.
+
+mod shared;
+mod anything;
+mod corpus;
+mod depth;
+mod engine;
+mod scripts;
+mod shortage;

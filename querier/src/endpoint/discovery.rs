@@ -1,0 +1,395 @@
+//! Endpoint discovery from static addresses, files and DNS.
+//!
+//! A file or name that cannot be read keeps its last result, and responses warn that endpoints may be missing. A name that
+//! never resolved, or repeatedly has no records (NXDOMAIN), stays in the list under its own name,
+//! so that the querier reports it as failed.
+
+use super::EndpointSet;
+use anyhow::Context;
+use config::Node;
+use futures::future::BoxFuture;
+use hickory_resolver::{TokioResolver, proto::rr::RData};
+use model::{
+    env::{Env, Fs},
+    glob::Glob,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// Most files that one pattern may match.
+const FILES_MAX: usize = 1000;
+
+/// Consecutive failed lookups of a name after which responses warn, and a name without records loses its endpoints.
+const LOOKUP_FAILURES_MAX: u32 = 3;
+
+/// Looks names up. A name without records gives an empty list; an error means that DNS gave no result.
+pub trait Resolve: Send + Sync {
+    /// The IP addresses of a host.
+    fn addresses(&self, host: String) -> BoxFuture<'_, anyhow::Result<Vec<String>>>;
+
+    /// Host and port of each target of a service (SRV).
+    fn services(&self, name: String) -> BoxFuture<'_, anyhow::Result<Vec<(String, u16)>>>;
+}
+
+/// The name servers of this machine.
+pub struct SystemDns(TokioResolver);
+
+impl SystemDns {
+    /// As /etc/resolv.conf and /etc/hosts say.
+    pub fn new() -> anyhow::Result<Self> {
+        let builder = TokioResolver::builder_tokio().context("read /etc/resolv.conf")?;
+        Ok(Self(builder.build().context("set up DNS")?))
+    }
+
+    #[cfg(test)]
+    fn asking(server: std::net::SocketAddr) -> Self {
+        use hickory_resolver::{
+            config::{NameServerConfig, ResolverConfig},
+            net::runtime::TokioRuntimeProvider,
+        };
+        let mut name_server = NameServerConfig::udp(server.ip());
+        for connection in &mut name_server.connections {
+            connection.port = server.port();
+        }
+        let config = ResolverConfig::from_name_servers(vec![name_server]);
+        let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
+        Self(builder.build().unwrap())
+    }
+}
+
+impl Resolve for SystemDns {
+    fn addresses(&self, host: String) -> BoxFuture<'_, anyhow::Result<Vec<String>>> {
+        Box::pin(async move {
+            let found = match self.0.lookup_ip(host).await {
+                Err(error) if error.is_no_records_found() => return Ok(Vec::new()),
+                found => found?,
+            };
+            Ok(found.iter().map(|address| address.to_string()).collect())
+        })
+    }
+
+    fn services(&self, name: String) -> BoxFuture<'_, anyhow::Result<Vec<(String, u16)>>> {
+        Box::pin(async move {
+            let found = match self.0.srv_lookup(name).await {
+                Err(error) if error.is_no_records_found() => return Ok(Vec::new()),
+                found => found?,
+            };
+            let targets = found.answers().iter().filter_map(|record| match &record.data {
+                RData::SRV(service) => {
+                    let host = service.target.to_utf8();
+                    Some((host.trim_end_matches('.').to_owned(), service.port))
+                }
+                _ => None,
+            });
+            Ok(targets.collect())
+        })
+    }
+}
+
+/// A word of `--endpoint`, taken apart.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Spec {
+    /// `host:port`, resolved by the connection itself.
+    Plain(String),
+    /// `dns+host:port`: all addresses of the host.
+    Addresses(String, u16),
+    /// `dnssrv+name[:port]`: all targets of the service. A port overrides those in the records.
+    Services(String, Option<u16>),
+}
+
+impl Spec {
+    fn parse(text: &str) -> Result<Self, String> {
+        let text = text.trim();
+        if text.contains('@') {
+            return Err("an endpoint is HOST:PORT, without a user or password".to_owned());
+        }
+        if let Some(name) = text.strip_prefix("dnssrv+").or_else(|| text.strip_prefix("dnssrvnoa+")) {
+            let (name, port) = name
+                .split_once(':')
+                .map_or((name, None), |(name, port)| (name, Some(port)));
+            let port = port
+                .map(str::parse)
+                .transpose()
+                .map_err(|_| format!("{text:?} has an invalid port"))?;
+            return match name {
+                "" => Err(format!(
+                    "{text:?} names no service; an example is dnssrv+_grpc._tcp.receive.example.org"
+                )),
+                name => Ok(Spec::Services(name.to_owned(), port)),
+            };
+        }
+        let (dns, place) = match text.strip_prefix("dns+").or_else(|| text.strip_prefix("dnsdualstack+")) {
+            Some(place) => (true, place),
+            None => (false, text),
+        };
+        let parts = place
+            .rsplit_once(':')
+            .and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
+        match parts {
+            Some((host, port)) if !host.is_empty() && !host.contains(['/', ' ']) => Ok(match dns {
+                true => Spec::Addresses(host.to_owned(), port),
+                false => Spec::Plain(place.to_owned()),
+            }),
+            _ => Err(format!("{text:?} is no HOST:PORT, dns+HOST:PORT or dnssrv+NAME")),
+        }
+    }
+}
+
+/// The last valid content of an endpoint file.
+#[derive(Default)]
+struct Listed {
+    text: String,
+    specs: Vec<Spec>,
+}
+
+/// The configured sources of endpoints.
+#[derive(Debug, Clone, Default)]
+pub struct Targets {
+    /// Values of `--endpoint`.
+    pub endpoints: Vec<String>,
+    /// Values of `--endpoint.file`.
+    pub files: Vec<PathBuf>,
+}
+
+/// Resolves [`Targets`] to addresses.
+pub struct Discovery {
+    fixed: Vec<Spec>,
+    files: Vec<PathBuf>,
+    fs: Arc<dyn Fs>,
+    dns: Arc<dyn Resolve>,
+    /// What each name and each file gave last.
+    names: BTreeMap<Spec, Vec<String>>,
+    listed: BTreeMap<PathBuf, Listed>,
+    /// Consecutive failed lookups of each name.
+    failures: BTreeMap<Spec, u32>,
+    /// Why the last round may have missed endpoints.
+    gaps: Vec<String>,
+}
+
+impl Discovery {
+    /// For the endpoints of the settings; an address that cannot be one is an error here, in a file it is logged.
+    pub fn new(targets: impl Into<Targets>, fs: Arc<dyn Fs>, dns: Arc<dyn Resolve>) -> anyhow::Result<Self> {
+        let targets = targets.into();
+        let fixed = targets.endpoints.iter().map(|text| Spec::parse(text));
+        let fixed = fixed.collect::<Result<Vec<Spec>, String>>().map_err(anyhow::Error::msg);
+        Ok(Self {
+            fixed: fixed.context("--endpoint")?,
+            files: targets.files,
+            fs,
+            dns,
+            names: BTreeMap::new(),
+            listed: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            gaps: Vec::new(),
+        })
+    }
+
+    /// The addresses as they are now.
+    pub async fn addresses(&mut self) -> BTreeSet<String> {
+        self.gaps.clear();
+        self.read_files();
+        let listed = self.listed.values().flat_map(|listed| &listed.specs);
+        let specs: BTreeSet<Spec> = self.fixed.iter().chain(listed).cloned().collect();
+        self.names.retain(|spec, _| specs.contains(spec));
+        self.failures.retain(|spec, _| specs.contains(spec));
+        let mut addresses = BTreeSet::new();
+        for spec in specs {
+            match self.look_up(&spec).await {
+                Ok(found) if !found.is_empty() => {
+                    self.failures.remove(&spec);
+                    self.names.insert(spec.clone(), found);
+                }
+                Ok(_) => {
+                    self.lookup_failed(&spec, "no records");
+                    // The old addresses may belong to another service by now.
+                    if self.failures[&spec] >= LOOKUP_FAILURES_MAX {
+                        self.names.remove(&spec);
+                    }
+                }
+                Err(error) => self.lookup_failed(&spec, &format!("{error:#}")),
+            }
+            match self.names.get(&spec) {
+                Some(found) => addresses.extend(found.iter().cloned()),
+                None => drop(addresses.insert(unresolved(&spec))),
+            }
+        }
+        addresses
+    }
+
+    fn lookup_failed(&mut self, spec: &Spec, error: &str) {
+        tracing::warn!(?spec, "look up endpoints: {error}");
+        let failures = self.failures.entry(spec.clone()).or_default();
+        *failures = failures.saturating_add(1);
+        if *failures >= LOOKUP_FAILURES_MAX || !self.names.contains_key(spec) {
+            let (Spec::Plain(name) | Spec::Addresses(name, _) | Spec::Services(name, _)) = spec;
+            self.gaps.push(format!("endpoint name {name:?} cannot be resolved"));
+        }
+    }
+
+    fn read_files(&mut self) {
+        let (mut paths, mut failed) = (BTreeSet::new(), Vec::new());
+        for pattern in &self.files {
+            match expand(&*self.fs, pattern) {
+                Ok(found) => paths.extend(found),
+                Err(error) => failed.push((pattern, error)),
+            }
+        }
+        if failed.is_empty() {
+            self.listed.retain(|path, _| paths.contains(path));
+        }
+        for path in &paths {
+            if let Err(error) = self.listed.entry(path.clone()).or_default().reload(&*self.fs, path) {
+                failed.push((path, error));
+            }
+        }
+        for (path, error) in failed {
+            // The cause can quote the file, so it goes only to the log.
+            tracing::warn!(file = %path.display(), "endpoints stay as they were: {error:#}");
+            self.gaps.push(format!("endpoint file {path:?} cannot be read"));
+        }
+    }
+
+    async fn look_up(&self, spec: &Spec) -> anyhow::Result<Vec<String>> {
+        match spec {
+            Spec::Plain(address) => Ok(vec![address.clone()]),
+            Spec::Addresses(host, port) => {
+                let found = self.dns.addresses(host.clone()).await?;
+                Ok(found.into_iter().map(|address| join(&address, *port)).collect())
+            }
+            Spec::Services(name, fixed) => {
+                let found = self.dns.services(name.clone()).await?;
+                Ok(found
+                    .into_iter()
+                    .map(|(host, port)| join(&host, fixed.unwrap_or(port)))
+                    .collect())
+            }
+        }
+    }
+}
+
+/// The name by which an endpoint that was never found is missed.
+fn unresolved(spec: &Spec) -> String {
+    match spec {
+        Spec::Plain(address) => address.clone(),
+        Spec::Addresses(host, port) => join(host, *port),
+        // The port is not known; whatever stands there cannot be reached.
+        Spec::Services(name, _) => join(name, 0),
+    }
+}
+
+fn join(host: &str, port: u16) -> String {
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
+}
+
+/// The files that `path` names. As in Prometheus, only its last component may be a pattern.
+fn expand(fs: &dyn Fs, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    if !name.contains(['*', '?', '[']) || fs.size(path).is_ok() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let glob = Glob::new(name).ok().context("the pattern is malformed")?;
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let entries = fs.list(dir.unwrap_or(Path::new(".")))?;
+    let matching = entries
+        .iter()
+        .filter(|entry| !entry.is_dir && glob.matches(&entry.name));
+    let paths: Vec<PathBuf> = matching.map(|entry| path.with_file_name(&entry.name)).collect();
+    let count = paths.len();
+    anyhow::ensure!(
+        (1..=FILES_MAX).contains(&count),
+        "the pattern matches {count} files, expected 1 to {FILES_MAX}"
+    );
+    Ok(paths)
+}
+
+impl Listed {
+    /// Reads a list of addresses or of Prometheus target groups. An error leaves the previous content.
+    fn reload(&mut self, fs: &dyn Fs, path: &Path) -> anyhow::Result<()> {
+        let text = config::read(fs, path)?;
+        if text == self.text {
+            return Ok(());
+        }
+        config::check_complete(&self.text, &text)?;
+        let spec = |node: &Node| Spec::parse(node.text()?).map_err(|message| node.error(message));
+        let mut specs = Vec::new();
+        for item in Node::parse(&text)?.items()? {
+            if item.text().is_ok() {
+                specs.push(spec(item)?);
+                continue;
+            }
+            let targets = item.get("targets");
+            match item.check_keys(&["targets", "labels"]) {
+                Err(error) if targets.is_blank() => return Err(error.into()),
+                Err(error) => tracing::warn!(file = %path.display(), "ignored: {error}"),
+                Ok(()) => {}
+            }
+            if !item.get("labels").entries().is_ok_and(<[_]>::is_empty) {
+                tracing::warn!(file = %path.display(), "{}", item.error("labels of endpoints have no effect"));
+            }
+            for target in targets.items()? {
+                specs.push(spec(target)?);
+            }
+        }
+        *self = Self { text, specs };
+        Ok(())
+    }
+}
+
+/// Validates endpoints and endpoint files without resolving names. A missing file may appear later, so it is a warning.
+pub fn check(targets: &Targets, fs: &dyn Fs) -> anyhow::Result<()> {
+    for text in &targets.endpoints {
+        Spec::parse(text).map_err(anyhow::Error::msg).context("--endpoint")?;
+    }
+    for pattern in &targets.files {
+        let mut paths = expand(fs, pattern).unwrap_or_default();
+        paths.retain(|path| fs.size(path).is_ok());
+        if paths.is_empty() {
+            tracing::warn!("--endpoint.file {} matches no readable file", pattern.display());
+        }
+        for path in paths {
+            Listed::default()
+                .reload(fs, &path)
+                .with_context(|| format!("endpoint file {}", path.display()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Keeps the set as the discovery finds it, until `stop`. The answer turns true after the first round.
+pub fn follow(
+    mut discovery: Discovery,
+    set: Arc<EndpointSet>,
+    interval: std::time::Duration,
+    env: &Env,
+    stop: CancellationToken,
+) -> watch::Receiver<bool> {
+    let (told, first_round) = watch::channel(false);
+    let clock = env.clock.clone();
+    set.set_discovery_gaps(vec!["endpoint discovery has not finished yet".to_owned()]);
+    let follow = async move {
+        loop {
+            let round = async {
+                set.update(&discovery.addresses().await);
+                set.set_discovery_gaps(discovery.gaps.clone());
+                set.probe_all().await;
+            };
+            tokio::select! { () = round => {}, () = stop.cancelled() => return }
+            told.send_replace(true);
+            tokio::select! { () = clock.sleep(interval) => {}, () = stop.cancelled() => return }
+        }
+    };
+    env.spawn.task("endpoints", Box::pin(follow));
+    first_round
+}
+
+#[cfg(test)]
+mod tests;

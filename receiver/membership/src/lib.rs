@@ -1,0 +1,16 @@
+//! Connects a process to its ring: membership, handover, cluster-wide limits and deletion, and reads from the members.
+//!
+//! `cluster` agrees on the ring document and `receiver` places series by it. This crate applies both to an ingester and
+//! a querier, which is why it sits above all of them.
+//!
+//! A module imports only from those above it.
+#![warn(missing_docs)]
+
+pub mod settings;
+pub mod deletion;
+pub mod member;
+pub mod readers;
+pub mod limits;
+
+pub use member::Membership;
+pub use settings::RingSettings;

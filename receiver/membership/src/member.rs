@@ -1,0 +1,555 @@
+//! The ring membership of this process.
+//!
+//! In a consensus ring the members agree on a document ([`cluster::group`]); a receiver without `--cluster.join` and
+//! without ring state bootstraps a ring of one. With `--ring.file`, a static file in Thanos's schema lists the members.
+//! Either way the replicator follows every change and keeps using the last placement that it knows.
+//!
+//! An all-in-one process that names no peer is standalone. It opens no consensus database, which would take more memory
+//! than the rest of an idle process.
+
+mod body;
+mod bucket;
+mod current;
+mod disks;
+mod gossip;
+mod file;
+mod custody;
+pub mod http;
+mod lifecycle;
+mod usage;
+
+pub use file::tenant_labels;
+
+use crate::{deletion, settings::RingSettings};
+use anyhow::{Context, bail};
+use bucket::OwnBucket;
+use cluster::{
+    document::Document,
+    group::{Group, GroupEnv, GroupSettings},
+    limits::Limits,
+    member::{Member, MemberId, State, check_address},
+    peers::MESSAGE_BYTES_MAX,
+};
+use config::{reload::SettingsFiles, role::Role};
+use current::Current;
+use futures::future::BoxFuture;
+use gossip::Gossip;
+use ingest::{Ingester, Labelled};
+use model::{
+    env::{Clock, Env},
+    push::{Push, PushError, WriteBatch, WriteOutcome},
+    tenant::Tenant,
+    time::{TimeRange, Timestamp},
+};
+use parking_lot::Mutex;
+use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
+use proto::grpc::{
+    Routes,
+    ask::{Answerer, AskService, Topic},
+    push_server::PushService,
+    security::Security,
+};
+use receiver::{
+    reach::{GrpcConnect, GrpcPeers},
+    replicate::Replicator,
+    ring::{NodeIndex, Placement, placement::Ring},
+};
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicI64, Ordering},
+    },
+    time::Duration,
+};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use usage::Usage;
+
+/// Series whose numbers at other nodes are remembered, about 80 bytes each; as many again may be about to be forgotten.
+const SERIES_MAX: usize = 8 << 20;
+
+/// The folder of the group's database, in the data folder.
+const RING_DIR: &str = "ring";
+
+/// The member that is alone.
+const ALONE: MemberId = MemberId::FIRST;
+
+/// Peers contacted in one periodic round of polling or gossip.
+const PEERS_PER_ROUND: usize = 4;
+
+/// The warning of a node that has no ring yet.
+pub(crate) const NO_RING: &str = "this process has not heard of its ring yet";
+
+/// The warning of a process that follows a ring from outside and has lost contact.
+pub(crate) const STALE_RING: &str = "no member of the ring responds, so the list of members may be out of date";
+
+/// What the process knows of its ring.
+pub struct Membership {
+    /// Takes writes for the ring.
+    pub replicator: Arc<Replicator>,
+    /// The group that agrees on the ring; none with a ring file, and none when alone.
+    pub group: Option<Group>,
+    /// Where others reach this node.
+    pub address: String,
+    /// Whether a file says who is in the ring.
+    pub from_file: bool,
+    ingester: Arc<Ingester>,
+    /// Where this node's blocks go, as far as others are concerned.
+    bucket: OwnBucket,
+    /// The group's newest document.
+    current: Option<Arc<Current>>,
+    gossip: Arc<Gossip>,
+    /// Whether the first round of gossip has finished.
+    has_gossiped: AtomicBool,
+    /// Whether this data directory was in no ring before this start.
+    is_new: bool,
+    /// An address in the ring file that leads to this node, other than the advertised one.
+    alias: Mutex<Option<String>>,
+    /// Notified with every change of the ring.
+    changed: watch::Sender<()>,
+    /// Which ring file is in use, as Thanos counts files.
+    file_hash: Gauge,
+    /// Samples of earlier times may have fewer copies than the ring file asks for.
+    file_thin_until: AtomicI64,
+    /// Lets in what other nodes push.
+    gate: Arc<Gate>,
+    /// Why this process has lost its place in the ring for good, if it has.
+    shut_out: OnceLock<&'static str>,
+    usage: Arc<Usage>,
+    /// Deletes series for another member.
+    deleter: Answerer,
+    env: Env,
+}
+
+/// Stands before the ingester for what other nodes push; shut when this node leaves, so that nothing comes behind its last cut.
+struct Gate {
+    ingester: Arc<Ingester>,
+    shut: AtomicBool,
+}
+
+impl Push for Gate {
+    fn push<'a>(
+        &'a self,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        if self.shut.load(Ordering::Acquire) {
+            return Box::pin(async {
+                Err(PushError::Unavailable {
+                    reason: "this node leaves the ring, or has no place in it any more".to_owned(),
+                    retry_after: Duration::from_secs(1),
+                })
+            });
+        }
+        self.ingester.push(batch, received)
+    }
+}
+
+/// The gate for others: counts what comes.
+struct Counting {
+    gate: Arc<Gate>,
+    usage: Arc<Usage>,
+    clock: Arc<dyn Clock>,
+}
+
+impl Push for Counting {
+    fn push<'a>(
+        &'a self,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        let samples = batch.floats.len() + batch.histograms.len();
+        self.usage.count(&batch.tenant, samples, self.clock.monotonic());
+        self.gate.push(batch, received)
+    }
+}
+
+impl Membership {
+    /// Opens the ring that the settings and the data directory speak of. `listening` is where gRPC is served.
+    pub async fn open(
+        role: Role,
+        settings: impl Into<RingSettings>,
+        listening: SocketAddr,
+        ingester: Arc<Ingester>,
+        security: &Security,
+        files: &SettingsFiles,
+        registry: &mut Registry,
+    ) -> anyhow::Result<Arc<Self>> {
+        let (settings, env) = (&settings.into(), &files.env);
+        let address = advertised(settings, listening)?;
+        let gate = Arc::new(Gate {
+            ingester: ingester.clone(),
+            shut: AtomicBool::new(false),
+        });
+        let connect = Arc::new(GrpcConnect::new(env.clone(), security.clone(), registry));
+        let replicator = Replicator::new(env.clone(), gate.clone(), connect, SERIES_MAX, registry);
+        let file_hash = Gauge::default();
+        if settings.ring_file.is_some() {
+            let help = "Which ring file is in use: the number that Thanos gives as thanos_receive_config_hash";
+            registry.register("narthex_ring_file_hash", help, file_hash.clone());
+        }
+        let group = match settings.ring_file.is_some() || is_alone(role, settings, env) {
+            true => None,
+            false => Some(open_group(settings, security, env, registry).await?),
+        };
+        let deleter = deletion::answerer(Arc::new(Labelled(ingester.clone())), settings.web_enable_admin_api);
+        let dir = &settings.data_dir;
+        let current = group
+            .clone()
+            .map(|group| Current::open(group, &dir.join(RING_DIR), env));
+        let gossip = Gossip::open(dir, Arc::new(GrpcPeers::new(security.clone())), env)?;
+        let membership = Arc::new(Self {
+            replicator,
+            bucket: OwnBucket::new(group.as_ref(), &ingester, security, settings, env),
+            current: current.transpose()?.map(Arc::new),
+            gossip: Arc::new(gossip),
+            has_gossiped: AtomicBool::new(false),
+            is_new: match &group {
+                Some(group) => group.document().epoch == 0,
+                None => env.fs.size(&dir.join(file::NOTE)).is_err(),
+            },
+            alias: Mutex::default(),
+            group,
+            address,
+            from_file: settings.ring_file.is_some(),
+            ingester,
+            changed: watch::Sender::new(()),
+            file_hash,
+            file_thin_until: AtomicI64::new(Timestamp::MIN),
+            gate,
+            shut_out: OnceLock::new(),
+            usage: Arc::default(),
+            deleter,
+            env: env.clone(),
+        });
+        match &settings.ring_file {
+            Some(path) => file::follow(&membership, path, settings, files)?,
+            None => membership.begin(settings).await,
+        }
+        Ok(membership)
+    }
+
+    /// Places series if this node has no peers. Otherwise [`lifecycle`] first asks them whether it is still a member.
+    async fn begin(&self, settings: &RingSettings) {
+        let Some(group) = &self.group else {
+            let alone = ring_of_one(&self.address, settings);
+            return self.place(Arc::new(alone), Some(ALONE)).await;
+        };
+        if let Some(remark) = unused_factor(settings.cluster_replication_factor, &group.document()) {
+            tracing::warn!("{remark}");
+        }
+        if let Some(document) = self.document()
+            && document.present().all(|member| member.id == group.id())
+        {
+            self.place(document, self.id()).await;
+        }
+    }
+
+    /// What this node answers over gRPC.
+    pub fn services(&self) -> Routes {
+        let (ring, alone) = (self.group.clone(), self.no_group());
+        let push = PushService::new(self.near(), self.replicator.process());
+        let push = push.for_rings(move |founder| match (&ring, founder) {
+            (Some(ring), founder) => ring.welcomes(founder),
+            (None, Some(_)) => Err(alone.to_owned()),
+            (None, None) => Ok(()),
+        });
+        let routes = Routes::default().add_service(push);
+        let has_ring = self.has_ring();
+        let asked = (self.group.clone(), self.bucket.clone(), self.gossip.clone());
+        let answerer: Answerer = Arc::new(move |question| {
+            let asked = has_ring.then(|| asked.clone());
+            Box::pin(async move {
+                let (group, bucket, gossip) = asked.ok_or(alone)?;
+                if let Some(answer) = bucket.answer(&question).await {
+                    return answer;
+                }
+                let founder = group.as_ref().and_then(|group| group.document().founder);
+                if let Some(response) = gossip.respond(&question, founder) {
+                    return Ok(response);
+                }
+                let group = group.ok_or(alone)?;
+                group.answer(&question).await.map_err(|error| error.to_string())
+            })
+        });
+        let answerers = [(Topic::Ring, answerer), (Topic::Deletion, self.deleter.clone())];
+        routes.add_service(AskService::new(answerers, MESSAGE_BYTES_MAX))
+    }
+
+    /// Follows the group's ring in the background until `stop` is cancelled, and does what becomes of this node in it.
+    pub fn follow(self: &Arc<Self>, settings: impl Into<RingSettings>, stop: CancellationToken) {
+        if self.has_ring() {
+            let settings = &settings.into();
+            custody::start(self, settings, stop.clone());
+            lifecycle::start(self, settings, stop);
+        }
+    }
+
+    fn has_ring(&self) -> bool {
+        self.from_file || self.group.is_some()
+    }
+
+    /// The newest known document of a consensus ring.
+    pub(crate) fn document(&self) -> Option<Arc<Document>> {
+        self.current.as_ref().map(|current| current.document())
+    }
+
+    fn founder(&self) -> Option<MemberId> {
+        self.group.as_ref()?.document().founder
+    }
+
+    /// A warning if the ring may have lost acknowledged samples in `range`.
+    pub(crate) fn gap(&self, range: TimeRange) -> Option<String> {
+        self.has_ring().then(|| self.gossip.disks.read().gap(range))?
+    }
+
+    /// Whether it is known where series belong.
+    pub fn is_placed(&self) -> bool {
+        self.replicator.placement().is_some()
+    }
+
+    /// Why this process cannot speak for its ring, if so.
+    pub fn hindrance(&self) -> Option<&'static str> {
+        let is_starting = !self.is_placed() || (self.from_file && !self.has_gossiped.load(Ordering::Acquire));
+        let current = self.current.as_ref();
+        let is_stale = current.is_some_and(|current| !current.is_confirmed() && current.is_removed());
+        let shut_out = self.shut_out.get().copied();
+        shut_out
+            .or(is_starting.then_some(NO_RING))
+            .or(is_stale.then_some(STALE_RING))
+    }
+
+    /// Takes nothing any more and is not ready again until the process is started anew.
+    fn shut_out(&self, reason: &'static str) {
+        self.gate.shut.store(true, Ordering::Release);
+        // The first reason stays.
+        let _ = self.shut_out.set(reason);
+        self.tell_change();
+    }
+
+    /// Why nobody agrees here on the ring, and what to do; said where there is no group.
+    pub fn no_group(&self) -> &'static str {
+        match self.from_file {
+            true => "the ring comes from a file: change the file (--ring.file)",
+            false => {
+                "this process is alone, with all roles: start it as `narthex receive`, on the same data, to found a ring"
+            }
+        }
+    }
+
+    /// Limits of a tenant as the members agree on them; none with a ring file.
+    pub fn limits(&self, tenant: &Tenant) -> Limits {
+        self.document()
+            .map(|document| document.limits_of(tenant))
+            .unwrap_or_default()
+    }
+
+    /// Takes what other nodes replicated, for this node alone.
+    pub fn near(&self) -> Arc<dyn Push> {
+        Arc::new(Counting {
+            gate: self.gate.clone(),
+            usage: self.usage.clone(),
+            clock: self.env.clock.clone(),
+        })
+    }
+
+    /// Samples per second of a tenant that other nodes take, by what they hand on to this one.
+    pub fn taken_elsewhere(&self, tenant: &Tenant) -> f64 {
+        let (copies, nodes) = self.copies_and_nodes();
+        self.usage.per_second(tenant, self.monotonic()) * (nodes as f64 / copies.min(nodes).max(1) as f64)
+    }
+
+    /// Samples of earlier times than this may have fewer copies than a ring file asks for.
+    pub fn file_thin_until(&self) -> Timestamp {
+        let changed = self.file_thin_until.load(Ordering::Relaxed);
+        let disks = self.gossip.disks.read();
+        disks.missing().map(|(_, span)| span.max).fold(changed, Timestamp::max)
+    }
+
+    /// Copies of a series, and nodes that take series.
+    pub fn copies_and_nodes(&self) -> (usize, usize) {
+        let placement = self.replicator.placement();
+        placement.map_or((1, 1), |placement| {
+            (placement.replication_factor(), placement.nodes().len())
+        })
+    }
+
+    /// Time by the clock that never goes back.
+    pub fn monotonic(&self) -> Duration {
+        self.env.clock.monotonic()
+    }
+
+    /// How many of the nodes cannot be reached from here.
+    pub fn away(&self) -> usize {
+        self.replicator.away()
+    }
+
+    /// Tells of every change of the ring, after series are placed by it or shortly before.
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// Tells that the ring has changed.
+    fn tell_change(&self) {
+        self.changed.send_replace(());
+    }
+
+    /// The member that this node is.
+    pub fn id(&self) -> Option<MemberId> {
+        self.group.as_ref().map(Group::id)
+    }
+
+    /// Places series by `document` from now on; before the ring is founded there is nothing to place by.
+    async fn place(&self, document: Arc<Document>, id: Option<MemberId>) {
+        if document.epoch == 0 {
+            return;
+        }
+        if self.has_ring() {
+            let members = document.present().map(|member| member.id.to_string()).collect();
+            self.gossip.disks.write().set_members(members, self.env.clock.now());
+        }
+        // Building takes up to a second for the largest rings.
+        let built = Arc::new(Mutex::new(None));
+        let result = built.clone();
+        let build = move || *result.lock() = Some(Ring::new(document));
+        self.env.spawn.blocking("ring", Box::new(build)).await;
+        let Some(ring) = built.lock().take() else { return };
+        let own = ring.nodes().iter().position(|node| node.id == id);
+        tracing::info!(
+            epoch = ring.document().epoch,
+            nodes = ring.nodes().len(),
+            "series are placed by the ring"
+        );
+        let placement = Arc::new(Placement::Document(ring));
+        self.replicator.follow(placement, own.map(|own| own as NodeIndex));
+        self.tell_change();
+    }
+
+    /// Waits until series are placed by `epoch` or a later one, for at most `timeout`.
+    async fn wait_placed(&self, epoch: u64, timeout: Duration) {
+        let mut changes = self.changes();
+        let is_reached = |(): &()| self.replicator.placement().map_or(0, |placement| placement.epoch()) >= epoch;
+        tokio::select! { _ = changes.wait_for(is_reached) => {}, () = self.env.clock.sleep(timeout) => {} }
+    }
+
+    /// Ends this node's part in the agreement. Writes and reads are not affected.
+    pub async fn shutdown(&self) {
+        if let Some(group) = &self.group {
+            group.shutdown().await;
+        }
+    }
+}
+
+/// Up to `limit` of `peers`, chosen at random.
+fn sample<T>(mut peers: Vec<T>, limit: usize, env: &Env) -> Vec<T> {
+    peers.sort_by_cached_key(|_| env.rng.next_u64());
+    peers.truncate(limit);
+    peers
+}
+
+/// Whether this process has no ring: it holds all roles, and nothing says that it is or was one of several.
+fn is_alone(role: Role, settings: &RingSettings, env: &Env) -> bool {
+    let asked = !settings.cluster_join.is_empty() || settings.cluster_replication_factor != 1;
+    role == Role::All
+        && !asked
+        && !env
+            .fs
+            .list(&settings.data_dir.join(RING_DIR))
+            .is_ok_and(|held| !held.is_empty())
+}
+
+/// What to tell whoever asks for another number of copies than the ring has, which is nothing that a start changes.
+fn unused_factor(asked: u32, ring: &Document) -> Option<String> {
+    let has = ring.replication_factor;
+    (ring.epoch > 0 && asked != 1 && asked != has).then(|| {
+        format!(
+            "--cluster.replication-factor {asked} is only for founding a ring, and this one keeps {has} copies: to change that run \
+             `narthex tools ring replication-factor {asked}`"
+        )
+    })
+}
+
+/// The ring of a process that is alone.
+fn ring_of_one(address: &str, settings: &RingSettings) -> Document {
+    let member = Member {
+        id: ALONE,
+        address: address.to_owned(),
+        zone: settings.cluster_zone.clone(),
+        weight: settings.cluster_weight,
+        state: State::Active,
+        since_epoch: 1,
+    };
+    Document {
+        epoch: 1,
+        replication_factor: 1,
+        members: vec![member],
+        ..Document::default()
+    }
+}
+
+async fn open_group(
+    settings: &RingSettings,
+    security: &Security,
+    env: &Env,
+    registry: &mut Registry,
+) -> anyhow::Result<Group> {
+    let dir = settings.data_dir.join(RING_DIR);
+    env.fs
+        .create_dir(&dir)
+        .with_context(|| format!("create the folder {}", dir.display()))?;
+    let group_env = GroupEnv {
+        spawn: env.spawn.clone(),
+        clock: env.clock.clone(),
+        rng: env.rng.clone(),
+        peers: Arc::new(GrpcPeers::new(security.clone())),
+    };
+    let shown = dir.display().to_string();
+    let group = Group::open(GroupSettings::new(dir), group_env, registry).await;
+    group.with_context(|| format!("open the ring's database in {shown}"))
+}
+
+/// Validates the ring settings without opening a ring.
+pub fn check(settings: &RingSettings, listening: SocketAddr, env: &Env) -> anyhow::Result<()> {
+    advertised(settings, listening)?;
+    file::check(settings, env).context("ring file")
+}
+
+/// Where others reach this node: as the settings say, or else where it listens.
+fn advertised(settings: &RingSettings, listening: SocketAddr) -> anyhow::Result<String> {
+    if let Some(address) = &settings.cluster_advertise {
+        check_address(address).context("--cluster.advertise")?;
+        return Ok(address.clone());
+    }
+    if !listening.ip().is_unspecified() {
+        return Ok(listening.to_string());
+    }
+    if settings.ring_file.is_some() || !settings.cluster_join.is_empty() {
+        bail!(
+            "gRPC listens on {listening}, which is no address that others could use: say with --cluster.advertise HOST:PORT where they reach this node"
+        );
+    }
+    Ok(format!("127.0.0.1:{}", listening.port()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_factor_that_changes_nothing_is_remarked_on() {
+        let ring = |epoch, replication_factor| Document {
+            epoch,
+            replication_factor,
+            ..Document::default()
+        };
+        assert_eq!(unused_factor(3, &ring(0, 0)), None, "it is not founded");
+        assert_eq!(unused_factor(3, &ring(7, 3)), None);
+        assert_eq!(unused_factor(1, &ring(7, 3)), None, "nobody asked");
+        let remark = unused_factor(2, &ring(7, 3)).unwrap();
+        assert!(
+            remark.ends_with("`narthex tools ring replication-factor 2`"),
+            "{remark}"
+        );
+    }
+}

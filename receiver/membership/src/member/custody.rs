@@ -1,0 +1,194 @@
+//! Accounts to the ring for the samples on this node's disk, under consensus and ring files alike.
+//!
+//! A member publishes what its disk holds. A node that finds itself outside the ring uploads its samples and reports
+//! its disk as drained.
+
+use super::{Membership, PEERS_PER_ROUND, bucket::Shared, disks::Disk, file, sample};
+use crate::settings::RingSettings;
+use cluster::member::State;
+use model::time::{TimeRange, Timestamp};
+use receiver::replicate::quorum::Rule;
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use tokio_util::sync::CancellationToken;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Pause after a failed handover.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+/// How often to check whether the WAL replay has finished.
+const REPLAY_PAUSE: Duration = Duration::from_millis(20);
+
+/// Published times are rounded down to this, so that the saved records rarely change.
+const HOUR_MS: i64 = 3_600_000;
+
+/// Starts the background task.
+pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
+    let has_bucket = settings.has_bucket;
+    let (node, sync_interval) = (Arc::clone(membership), settings.store_sync_interval);
+    let task = async move {
+        let work = async {
+            let brought = node.newest_sample().await.filter(|_| node.is_new);
+            tokio::join!(node.report(has_bucket, brought), node.hand_over_when_out(sync_interval))
+        };
+        tokio::select! { _ = work => {}, () = stop.cancelled() => {} }
+    };
+    membership.env.spawn.task("ring-custody", Box::pin(task));
+}
+
+impl Membership {
+    /// The time of the newest sample on this disk, once the WAL is replayed.
+    pub(super) async fn newest_sample(&self) -> Option<Timestamp> {
+        while !self.ingester.is_ready() {
+            self.env.clock.sleep(REPLAY_PAUSE).await;
+        }
+        self.ingester.newest()
+    }
+
+    /// Gossips with a few peers every [`INTERVAL`], and with all when this node's part in the ring changes. `brought` is
+    /// the newest sample that the disk held before it joined.
+    async fn report(&self, has_bucket: bool, brought: Option<Timestamp>) {
+        let mut changes = self.changes();
+        let (mut announced, mut missing, mut save_failed) = (None, 0, false);
+        loop {
+            changes.mark_unchanged();
+            let member = self.storing_as();
+            if let Some(member) = member.clone() {
+                // The default bucket is in the data directory and is lost with it.
+                let oldest = self.ingester.uploaded_until().filter(|_| has_bucket);
+                let disk = Disk {
+                    address: if self.from_file {
+                        member.clone()
+                    } else {
+                        self.address.clone()
+                    },
+                    member,
+                    oldest: oldest.map_or(Timestamp::MIN, |at| at.saturating_sub(at.rem_euclid(HOUR_MS))),
+                    quorum: Rule::new(self.copies_and_nodes().0).accept_at().into(),
+                    sole_until: brought,
+                    ..Disk::default()
+                };
+                self.gossip.publish(disk).await;
+            }
+            let part = Some((member, self.file_hash.get()));
+            let limit = if announced == part { PEERS_PER_ROUND } else { usize::MAX };
+            announced = part;
+            let saved = self.share_disks(limit).await;
+            if let (Err(error), false) = (&saved, save_failed) {
+                tracing::warn!("cannot save the ring's disk records, retrying: {error:#}");
+            }
+            save_failed = saved.is_err();
+            self.has_gossiped.store(true, Ordering::Release);
+            let now_missing = self.gossip.disks.read().missing().count();
+            if std::mem::replace(&mut missing, now_missing) != now_missing {
+                if let Some(gap) = self.gap(TimeRange::ALL) {
+                    tracing::warn!("{gap}");
+                }
+                self.tell_change();
+            }
+            tokio::select! { () = self.env.clock.sleep(INTERVAL) => {}, _ = changes.changed() => {} }
+        }
+    }
+
+    /// How the ring names this node, while it stores samples for the ring.
+    fn storing_as(&self) -> Option<String> {
+        if self.gate.shut.load(Ordering::Acquire) || !self.is_placed() {
+            return None;
+        }
+        let Some(document) = self.document() else {
+            return file::own_name(self);
+        };
+        let member = document.member(self.id()?)?;
+        matches!(member.state, State::Active | State::Leaving).then(|| member.id.to_string())
+    }
+
+    /// Addresses of the other nodes that accept writes.
+    fn peer_addresses(&self) -> Vec<String> {
+        self.replicator
+            .peers()
+            .into_iter()
+            .map(|(address, _)| address)
+            .collect()
+    }
+
+    /// Exchanges disk records with up to `limit` peers and saves the result.
+    pub(super) async fn share_disks(&self, limit: usize) -> anyhow::Result<()> {
+        let peers = sample(self.peer_addresses(), limit, &self.env);
+        if let Some(alias) = self.gossip.exchange(peers, self.founder()).await
+            && self.from_file
+        {
+            file::admit(self, Some(alias));
+        }
+        self.gossip.save().await
+    }
+
+    fn is_out(&self) -> bool {
+        match &self.current {
+            Some(current) => current.is_removed(),
+            None => file::own_name(self).is_none(),
+        }
+    }
+
+    /// Hands this disk's samples over whenever the node is out of the ring without having been drained.
+    async fn hand_over_when_out(&self, sync_interval: Duration) {
+        let mut logged = None;
+        loop {
+            self.env.clock.sleep(INTERVAL).await;
+            let is_due = self.gossip.own().is_some_and(|disk| !disk.drained);
+            if !is_due || !self.has_gossiped.load(Ordering::Acquire) || !self.is_out() {
+                continue;
+            }
+            if let Err(reason) = self.hand_over(sync_interval).await {
+                if logged.as_ref() != Some(&reason) {
+                    tracing::error!(
+                        reason,
+                        "this node is out of the ring and cannot hand its samples over yet"
+                    );
+                }
+                logged = Some(reason);
+                self.env.clock.sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    async fn hand_over(&self, sync_interval: Duration) -> Result<(), String> {
+        let mut changes = self.changes();
+        changes.mark_unchanged();
+        if self.ingester.newest().is_some() {
+            match self.bucket.is_read_by(self.peer_addresses()).await {
+                Shared::Yes => self.upload_all(sync_interval).await?,
+                Shared::No(_) => return Err("no member reads its bucket; add the node to the ring again".to_owned()),
+                Shared::Unknown(reason) => return Err(reason),
+            }
+        }
+        // After a change the node may have been a member again, with newer samples.
+        if self.is_out() && !changes.has_changed().unwrap_or(true) {
+            self.report_drained().await;
+            tracing::info!("this node is out of the ring; its samples are in the bucket and it can be stopped");
+        }
+        Ok(())
+    }
+
+    /// Uploads the head and waits until readers have listed the bucket. The gate must be shut.
+    pub(super) async fn upload_all(&self, sync_interval: Duration) -> Result<(), String> {
+        // The second cut catches writes that had already passed the gate.
+        for pause in [INTERVAL, sync_interval] {
+            let blocks = self.ingester.cut_now().await.map_err(|error| error.to_string())?;
+            tracing::info!(blocks = blocks.len(), "shipped before leaving");
+            self.env.clock.sleep(pause).await;
+        }
+        Ok(())
+    }
+
+    /// Tells all peers that readers no longer need this disk.
+    pub(super) async fn report_drained(&self) {
+        if let Some(disk) = self.gossip.own() {
+            self.gossip.publish(Disk { drained: true, ..disk }).await;
+            // The next round of gossip retries and logs a failed save.
+            let _ = self.share_disks(usize::MAX).await;
+        }
+    }
+}

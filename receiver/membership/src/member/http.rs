@@ -1,0 +1,423 @@
+//! The ring API: its state as JSON and as text, and administrative changes.
+
+use super::{Membership, body::json_body, bucket::Shared};
+use axum::{
+    Extension, Json, Router,
+    extract::{Path, Request, State},
+    http::StatusCode,
+    response::{IntoResponse, Response},
+    routing::{get, post},
+};
+use cluster::{
+    document::{Command, Document, Newcomer},
+    group::{Group, ProposeError},
+    limits::Limits,
+    member::{self, Member, MemberId},
+};
+use config::Node;
+use model::time::{TimeRange, Timestamp};
+use receiver::http::BoundTenant;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::{collections::HashMap, fmt::Write, sync::Arc};
+
+/// The routes.
+pub fn routes(membership: Arc<Membership>) -> Router {
+    Router::new()
+        .route("/ring", get(page))
+        .route("/api/v1/cluster/ring", get(show))
+        .route("/api/v1/cluster/ring/{change}", post(change))
+        .with_state(membership)
+}
+
+/// What a change may name. Only JSON is read, so that no web page can make a browser send one unasked.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct Wish {
+    /// Id or address of a member.
+    member: Option<String>,
+    force: bool,
+    weight: Option<u32>,
+    replication_factor: Option<u32>,
+    tenant: Option<String>,
+    limits: Option<Limits>,
+}
+
+async fn show(State(membership): State<Arc<Membership>>, bound: Option<Extension<BoundTenant>>) -> Json<Value> {
+    let mut shown = shown(&membership).await;
+    // Per-tenant limits would reveal other tenants.
+    if let (Some(_), Some(fields)) = (bound, shown.as_object_mut()) {
+        fields.remove("tenants");
+    }
+    Json(shown)
+}
+
+async fn shown(membership: &Membership) -> Value {
+    let mut shown = shown_members(membership).await;
+    shown["incomplete"] = membership.gap(TimeRange::ALL).is_some().into();
+    let disks = membership.gossip.disks.read();
+    let missing = disks.missing().filter(|(disk, _)| !disk.accepted).map(|(disk, span)| {
+        let from = (span.min > Timestamp::MIN).then_some(span.min);
+        json!({"address": disk.address, "from_ms": from, "until_ms": span.max})
+    });
+    shown["missing_disks"] = missing.collect();
+    shown
+}
+
+async fn shown_members(membership: &Membership) -> Value {
+    let up: HashMap<String, bool> = membership.replicator.peers().into_iter().collect();
+    let reachable = |address: &str| up.get(address).copied().unwrap_or(address == membership.address);
+    let (Some(group), Some(document)) = (&membership.group, membership.document()) else {
+        return shown_placement(membership, reachable);
+    };
+    let status = group.status();
+    let mut shown = serde_json::to_value(&*document).unwrap_or_default();
+    if let Some(members) = shown["members"].as_array_mut() {
+        for (shown, member) in members.iter_mut().zip(&document.members) {
+            shown["reachable"] = reachable(&member.address).into();
+            shown["voter"] = status.voters.contains(&member.id).into();
+            if let (member::State::Leaving, true) = (member.state, reachable(&member.address))
+                && let Shared::No(reason) | Shared::Unknown(reason) = membership.bucket.is_shared_of(member).await
+            {
+                shown["stays"] = reason.into();
+            }
+        }
+    }
+    shown["source"] = "consensus".into();
+    shown["this"] = status.id.get().into();
+    shown["leader"] = status.leader.map(MemberId::get).into();
+    shown["term"] = status.term.into();
+    if let Some(reason) = status.stopped {
+        shown["stopped"] = reason.into();
+    }
+    shown
+}
+
+fn shown_placement(membership: &Membership, reachable: impl Fn(&str) -> bool) -> Value {
+    let placement = membership.replicator.placement();
+    let nodes = placement.iter().flat_map(|placement| placement.nodes());
+    let members: Vec<Value> = nodes
+        .map(|node| {
+            json!({
+                "id": node.address, "address": node.address, "zone": node.zone, "state": "ACTIVE",
+                "reachable": reachable(&node.address),
+            })
+        })
+        .collect();
+    json!({
+        "epoch": 0,
+        "replication_factor": placement.as_ref().map_or(1, |placement| placement.replication_factor()),
+        "members": members,
+        "source": if membership.from_file { "file" } else { "alone" },
+        "this": membership.address,
+    })
+}
+
+async fn page(State(membership): State<Arc<Membership>>) -> String {
+    text(&shown(&membership).await)
+}
+
+/// The ring as a table, for a page and for the tool.
+pub fn text(shown: &Value) -> String {
+    let plain = |value: &Value| match value {
+        Value::String(text) => text.clone(),
+        Value::Null => "-".to_owned(),
+        other => other.to_string(),
+    };
+    let mut text = format!(
+        "epoch {}   copies {}   leader {}   source {}\n\n",
+        plain(&shown["epoch"]),
+        plain(&shown["replication_factor"]),
+        plain(&shown["leader"]),
+        plain(&shown["source"])
+    );
+    let mut rows = vec![["MEMBER", "ADDRESS", "ZONE", "STATE", "WEIGHT", "VOTES", "REACHABLE"].map(str::to_owned)];
+    for member in shown["members"].as_array().into_iter().flatten() {
+        let this = if member["id"] == shown["this"] { " (this)" } else { "" };
+        rows.push([
+            format!("{}{this}", plain(&member["id"])),
+            plain(&member["address"]),
+            plain(&member["zone"]),
+            plain(&member["state"]),
+            plain(&member["weight"]),
+            plain(&member["voter"]),
+            plain(&member["reachable"]),
+        ]);
+    }
+    if let (Some(until), Some(spare)) = (shown["thin"]["until_ms"].as_i64(), shown["thin"]["spare"].as_u64()) {
+        let until =
+            jiff::Timestamp::from_millisecond(until).map_or_else(|_| until.to_string(), |until| until.to_string());
+        let _ = writeln!(
+            text,
+            "samples up to {until} have fewer copies: while more than {spare} members are away, answers may lack some of them\n"
+        );
+    }
+    for member in shown["members"].as_array().into_iter().flatten() {
+        if let Some(reason) = member["stays"].as_str() {
+            let _ = writeln!(text, "member {} cannot leave yet: {reason}\n", plain(&member["id"]));
+        }
+    }
+    text += &missing_disks(shown);
+    let widths: [usize; 7] = std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
+    for row in rows {
+        for (cell, width) in row.iter().zip(widths) {
+            // Writing to a string cannot fail.
+            let _ = write!(text, "{cell:<width$}  ");
+        }
+        text.truncate(text.trim_end().len());
+        text.push('\n');
+    }
+    text
+}
+
+/// The paragraphs about disks that the ring no longer reads.
+fn missing_disks(shown: &Value) -> String {
+    let time = |value: &Value| {
+        let time = value.as_i64().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+        time.map_or_else(|| "the beginning".to_owned(), |time| time.to_string())
+    };
+    let mut text = String::new();
+    for disk in shown["missing_disks"].as_array().into_iter().flatten() {
+        let (address, from, until) = (&disk["address"], time(&disk["from_ms"]), time(&disk["until_ms"]));
+        let _ = writeln!(
+            text,
+            "a disk of {address} is missing, with its copies of samples from {from} to {until}\n"
+        );
+    }
+    if shown["incomplete"] == true {
+        text += "acknowledged samples may be lost, and responses warn about it: start the nodes on those disks again, \
+                 or run `narthex tools ring accept-loss`\n\n";
+    }
+    text
+}
+
+async fn accept_loss(membership: &Membership) -> Response {
+    // An acceptance applies to one version of a record, so fetch the latest first. The second round saves again.
+    let _ = membership.share_disks(usize::MAX).await;
+    membership.gossip.disks.write().accept_loss();
+    match membership.share_disks(usize::MAX).await {
+        Ok(()) => Json(json!({"status": "success", "data": shown(membership).await})).into_response(),
+        Err(error) => refused(StatusCode::SERVICE_UNAVAILABLE, &format!("{error:#}")),
+    }
+}
+
+async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<String>, request: Request) -> Response {
+    let body = match json_body(request).await {
+        Ok(body) => body,
+        Err((status, text)) => return refused(status, &text),
+    };
+    let wish: Wish = match body.decode() {
+        Ok(wish) => wish,
+        Err(error) => return refused(StatusCode::UNPROCESSABLE_ENTITY, &error.to_string()),
+    };
+    if change == "accept-loss" && membership.has_ring() {
+        return accept_loss(&membership).await;
+    }
+    let (Some(group), Some(current)) = (&membership.group, &membership.current) else {
+        return refused(StatusCode::CONFLICT, membership.no_group());
+    };
+    let mut command = match command(&change, wish, &current.document(), membership.env.clock.now()) {
+        Ok(command) => command,
+        Err(text) => return refused(StatusCode::BAD_REQUEST, &text),
+    };
+    if let Command::Join { member } = &mut command
+        && member.id == group.id()
+    {
+        // The node may have moved since it was removed.
+        member.address.clone_from(&membership.address);
+    }
+    if let Err(reason) = would_lose(&membership, group, &command).await {
+        return refused(StatusCode::CONFLICT, &reason);
+    }
+    match group.propose(command).await {
+        Ok(epoch) => {
+            // So that the answer shows it; it is agreed on even when it does not show in time.
+            membership.wait_placed(epoch, std::time::Duration::from_secs(5)).await;
+            let mut response = json!({"status": "success", "data": shown(&membership).await});
+            let warnings = unused_keys(&change, &body);
+            if !warnings.is_empty() {
+                response["warnings"] = warnings.into();
+            }
+            Json(response).into_response()
+        }
+        Err(error @ ProposeError::Refused(_)) => refused(StatusCode::CONFLICT, &error.to_string()),
+        Err(error @ ProposeError::NotAgreed { .. }) => refused(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
+    }
+}
+
+/// Warnings about keys that belong to another kind of change.
+fn unused_keys(change: &str, body: &Node) -> Vec<String> {
+    let used: &[&str] = match change {
+        "remove" => &["member", "force"],
+        "weight" => &["member", "weight"],
+        "replication-factor" => &["replication_factor"],
+        "limits" => &["tenant", "limits"],
+        _ => &["member"],
+    };
+    let keys = body
+        .entries()
+        .unwrap_or_default()
+        .iter()
+        .filter_map(|(key, _)| key.text().ok());
+    keys.filter(|key| !used.contains(key))
+        .map(|key| format!("{key} has no effect on {change}"))
+        .collect()
+}
+
+/// Errs when it can be told at once that samples would be missing after a change that need not be.
+async fn would_lose(membership: &Membership, group: &Group, command: &Command) -> Result<(), String> {
+    let document = membership.document().unwrap_or_default();
+    match command {
+        Command::Join { member } if !group.reaches(member.id).await => {
+            return Err(format!(
+                "member {} does not respond at {}: start it first, and if it has moved, send this request to the member itself",
+                member.id, member.address
+            ));
+        }
+        Command::Drain { id } => {
+            let member = document
+                .member(*id)
+                .filter(|member| member.state == member::State::Active);
+            if let Some(member) = member
+                && let Shared::No(reason) = membership.bucket.is_shared_of(member).await
+            {
+                return Err(reason);
+            }
+        }
+        Command::Remove { id, force: false, .. } => {
+            let member = document
+                .member(*id)
+                .filter(|member| member.state != member::State::Gone);
+            if let Some(Member { state, address, .. }) = member
+                && group.reaches(*id).await
+            {
+                return Err(format!(
+                    "member {id} is {state} and answers at {address}, so it is not lost: let it ship what it has with `narthex tools ring drain \
+                     {id}`, which strikes it off as well; --force does it at once, and what only it has is missing from then on"
+                ));
+            }
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// The command that adds a GONE member again, if `named` is the id or the last address of one.
+fn rejoin(document: &Document, named: &str) -> Option<Command> {
+    let at_address = document.members.iter().filter(|member| member.address == named);
+    let member = document
+        .find(named)
+        .or_else(|| at_address.max_by_key(|member| member.since_epoch))?;
+    (member.state == member::State::Gone).then(|| Command::Join {
+        member: Newcomer {
+            id: member.id,
+            address: member.address.clone(),
+            zone: member.zone.clone(),
+            weight: member.weight,
+            newest_ms: None,
+        },
+    })
+}
+
+fn command(change: &str, wish: Wish, document: &Document, now_ms: Timestamp) -> Result<Command, String> {
+    let id = || {
+        let named = wish.member.as_deref().ok_or("name a member by its id or its address")?;
+        let member = document.find(named);
+        Ok::<_, String>(member.ok_or_else(|| format!("no member {named:?} in the ring"))?.id)
+    };
+    Ok(match change {
+        "join" | "activate" => match wish.member.as_deref().and_then(|named| rejoin(document, named)) {
+            Some(command) => command,
+            None => Command::Activate { id: id()? },
+        },
+        "drain" => Command::Drain { id: id()? },
+        "remove" => Command::Remove {
+            id: id()?,
+            force: wish.force,
+            lost_ms: Some(now_ms),
+        },
+        "weight" => Command::SetWeight {
+            id: id()?,
+            weight: wish.weight.ok_or("give a weight")?,
+        },
+        "replication-factor" => Command::SetReplicationFactor {
+            replication_factor: wish.replication_factor.ok_or("give a replication_factor")?,
+            at_ms: now_ms,
+        },
+        "limits" => match (wish.tenant, wish.limits) {
+            (Some(tenant), limits) => Command::SetTenant {
+                tenant,
+                limits: limits.unwrap_or_default(),
+            },
+            (None, Some(limits)) => Command::SetLimits { limits },
+            (None, None) => return Err("give limits".to_owned()),
+        },
+        other => {
+            return Err(format!(
+                "{other:?} is no change of the ring: join, drain, remove, weight, replication-factor, limits, accept-loss"
+            ));
+        }
+    })
+}
+
+fn refused(status: StatusCode, text: &str) -> Response {
+    let kind = match status {
+        StatusCode::SERVICE_UNAVAILABLE => "unavailable",
+        _ => "bad_data",
+    };
+    (
+        status,
+        Json(json!({"status": "error", "errorType": kind, "error": text})),
+    )
+        .into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_name_a_member_and_what_they_need() {
+        let json = r#"{"epoch":7,"replication_factor":1,"members":[{"id":5,"address":"a:1","state":"ACTIVE"}]}"#;
+        let document = Document::from_json(json.as_bytes()).unwrap();
+        let wish = |member: &str| Wish {
+            member: Some(member.to_owned()),
+            ..Wish::default()
+        };
+        let five = MemberId::new(5).unwrap();
+        assert_eq!(
+            command("drain", wish("a:1"), &document, 5),
+            Ok(Command::Drain { id: five })
+        );
+        assert_eq!(
+            command("join", wish("5"), &document, 5),
+            Ok(Command::Activate { id: five })
+        );
+        assert!(
+            command("drain", Wish::default(), &document, 5)
+                .unwrap_err()
+                .contains("name a member")
+        );
+        assert!(
+            command("weight", wish("5"), &document, 5)
+                .unwrap_err()
+                .contains("weight")
+        );
+        assert!(command("drain", wish("b:1"), &document, 5).unwrap_err().contains("b:1"));
+        assert!(
+            command("burn", wish("5"), &document, 5)
+                .unwrap_err()
+                .contains("no change")
+        );
+    }
+
+    #[test]
+    fn the_table_names_this_node() {
+        let shown = json!({"epoch": 3, "replication_factor": 2, "leader": 5, "source": "consensus", "this": 5, "members": [
+            {"id": 5, "address": "a:1", "zone": "z", "state": "ACTIVE", "weight": 100, "voter": true, "reachable": true},
+        ]});
+        let text = text(&shown);
+        assert!(text.starts_with("epoch 3   copies 2   leader 5"), "{text}");
+        assert!(text.contains("5 (this)  a:1") && text.contains("ACTIVE"), "{text}");
+    }
+}

@@ -1,0 +1,307 @@
+//! The lifecycle of this node in a consensus ring: JOINING, ACTIVE, LEAVING, GONE.
+//!
+//! A joining node activates once its WAL is replayed. A draining node stops accepting writes, uploads its data, waits
+//! until readers have listed the bucket, and removes itself; it stays while no other member reads its bucket. A restart
+//! resumes in the same state. A GONE node only routes requests until an operator joins it again.
+
+use super::{Membership, PEERS_PER_ROUND, bucket::Shared, current::Current};
+use crate::settings::RingSettings;
+use cluster::{
+    document::{Command, Document},
+    group::{Group, ProposeError},
+    member::State,
+};
+use receiver::replicate::quorum::Rule;
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use tokio_util::sync::CancellationToken;
+
+/// Pause between attempts to do what could not be done.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// How long the others get to notice that a node is leaving, before it takes no more pushes.
+const NOTICE: Duration = Duration::from_secs(3);
+
+/// How long to wait until it is looked again whether others read the bucket of this node.
+const LOOK_AGAIN: Duration = Duration::from_secs(10);
+
+/// Starts the task.
+pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
+    let Some((group, current)) = membership.group.clone().zip(membership.current.clone()) else {
+        return;
+    };
+    let me = Me {
+        membership: Arc::clone(membership),
+        group,
+        current,
+        named: settings.cluster_join.clone(),
+        factor: settings.cluster_replication_factor,
+        zone: settings.cluster_zone.clone(),
+        weight: settings.cluster_weight,
+        discovery: settings.store_sync_interval,
+    };
+    let task = async move {
+        // Who stands in the place of another has no life in the ring any more.
+        tokio::select! { () = me.run() => {}, () = me.watch_others() => {}, () = stop.cancelled() => {} }
+    };
+    membership.env.spawn.task("ring-life", Box::pin(task));
+}
+
+struct Me {
+    membership: Arc<Membership>,
+    group: Group,
+    current: Arc<Current>,
+    /// Who belongs to the ring, as the settings say; this node may be among them.
+    named: Vec<String>,
+    /// Copies of each series, if this node founds the ring.
+    factor: u32,
+    zone: String,
+    weight: u32,
+    /// How long readers take to find new blocks in the bucket.
+    discovery: Duration,
+}
+
+impl Me {
+    async fn run(&self) {
+        let mut seeds = self.named.clone();
+        seeds.retain(|seed| *seed != self.membership.address);
+        // The stored document may predate this node's removal.
+        self.current.poll(&seeds, usize::MAX).await;
+        let poll = async {
+            loop {
+                self.membership.env.clock.sleep(cluster::follow::ASK_EVERY).await;
+                self.current.poll(&seeds, PEERS_PER_ROUND).await;
+            }
+        };
+        tokio::join!(self.announce(&seeds), self.place(), self.live(), poll);
+    }
+
+    /// Tells the ring where this node is, until it has heard. Without a ring it founds one if that is its part.
+    async fn announce(&self, others: &[String]) {
+        let address = &self.membership.address;
+        let known = self.current.document();
+        let known = known.member(self.group.id());
+        if known.is_some_and(|member| member.address == *address && member.zone == self.zone) {
+            return;
+        }
+        // A member tells at once where it is now; what a newcomer brings along is known when its log is replayed.
+        let newest_ms = match known {
+            Some(_) => None,
+            None => self.membership.newest_sample().await,
+        };
+        let (zone, weight) = (self.zone.as_str(), self.weight);
+        let mut told = None;
+        loop {
+            // Announcing would undo a removal, so a member first makes sure that there was none.
+            let is_current = self.current.is_confirmed() || self.group.status().leader == Some(self.group.id());
+            if self.current.is_removed() || (known.is_some() && !is_current) {
+                self.pause().await;
+                continue;
+            }
+            let announced = match self.is_to_found().await {
+                true => self.group.found(address, zone, weight, newest_ms, self.factor).await,
+                false => self.group.join(others, address, zone, weight, newest_ms).await,
+            };
+            match announced {
+                Ok(epoch) => {
+                    tracing::info!(epoch, address, "announced to the ring");
+                    return;
+                }
+                // It is tried again every second, since somebody may be removing the lost member that is in the way.
+                Err(ProposeError::Refused(error)) if told.as_ref() == Some(&error) => {}
+                Err(ProposeError::Refused(error)) => {
+                    tracing::error!(%error, address, "the ring does not let this node in yet; what other members send to this address is kept, so leave its folder as it is");
+                    told = Some(error);
+                }
+                Err(ProposeError::NotAgreed { reason, .. }) => {
+                    tracing::warn!(
+                        reason,
+                        address,
+                        "cannot announce this node to the ring yet; it is tried again"
+                    );
+                }
+            }
+            self.pause().await;
+        }
+    }
+
+    /// Whether this node has to found a ring. While somebody does not answer who may have one, it waits.
+    async fn is_to_found(&self) -> bool {
+        let mut told = String::new();
+        while self.group.document().epoch == 0 {
+            match self.group.is_to_found(&self.named, &self.membership.address).await {
+                Ok(is_to_found) => return is_to_found,
+                Err(reason) if reason == told => {}
+                Err(reason) => {
+                    tracing::warn!(
+                        reason,
+                        "this node comes first in --cluster.join, so it founds a ring as soon as all others there have answered that they \
+                         have none; it waits for them"
+                    );
+                    told = reason;
+                }
+            }
+            self.pause().await;
+        }
+        false
+    }
+
+    /// Waits until another ring looks for a member of its own here.
+    async fn watch_others(&self) {
+        let mut is_misplaced = self.group.is_misplaced();
+        if is_misplaced.wait_for(|is_misplaced| *is_misplaced).await.is_ok() {
+            self.membership.shut_out(
+                "this process has founded a ring in the place of a member of another one, and its log says what to do",
+            );
+        }
+    }
+
+    /// Applies each document to writes and reads at once, even while [`Self::live`] is busy with a drain.
+    async fn place(&self) {
+        let mut was_removed = false;
+        loop {
+            let current = self.current.document();
+            let is_removed = self.current.is_removed();
+            if is_removed && !was_removed {
+                self.membership.gate.shut.store(true, Ordering::Release);
+                tracing::warn!(
+                    "this node was drained or removed and only routes requests; `narthex tools ring join {}` adds it to the ring again",
+                    self.group.id()
+                );
+            }
+            was_removed = is_removed;
+            self.membership.place(Arc::clone(&current), Some(self.group.id())).await;
+            self.current.changed(&current).await;
+        }
+    }
+
+    /// Follows the document.
+    async fn live(&self) {
+        let (mut was_here, mut told) = (false, None);
+        loop {
+            self.membership
+                .wait_placed(self.current.document().epoch, PAUSE * 10)
+                .await;
+            let current = self.current.document();
+            let here = current.member(self.group.id());
+            let here = here.map(|member| (member.address == self.membership.address, &member.address));
+            if let (true, Some((false, address))) = (was_here, here) {
+                // Both would take samples as one member, and readers ask only one.
+                tracing::error!(
+                    address,
+                    "another process has taken the place of this one in the ring; it runs on a copy of this data folder. Nothing is stored \
+                     here any more: stop one of them, and start new nodes on empty folders"
+                );
+                return self
+                    .membership
+                    .shut_out("another process has taken the place of this one in the ring");
+            }
+            was_here |= here.is_some_and(|(is_here, _)| is_here);
+            let again = match self.state(&current) {
+                Some(State::Joining) => self.activate().await,
+                Some(State::Leaving) => self.leave(&mut told).await,
+                Some(State::Active) => {
+                    told = None;
+                    self.membership.gate.shut.store(false, Ordering::Release);
+                    false
+                }
+                Some(State::Gone) | None => false,
+            };
+            if again {
+                self.pause().await;
+            } else {
+                self.current.changed(&current).await;
+            }
+        }
+    }
+
+    fn state(&self, document: &Document) -> Option<State> {
+        document.member(self.group.id()).map(|member| member.state)
+    }
+
+    /// Takes this node's share once it can; whether to try again.
+    async fn activate(&self) -> bool {
+        if !self.membership.ingester.is_ready() {
+            return true;
+        }
+        self.membership.gate.shut.store(false, Ordering::Release);
+        // With a quorum of one, a querier that does not know this node yet would miss its samples.
+        if Rule::new(self.membership.copies_and_nodes().0).accept_at() == 1 {
+            self.membership.env.clock.sleep(2 * cluster::follow::ASK_EVERY).await;
+            if self.state(&self.current.document()) != Some(State::Joining) {
+                return false;
+            }
+        }
+        self.propose(Command::Activate { id: self.group.id() }, "take its share of the ring")
+            .await
+    }
+
+    /// Whether others read what this node has shipped. If not, tells why, unless it was `told`, and waits.
+    async fn is_spared(&self, told: &mut Option<String>) -> bool {
+        let (Shared::No(reason) | Shared::Unknown(reason)) = self.membership.bucket.is_shared().await else {
+            return true;
+        };
+        if told.as_ref() != Some(&reason) {
+            tracing::error!(reason, "this node cannot leave the ring yet, and stays readable");
+            *told = Some(reason);
+        }
+        let mut document = self.group.watch();
+        document.mark_unchanged();
+        let pause = self.membership.env.clock.sleep(LOOK_AGAIN);
+        tokio::select! { () = pause => {}, _ = document.changed() => {} }
+        false
+    }
+
+    /// Ships everything and leaves; whether to try again.
+    async fn leave(&self, told: &mut Option<String>) -> bool {
+        if !self.is_spared(told).await {
+            return true;
+        }
+        tracing::info!("this node leaves the ring: it ships what it has and takes nothing new");
+        let clock = &self.membership.env.clock;
+        clock.sleep(NOTICE).await;
+        if self.state(&self.current.document()) != Some(State::Leaving) {
+            return true;
+        }
+        self.membership.gate.shut.store(true, Ordering::Release);
+        if let Err(error) = self.membership.upload_all(self.discovery).await {
+            tracing::error!(error, "cannot ship, so this node stays readable and tries again");
+            return true;
+        }
+        // Who read the same bucket may have gone meanwhile.
+        if !self.is_spared(told).await || self.state(&self.current.document()) != Some(State::Leaving) {
+            return true;
+        }
+        self.membership.report_drained().await;
+        let command = Command::Remove {
+            id: self.group.id(),
+            force: false,
+            lost_ms: None,
+        };
+        let again = self.propose(command, "leave the ring").await;
+        if !again {
+            tracing::info!("this node has left the ring; all it had is in the bucket and it can be stopped");
+        }
+        again
+    }
+
+    /// Whether it has to be tried again.
+    async fn propose(&self, command: Command, what: &str) -> bool {
+        match self.group.propose(command).await {
+            Ok(epoch) => {
+                self.membership.wait_placed(epoch, PAUSE * 10).await;
+                false
+            }
+            Err(error) => {
+                tracing::warn!(%error, "this node cannot {what} yet");
+                true
+            }
+        }
+    }
+
+    async fn pause(&self) {
+        self.membership.env.clock.sleep(PAUSE).await;
+    }
+}

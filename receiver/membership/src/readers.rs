@@ -1,0 +1,232 @@
+//! Registers the ring's members as replicated sources of the query fan-out.
+//!
+//! A response is complete while no more members fail than the write quorum tolerates, and fewer for under-replicated
+//! time ranges. Draining members are still read.
+
+use crate::member::{Membership, NO_RING, STALE_RING};
+use cluster::{document::Document, follow::Follower, member::State};
+use model::{
+    env::Env,
+    select::{Select, SelectTenants},
+    tenant::Tenant,
+    time::{TimeRange, Timestamp},
+};
+use querier::{EndpointSet, Fanout, Spare};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// A ring as its readers see it.
+#[derive(Clone)]
+pub enum Ring {
+    /// This process is a member.
+    Own(Arc<Membership>),
+    /// This process only reads.
+    Other(Follower),
+}
+
+/// Keeps `set` as the ring is, and tells the fan-out how many members may fail, until `stop`. The answer turns true when the members
+/// of a known ring were asked what they hold for the first time.
+pub fn follow(
+    ring: Ring,
+    set: Arc<EndpointSet>,
+    fanout: Arc<Fanout>,
+    interval: Duration,
+    env: &Env,
+    stop: CancellationToken,
+) -> watch::Receiver<bool> {
+    let (told, first_round) = watch::channel(false);
+    let clock = env.clock.clone();
+    let checked = ring.clone();
+    fanout.add_gap_check(move |range| checked.gaps(range));
+    ring.update(&set, &fanout);
+    let follow = async move {
+        let mut changes = Changes::of(&ring);
+        loop {
+            // What changes from here on is seen in the next round, however long this one takes.
+            changes.mark_unchanged();
+            let members = ring.update(&set, &fanout);
+            // A newcomer is asked from the moment on in which it takes samples, not some seconds later.
+            tokio::select! { () = set.probe_all() => {}, () = changes.next() => continue, () = stop.cancelled() => return }
+            if members > 0 {
+                told.send_replace(true);
+            }
+            tokio::select! { () = clock.sleep(interval) => {}, () = changes.next() => {}, () = stop.cancelled() => return }
+        }
+    };
+    env.spawn.task("members", Box::pin(follow));
+    first_round
+}
+
+/// Wraps the data that a node serves over StoreAPI, so that every querier learns of the ring's gaps.
+pub fn served(own: Fanout, membership: Option<&Arc<Membership>>) -> Arc<dyn SelectTenants> {
+    let Some(membership) = membership.cloned() else {
+        return Arc::new(own);
+    };
+    let checked = membership.clone();
+    own.add_gap_check(move |range| Vec::from_iter(checked.gap(range)));
+    Arc::new(Served { own, membership })
+}
+
+/// Fails while the node has no place in its ring: an empty disk at a member's address must not count as that member.
+struct Served {
+    own: Fanout,
+    membership: Arc<Membership>,
+}
+
+impl SelectTenants for Served {
+    fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select> {
+        let Some(reason) = self.membership.hindrance() else {
+            return self.own.tenant(tenant);
+        };
+        let failing = Fanout::new(Vec::new());
+        failing.set_lack(Some(reason));
+        failing.tenant(tenant)
+    }
+
+    fn tenants(&self) -> Vec<Tenant> {
+        self.own.tenants()
+    }
+}
+
+/// How many members of this ring may fail while some other still has each sample.
+fn spare_of(document: &Document) -> Spare {
+    Spare {
+        now: document.spare_since(i64::MAX) as usize,
+        thin: document
+            .thin
+            .map(|thin| (thin.until_ms, document.spare_since(i64::MIN) as usize)),
+    }
+}
+
+/// The same where a file says who is in the ring. Samples from before `thin_until` may be on one member alone.
+fn spare_of_file(members: usize, factor: usize, thin_until: Timestamp) -> Spare {
+    // With fewer members than copies every member may be the only one that has a sample.
+    let now = if members < factor { 0 } else { factor - (factor / 2 + 1) };
+    Spare {
+        now,
+        thin: Some((thin_until, 0)),
+    }
+}
+
+impl Ring {
+    /// Makes the fan-out query the current members, and returns their number.
+    fn update(&self, set: &EndpointSet, fanout: &Fanout) -> usize {
+        // Read first and cleared last, so that no query runs without both the members and the warning.
+        let lack = self.lack();
+        let (others, spare) = self.members();
+        fanout.set_replicas_spare(spare);
+        set.update(&others);
+        fanout.set_lack(lack);
+        others.len() + usize::from(matches!(self, Ring::Own(_)))
+    }
+
+    /// Why a response over `range` may be incomplete even if every known member responds.
+    fn gaps(&self, range: TimeRange) -> Vec<String> {
+        let (stale, lost) = match self {
+            Ring::Own(membership) => (membership.hindrance(), membership.gap(range)),
+            // Members report lost disks in their own responses.
+            Ring::Other(follower) => (follower.is_stale().then_some(STALE_RING), None),
+        };
+        stale.map(str::to_owned).into_iter().chain(lost).collect()
+    }
+
+    /// Addresses of the others that may have samples.
+    pub fn others(&self) -> BTreeSet<String> {
+        self.members().0
+    }
+
+    /// Addresses of the members that can be read, this process left out, and how many of all may fail.
+    fn members(&self) -> (BTreeSet<String>, Spare) {
+        let membership = match self {
+            Ring::Own(membership) => membership,
+            Ring::Other(follower) => {
+                let document = follower.document();
+                return (readable(&document).collect(), spare_of(&document));
+            }
+        };
+        let mut addresses: BTreeSet<String> = BTreeSet::new();
+        let mut factor = 1;
+        if let Some(placement) = membership.replicator.placement() {
+            factor = placement.replication_factor().max(1);
+            addresses.extend(placement.nodes().iter().map(|node| node.address.clone()));
+        }
+        addresses.remove(&membership.address);
+        let mut spare = spare_of_file(addresses.len() + 1, factor, membership.file_thin_until());
+        if let Some(document) = membership.document() {
+            addresses.extend(readable(&document).filter(|address| *address != membership.address));
+            spare = spare_of(&document);
+        }
+        (addresses, spare)
+    }
+
+    /// Why answers lack what members have, if so.
+    fn lack(&self) -> Option<&'static str> {
+        match self {
+            Ring::Own(membership) => (membership.document()?.epoch == 0).then_some(NO_RING),
+            Ring::Other(follower) => (follower.document().epoch == 0)
+                .then_some("this process does not know the members of its ring yet, and asks none of them"),
+        }
+    }
+}
+
+/// Addresses of members that may have samples.
+fn readable(document: &Document) -> impl Iterator<Item = String> + '_ {
+    let members = document.members.iter();
+    members
+        .filter(|member| member.state != State::Gone)
+        .map(|member| member.address.clone())
+}
+
+/// Tells when a ring has changed.
+enum Changes {
+    Own(watch::Receiver<()>),
+    Other(watch::Receiver<Arc<Document>>),
+}
+
+impl Changes {
+    fn of(ring: &Ring) -> Self {
+        match ring {
+            Ring::Own(membership) => Changes::Own(membership.changes()),
+            Ring::Other(follower) => Changes::Other(follower.watch()),
+        }
+    }
+
+    fn mark_unchanged(&mut self) {
+        match self {
+            Changes::Own(changes) => changes.mark_unchanged(),
+            Changes::Other(changes) => changes.mark_unchanged(),
+        }
+    }
+
+    /// The next change; never, when there will be none.
+    async fn next(&mut self) {
+        let changed = match self {
+            Changes::Own(changes) => changes.changed().await,
+            Changes::Other(changes) => changes.changed().await,
+        };
+        if changed.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn as_many_may_fail_as_a_quorum_leaves_out() {
+        let cases = [
+            (0, 1, 0),
+            (1, 1, 0),
+            (3, 3, 1),
+            (2, 3, 0),
+            (5, 5, 2),
+            (4, 2, 0),
+            (7, 3, 1),
+        ];
+        for (members, factor, wanted) in cases {
+            let spare = super::spare_of_file(members, factor, 0);
+            assert_eq!(spare.now, wanted, "{members} members, {factor} copies");
+        }
+    }
+}

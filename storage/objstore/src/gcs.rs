@@ -1,0 +1,119 @@
+//! Type GCS.
+
+mod account;
+
+use super::{
+    Opened,
+    client::Connector,
+    http::{HttpConfig, check_name, endpoint_url, retry},
+    listing::Listings,
+    no_effect,
+    parts::Parts,
+    variables::Variables,
+};
+use anyhow::{Context, ensure};
+use config::{self, ByteSize, Secret};
+use model::env::Env;
+use object_store::{
+    client::HttpClient,
+    gcp::{GoogleCloudStorageBuilder, GoogleConfigKey as Key},
+};
+use serde::Deserialize;
+use serde_json::Value;
+use std::{path::PathBuf, sync::Arc};
+
+/// The `config` of type GCS.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct GcsConfig {
+    bucket: String,
+    /// The content of a credentials file.
+    service_account: Secret,
+    use_grpc: bool,
+    grpc_conn_pool_size: usize,
+    chunk_size_bytes: ByteSize,
+    http_config: HttpConfig,
+    max_retries: usize,
+}
+
+pub(super) fn open(config: &GcsConfig, variables: &Variables, env: &Env) -> anyhow::Result<Opened> {
+    check_name("config.bucket", &config.bucket)?;
+    if config.use_grpc {
+        no_effect("config.use_grpc", "requests use HTTP");
+    }
+    if config.grpc_conn_pool_size > 0 {
+        no_effect("config.grpc_conn_pool_size", "requests use HTTP");
+    }
+    let clients = config.http_config.clients(env)?;
+    let (mut builder, account) = match config.service_account.is_empty() {
+        true => {
+            let builder = GoogleCloudStorageBuilder::from_env();
+            let account = default_account(&builder, variables, env)?;
+            (builder, account)
+        }
+        false => (GoogleCloudStorageBuilder::new(), Some(config.service_account.clone())),
+    };
+    if let Some(host) = variables.get("STORAGE_EMULATOR_HOST") {
+        let url = endpoint_url(host, true).context("STORAGE_EMULATOR_HOST")?;
+        tracing::warn!("STORAGE_EMULATOR_HOST redirects GCS requests to {url}");
+        builder = builder.with_base_url(url.as_str().trim_end_matches('/'));
+        if account.is_none() {
+            builder = builder.with_bearer_token("emulator");
+        }
+    }
+    if let Some(account) = account {
+        let json: Value = account
+            .expose()
+            .parse()
+            .context("the credentials (service_account) are not valid JSON")?;
+        ensure!(
+            json.is_object(),
+            "the credentials (service_account) must be a JSON object"
+        );
+        builder = match json["type"].as_str() {
+            None | Some("service_account") => builder.with_service_account_key(account.expose()),
+            _ => builder.with_credentials(account::provider(json, clients.credentials.clone(), env)?),
+        };
+    }
+    let builder = builder
+        .with_bucket_name(&config.bucket)
+        .with_retry(retry(config.max_retries));
+    let plain = builder
+        .clone()
+        .with_http_connector(Connector(clients.credentials))
+        .build()
+        .context("set up the client")?;
+    let builder = builder
+        .with_credentials(plain.credentials().clone())
+        .with_http_connector(Connector(HttpClient::new(Listings(clients.store))));
+    Ok(Opened {
+        store: Arc::new(builder.build().context("set up the client")?),
+        shown: format!("gs://{}", config.bucket),
+        parts: Parts::sized("config.chunk_size_bytes", config.chunk_size_bytes.0),
+    })
+}
+
+/// The Application Default Credentials file, unless other variables already give `builder` credentials.
+fn default_account(
+    builder: &GoogleCloudStorageBuilder,
+    variables: &Variables,
+    env: &Env,
+) -> anyhow::Result<Option<Secret>> {
+    let has_account = [Key::ServiceAccount, Key::ServiceAccountKey]
+        .iter()
+        .any(|key| builder.get_config_value(key).is_some());
+    if has_account || variables.get("GOOGLE_BEARER_TOKEN").is_some() {
+        return Ok(None);
+    }
+    let named = variables.get("GOOGLE_APPLICATION_CREDENTIALS");
+    ensure!(
+        !named.is_some_and(|path| path.contains('"')),
+        "GOOGLE_APPLICATION_CREDENTIALS must be a path, not JSON"
+    );
+    let usual = variables.in_home(".config/gcloud/application_default_credentials.json");
+    let path = named
+        .map(PathBuf::from)
+        .or(usual.filter(|path| env.fs.size(path).is_ok()));
+    path.map(|path| config::read(&*env.fs, &path).map(Secret::from))
+        .transpose()
+}

@@ -1,0 +1,176 @@
+//! Adds what `object_store` lacks to its S3 requests, and signs them again: the discovered region, version 1 listings,
+//! object metadata and `Content-MD5`.
+
+use super::address::{Address, is_region};
+use crate::{
+    client::{buffered, chunks, fatal, parameter},
+    listing::{MARKER_TOKEN, xml_text},
+};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use http::{HeaderMap, Method, header::AUTHORIZATION};
+use md5::{Digest as _, Md5};
+use object_store::{
+    aws::{AwsAuthorizer, AwsCredentialProvider},
+    client::{HttpClient, HttpError, HttpRequest, HttpRequestBody, HttpResponse, HttpService},
+};
+use std::sync::OnceLock;
+
+#[derive(Debug)]
+pub(super) struct Requests {
+    pub(super) client: HttpClient,
+    /// `None` for anonymous access.
+    pub(super) credentials: Option<AwsCredentialProvider>,
+    pub(super) address: Address,
+    /// The region for which `object_store` addresses and signs requests.
+    pub(super) assumed_region: String,
+    /// Configured, or confirmed by a successful request.
+    pub(super) region: OnceLock<String>,
+    /// Sent with each request that creates an object.
+    pub(super) object_headers: HeaderMap,
+    pub(super) content_md5: bool,
+    pub(super) list_v1: bool,
+    pub(super) trace: bool,
+}
+
+#[async_trait::async_trait]
+impl HttpService for Requests {
+    async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        self.amend(&mut request).await.map_err(fatal)?;
+        match self.region.get() {
+            Some(region) => self.send(request, region).await,
+            None => self.send_and_discover(request).await,
+        }
+    }
+}
+
+impl Requests {
+    /// Removes the signature if a change invalidates it.
+    async fn amend(&self, request: &mut HttpRequest) -> anyhow::Result<()> {
+        let is_put = request.method() == Method::PUT;
+        if is_put && self.content_md5 && !request.headers().contains_key("x-amz-copy-source") {
+            let mut md5 = Md5::new();
+            for chunk in chunks(request.body().clone()).await? {
+                md5.update(chunk);
+                tokio::task::consume_budget().await;
+            }
+            request
+                .headers_mut()
+                .insert("content-md5", STANDARD.encode(md5.finalize()).parse()?);
+            request.headers_mut().remove(AUTHORIZATION);
+        }
+        let creates = is_put && parameter(request, "uploadId").is_none() || parameter(request, "uploads").is_some();
+        if creates && !self.object_headers.is_empty() {
+            request.headers_mut().extend(self.object_headers.clone());
+            request.headers_mut().remove(AUTHORIZATION);
+        }
+        let token = parameter(request, "continuation-token");
+        let marker = token.as_deref().and_then(|token| token.strip_prefix(MARKER_TOKEN));
+        if marker.is_some() || self.list_v1 && token.is_none() && parameter(request, "list-type").is_some() {
+            let uri = request.uri().to_string();
+            let (base, query) = uri.split_once('?').unwrap_or((&uri, ""));
+            let value = |name| query.split('&').find_map(|pair| pair.strip_prefix(name));
+            let pairs = [
+                ("delimiter", value("delimiter=")),
+                ("marker", marker.or(value("start-after="))),
+                ("max-keys", value("max-keys=")),
+                ("prefix", value("prefix=").or(Some(""))),
+            ];
+            let pairs: Vec<_> = pairs
+                .into_iter()
+                .filter_map(|(name, value)| Some(format!("{name}={}", value?)))
+                .collect();
+            *request.uri_mut() = format!("{base}?{}", pairs.join("&")).parse()?;
+            request.headers_mut().remove(AUTHORIZATION);
+        }
+        Ok(())
+    }
+
+    async fn send(&self, mut request: HttpRequest, region: &str) -> Result<HttpResponse, HttpError> {
+        if region != self.assumed_region {
+            let (from, to) = (self.address.url(&self.assumed_region), self.address.url(region));
+            *request.uri_mut() = request
+                .uri()
+                .to_string()
+                .replacen(&from, &to, 1)
+                .parse()
+                .map_err(fatal)?;
+            request.headers_mut().remove(AUTHORIZATION);
+        }
+        if let Some(credentials) = &self.credentials
+            && !request.headers().contains_key(AUTHORIZATION)
+        {
+            let credential = credentials.get_credential().await.map_err(fatal)?;
+            let digest = payload_digest(request.headers());
+            request.headers_mut().remove("x-amz-security-token");
+            AwsAuthorizer::new(&credential, "s3", region)
+                .with_sign_payload(digest.is_some() || request.method() == Method::GET)
+                .try_authorize(&mut request, digest.as_deref())
+                .map_err(fatal)?;
+        }
+        let traced = self.trace.then(|| format!("{} {}", request.method(), request.uri()));
+        let response = self.client.execute(request).await;
+        if let Some(request) = traced {
+            tracing::info!(result = ?response.as_ref().map(HttpResponse::status), "S3 request: {request}");
+        }
+        response
+    }
+
+    /// Tries the assumed region first, so a correct guess needs neither another request nor another permission.
+    async fn send_and_discover(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let mut region = self.assumed_region.clone();
+        let (mut result, found) = match self.send(request.clone(), &region).await {
+            Ok(response) if matches!(response.status().as_u16(), 301 | 307 | 400 | 403) => {
+                let response = buffered(response).await?;
+                let found = match named_region(&response) {
+                    None => self.location().await,
+                    named => named,
+                };
+                (Ok(response.map(Into::into)), found)
+            }
+            // A server may reject an upload by closing the connection.
+            Err(error) if request.method() == Method::PUT => (Err(error), self.location().await),
+            other => (other, None),
+        };
+        if let Some(found) = found.filter(|found| *found != region) {
+            region = found;
+            result = self.send(request, &region).await;
+        }
+        if result.as_ref().is_ok_and(|response| response.status().is_success()) {
+            self.region.get_or_init(|| region);
+        }
+        result
+    }
+
+    /// GetBucketLocation. If it fails, the caller reports the original request's error.
+    async fn location(&self) -> Option<String> {
+        let url = format!("{}?location=", self.address.url(&self.assumed_region));
+        let request = http::Request::get(url).body(HttpRequestBody::empty()).ok()?;
+        let response = buffered(self.send(request, "us-east-1").await.ok()?).await.ok()?;
+        named_region(&response).or_else(|| response.status().is_success().then(|| "us-east-1".to_owned()))
+    }
+}
+
+fn named_region(response: &http::Response<String>) -> Option<String> {
+    let header = response
+        .headers()
+        .get("x-amz-bucket-region")
+        .and_then(|value| value.to_str().ok());
+    let in_body = || {
+        ["Region", "LocationConstraint"]
+            .iter()
+            .find_map(|name| xml_text(response.body(), name))
+    };
+    let region = header
+        .map(str::to_owned)
+        .or_else(in_body)
+        .filter(|region| is_region(region))?;
+    Some(if region == "EU" { "eu-west-1".to_owned() } else { region })
+}
+
+/// The SHA-256 that `object_store` computed; `None` for an unsigned payload.
+fn payload_digest(headers: &HeaderMap) -> Option<Vec<u8>> {
+    let hex = headers.get("x-amz-content-sha256")?.to_str().ok()?;
+    (0..32)
+        .map(|index| u8::from_str_radix(hex.get(2 * index..2 * index + 2)?, 16).ok())
+        .collect()
+}

@@ -1,0 +1,153 @@
+//! `http_config.tls_config`: server verification and the client certificate.
+
+use super::variables::non_empty;
+
+use anyhow::{Context, ensure};
+use model::env::Env;
+use rustls::{
+    ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    client::{
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        verify_server_cert_signed_by_trust_anchor, verify_server_name,
+    },
+    crypto::{self, WebPkiSupportedAlgorithms},
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _},
+    server::ParsedCertificate,
+};
+use serde::Deserialize;
+use std::sync::{Arc, LazyLock};
+
+static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> =
+    LazyLock::new(|| rustls_native_certs::load_native_certs().certs);
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct TlsConfig {
+    ca_file: String,
+    cert_file: String,
+    key_file: String,
+    server_name: String,
+    insecure_skip_verify: bool,
+}
+
+impl TlsConfig {
+    /// `for_store` is false for credential services, to which `server_name` does not apply.
+    pub(super) fn load(&self, skip_verify: bool, for_store: bool, env: &Env) -> anyhow::Result<ClientConfig> {
+        let Self {
+            ca_file,
+            cert_file,
+            key_file,
+            ..
+        } = self;
+        ensure!(
+            cert_file.is_empty() == key_file.is_empty(),
+            "cert_file and key_file go together"
+        );
+        let mut trusted = SYSTEM_ROOTS.clone();
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(trusted.iter().cloned());
+        if !ca_file.is_empty() {
+            let own = certificates(ca_file, env)?;
+            let (valid, _) = roots.add_parsable_certificates(own.iter().cloned());
+            ensure!(valid > 0, "{ca_file} contains no valid certificate");
+            trusted.extend(own);
+        }
+        let name = non_empty(&self.server_name).filter(|_| for_store);
+        let provider = Arc::new(crypto::ring::default_provider());
+        let verifier = Verifier {
+            trusted,
+            roots,
+            name: name
+                .map(|name| name.to_owned().try_into())
+                .transpose()
+                .context("server_name")?,
+            skip: skip_verify || self.insecure_skip_verify,
+            algorithms: provider.signature_verification_algorithms,
+        };
+        let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+        if cert_file.is_empty() {
+            return Ok(builder.with_no_client_auth());
+        }
+        let key = PrivateKeyDer::from_pem_slice(config::read(&*env.fs, key_file.as_ref())?.as_bytes()).ok();
+        let key = key.with_context(|| format!("found no certificate and key in {cert_file} and {key_file}"))?;
+        builder
+            .with_client_auth_cert(certificates(cert_file, env)?, key)
+            .with_context(|| format!("use the certificate {cert_file} with the key {key_file}"))
+    }
+}
+
+fn certificates(path: &str, env: &Env) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+    let pem = config::read(&*env.fs, path.as_ref())?;
+    // PEM errors can quote the file, which may hold a key.
+    let found: Option<Vec<_>> = CertificateDer::pem_slice_iter(pem.as_bytes()).map(Result::ok).collect();
+    found
+        .filter(|found| !found.is_empty())
+        .with_context(|| format!("{path} contains no PEM certificate"))
+}
+
+/// WebPKI verification, except that a server may present a trusted certificate itself, as in Go. WebPKI alone rejects
+/// the output of `openssl req -x509`, which is marked as a CA.
+#[derive(Debug)]
+struct Verifier {
+    trusted: Vec<CertificateDer<'static>>,
+    roots: RootCertStore,
+    name: Option<ServerName<'static>>,
+    skip: bool,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+fn is_current(certificate: &[u8], now: UnixTime) -> bool {
+    x509_parser::parse_x509_certificate(certificate).is_ok_and(|(_, parsed)| {
+        let validity = parsed.validity();
+        (validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&(now.as_secs() as i64))
+    })
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        host: &ServerName<'_>,
+        _ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if !self.skip {
+            let parsed = ParsedCertificate::try_from(leaf)?;
+            if !(self.trusted.contains(leaf) && is_current(leaf, now)) {
+                verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, chain, now, self.algorithms.all)?;
+            }
+            verify_server_name(&parsed, self.name.as_ref().unwrap_or(host))?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        match self.skip {
+            true => Ok(HandshakeSignatureValid::assertion()),
+            false => crypto::verify_tls12_signature(message, leaf, signature, &self.algorithms),
+        }
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        match self.skip {
+            true => Ok(HandshakeSignatureValid::assertion()),
+            false => crypto::verify_tls13_signature(message, leaf, signature, &self.algorithms),
+        }
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
