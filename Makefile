@@ -12,7 +12,7 @@ export NARTHEX_BIN ?= $(abspath $(TARGET)/release/narthex)
 # Tests compile in a quarter of the time so. Cargo keeps our crates apart from those of other verbs, which compile them once more.
 QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 
-.PHONY: help test peers verify fix build e2e cluster compose differential interop dist bench speed gate model crash s3s buckets fuzz
+.PHONY: help test peers verify fix build e2e cluster compose differential interop docs dist bench speed gate model crash s3s buckets fuzz
 
 help: ## list the verbs
 	@grep -hE '^[a-z0-9]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9]+):.*## /\1\t/' | expand -t 10
@@ -31,6 +31,9 @@ verify: ## formatting and lints, changes nothing (in the profile of the tests, w
 fix: ## format and apply what lints can mend
 	$(CARGO) fmt --all
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
+
+docs: ## regenerate docs/flags.md and docs/metrics.md
+	NARTHEX_RECORD=1 $(QUICKLY) $(CARGO) test --release --workspace reference_is_current
 
 build: ## the binary, as users build it
 	$(CARGO) build --release --locked -p node
@@ -82,5 +85,5 @@ crash: ## power losses, kills, faults and flipped bits by the thousand (an hour 
 dist: ## the binary as it is released: built twice, the second time by what the first did under load (half an hour; needs llvm-tools of rustup)
 	./deploy/dist
 
-bench: dist ## writes BENCHMARKS.md: the binary as it is released beside the peers that are installed, over an hour on a machine that does nothing else
-	NARTHEX_BIN=$(abspath $(TARGET)/dist/narthex) $(CARGO) run --release -p loadtest -- compare --suite --rounds 2 --markdown BENCHMARKS.md
+bench: dist ## writes docs/benchmark-results.md: the binary as it is released beside the peers that are installed, over an hour on a machine that does nothing else
+	NARTHEX_BIN=$(abspath $(TARGET)/dist/narthex) $(CARGO) run --release -p loadtest -- compare --suite --rounds 2 --markdown docs/benchmark-results.md

@@ -20,7 +20,7 @@ use crate::{
         metrics::{self, Shown},
     },
     server::{Front, auth::Web, grpc_tls, tenancy},
-    settings::Settings,
+    settings::{ServerSettings, Settings},
 };
 use axum::Router;
 use config::{reload::SettingsFiles, role::Role};
@@ -82,10 +82,21 @@ impl Assembly {
     }
 }
 
-/// Builds a process with this role, which will be reached at `addresses`. Background work ends when `stop` is cancelled.
+/// [`assemble_server`] with the defaults of all flags outside [`Settings`].
 pub async fn assemble(
     role: Role,
     settings: &Settings,
+    addresses: Addresses,
+    env: Env,
+    stop: CancellationToken,
+) -> anyhow::Result<Assembly> {
+    assemble_server(role, &settings.clone().into(), addresses, env, stop).await
+}
+
+/// Builds a process with this role, which listens on `addresses`. Background work ends when `stop` is cancelled.
+pub async fn assemble_server(
+    role: Role,
+    settings: &ServerSettings,
     addresses: Addresses,
     env: Env,
     stop: CancellationToken,
@@ -149,7 +160,7 @@ fn warn_if_exposed(listener: &str, address: SocketAddr, authenticates: bool, rem
 /// A process while it is put together.
 struct Build<'a> {
     role: Role,
-    settings: &'a Settings,
+    settings: &'a ServerSettings,
     default_tenant: Tenant,
     addresses: Addresses,
     env: Env,

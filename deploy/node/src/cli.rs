@@ -1,12 +1,14 @@
 //! The command line: serving without a word, everything else as a subcommand.
 
 mod arguments;
+#[cfg(test)]
+mod docs_tests;
 
 use crate::{
     assemble, env,
     ops::banner,
     server,
-    settings::{self, Settings},
+    settings::{self, ServerSettings},
     tools,
 };
 use anyhow::{Context, anyhow};
@@ -22,14 +24,14 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Takes Prometheus remote_write, keeps every acknowledged sample, and answers PromQL.
+/// Long-term storage for Prometheus: durable remote write, object storage and PromQL.
 ///
 /// Without a subcommand all roles run in one process on loopback, with their data in ./data.
 #[derive(Debug, Parser)]
 #[command(name = "narthex", version, args_conflicts_with_subcommands = true)]
 struct CommandLine {
     #[command(flatten)]
-    settings: Settings,
+    settings: ServerSettings,
 
     #[command(subcommand)]
     command: Option<Command>,
@@ -37,16 +39,16 @@ struct CommandLine {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Take writes for a ring: route, replicate, store, and answer queries
-    Receive(Box<Settings>),
-    /// Serve the blocks of a bucket over StoreAPI, nothing else
-    Store(Box<Settings>),
-    /// Answer PromQL from other processes (--endpoint) and, where one is configured, from a bucket; keeps no data
-    Query(Box<Settings>),
+    /// Run a ring member: accept, replicate and store writes, and serve queries
+    Receive(Box<ServerSettings>),
+    /// Run a store gateway: serve the blocks of a bucket over StoreAPI
+    Store(Box<ServerSettings>),
+    /// Run a querier: serve PromQL over other processes and, optionally, a bucket
+    Query(Box<ServerSettings>),
     /// Tools for operators and developers
     #[command(subcommand)]
     Tools(tools::Tool),
-    /// Ask a running process whether it is ready; exit code 0 when it is (for container health checks)
+    /// Exit with 0 if a running process is ready (for container health checks)
     Healthcheck(tools::healthcheck::Healthcheck),
     /// Check a settings file without starting
     #[command(subcommand)]
@@ -102,7 +104,7 @@ fn warn(warnings: &[String]) {
 }
 
 /// The settings that a server runs with. Logs a warning for each one that has no effect.
-fn effective(role: Role, mut settings: Settings, arguments: &Arguments) -> Settings {
+fn effective(role: Role, mut settings: ServerSettings, arguments: &Arguments) -> ServerSettings {
     warn(&arguments.warnings);
     warn(&settings::unknown_variables(&CommandLine::command()));
     for flag in &arguments.given {
@@ -110,22 +112,29 @@ fn effective(role: Role, mut settings: Settings, arguments: &Arguments) -> Setti
             tracing::warn!("--{flag} has no effect: {reason}");
         }
     }
-    settings.override_labels();
+    settings.base.override_labels();
+    settings.given.clone_from(&arguments.given);
+    settings.record_values(
+        arguments
+            .matches
+            .subcommand()
+            .map_or(&arguments.matches, |(_, matches)| matches),
+    );
     settings
 }
 
-/// Serves. Where writes are taken, questions have threads of their own: requests to write would wait behind them otherwise.
-fn serve(role: Role, settings: Settings) -> anyhow::Result<ExitCode> {
+/// Serves. Where writes are taken, queries have threads of their own: requests to write would wait behind them otherwise.
+fn serve(role: Role, settings: ServerSettings) -> anyhow::Result<ExitCode> {
     if !role.ingests() {
         let runtime = runtime()?;
         let env = env::real(runtime.handle().clone());
         return runtime.block_on(run_server(role, settings, env));
     }
     let runtime = runtime()?;
-    let questions = started(start_questions)?;
-    let env = env::with_questions(runtime.handle().clone(), questions.handle().clone());
+    let queries = started(start_queries)?;
+    let env = env::with_questions(runtime.handle().clone(), queries.handle().clone());
     let code = runtime.block_on(run_server(role, settings, env));
-    questions.shutdown_background();
+    queries.shutdown_background();
     code
 }
 
@@ -148,10 +157,10 @@ fn started(start: impl FnOnce() -> anyhow::Result<Runtime>) -> anyhow::Result<Ru
 }
 
 /// A thread looks at its sockets after so many turns of tasks, however many are waiting. The runtime's own 61 are some 20 ms while
-/// questions are answered, and requests to write would wait as long to be seen.
+/// queries are answered, and requests to write would wait as long to be seen.
 const TASKS_BETWEEN_SOCKETS: u32 = 2;
 
-/// Threads for tasks, and others that compute for questions and at the start. Those have names, so that tools that list threads tell them
+/// Threads for tasks, and others that compute for queries and at the start. Those have names, so that tools that list threads tell them
 /// apart.
 fn start_threads() -> anyhow::Result<Runtime> {
     rayon::ThreadPoolBuilder::new()
@@ -165,16 +174,16 @@ fn start_threads() -> anyhow::Result<Runtime> {
         .context("start the runtime")
 }
 
-fn start_questions() -> anyhow::Result<Runtime> {
+fn start_queries() -> anyhow::Result<Runtime> {
     Builder::new_multi_thread()
-        .thread_name("question")
+        .thread_name("query")
         .enable_all()
         .build()
-        .context("start the threads for questions")
+        .context("start the threads for queries")
 }
 
 /// Serves until SIGTERM or SIGINT.
-async fn run_server(role: Role, settings: Settings, env: Env) -> anyhow::Result<ExitCode> {
+async fn run_server(role: Role, settings: ServerSettings, env: Env) -> anyhow::Result<ExitCode> {
     let stop = CancellationToken::new();
     let listener = listen(settings.http_address, "--http.address").await?;
     let rpc_listener = listen(settings.grpc_address, "--grpc.address").await?;
@@ -184,7 +193,7 @@ async fn run_server(role: Role, settings: Settings, env: Env) -> anyhow::Result<
         http: address,
         grpc: rpc_address,
     };
-    let assembly = assemble::assemble(role, &settings, addresses, env.clone(), stop.clone()).await?;
+    let assembly = assemble::assemble_server(role, &settings, addresses, env.clone(), stop.clone()).await?;
     banner::say(banner::welcome(
         role,
         &settings,
@@ -255,7 +264,7 @@ fn check_config(role: Role, file: &std::path::Path) -> anyhow::Result<ExitCode> 
             Ok(usage) => anyhow!("{}: {}", file.display(), usage.to_string().trim_end()),
             Err(error) => error,
         })?;
-    let settings = effective(role, Settings::from_arg_matches(&arguments.matches)?, &arguments);
+    let settings = effective(role, ServerSettings::from_arg_matches(&arguments.matches)?, &arguments);
     let env = env::real(tokio::runtime::Handle::current());
     assemble::check(role, &settings, &env).with_context(|| file.display().to_string())?;
     banner::say(format_args!("{}: ok", file.display()));

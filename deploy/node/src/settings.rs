@@ -1,11 +1,12 @@
-//! What an operator can set. Each setting is a flag `--a.b`, a variable `NARTHEX_A_B` and a key `a: {b: …}` of the file that
-//! `--config.file` names; the flag wins over the variable, the variable over the file. Nothing has to be set.
+//! The settings of a server. Each is a flag `--a.b`, a variable `NARTHEX_A_B` and a key `a: {b: …}` in `--config.file`.
+//! All have defaults; docs/configuration.md gives the precedence.
 
 mod file;
 mod store;
 mod tenancy;
 mod values;
 mod unused;
+mod server;
 pub(crate) mod memory;
 pub(crate) mod relabel;
 pub mod bucket;
@@ -14,9 +15,10 @@ pub mod ring;
 
 pub(crate) use file::merge;
 pub use file::{is_role, with_config_file};
+pub use server::ServerSettings;
 pub use store::StoreSettings;
 pub use tenancy::TenancySettings;
-pub(crate) use unused::unknown_variables;
+pub(crate) use unused::{unknown_variables, unused_by_role};
 pub use values::listening;
 
 use clap::Args;
@@ -40,7 +42,7 @@ const FEATURES: [&str; 12] = [
     "native-histograms",
 ];
 
-/// Samples that one query may hold; the same number as in Prometheus.
+/// Maximum samples that one query may hold in memory
 pub(crate) const QUERY_SAMPLES_MAX_DEFAULT: usize = 50_000_000;
 
 /// Settings of a serving process.
@@ -55,7 +57,7 @@ pub struct Settings {
     )]
     pub config_file: Option<PathBuf>,
 
-    /// Folder of everything local: WAL, blocks, caches and, unless set otherwise, the bucket
+    /// Directory for the WAL, blocks, caches and, by default, the bucket
     #[arg(
         long = "data.dir",
         env = "NARTHEX_DATA_DIR",
@@ -65,8 +67,8 @@ pub struct Settings {
     )]
     pub data_dir: PathBuf,
 
-    /// Address of remote write, Prometheus API, UI and /metrics. Loopback unless you decide otherwise: without --web.config.file there
-    /// is no authentication
+    /// HTTP address for remote write, the Prometheus API and /metrics. There is no authentication without
+    /// --web.config.file
     #[arg(
         long = "http.address",
         env = "NARTHEX_HTTP_ADDRESS",
@@ -77,8 +79,7 @@ pub struct Settings {
     )]
     pub http_address: SocketAddr,
 
-    /// Address of gRPC: StoreAPI for queriers of Narthex and Thanos, what the members of a ring say to each other, and the standard health
-    /// service
+    /// gRPC address for StoreAPI, traffic between ring members and health checks
     #[arg(
         long = "grpc.address",
         env = "NARTHEX_GRPC_ADDRESS",
@@ -94,7 +95,7 @@ pub struct Settings {
     #[arg(long = "label", env = "NARTHEX_LABEL", value_name = "NAME=VALUE", value_parser = label, value_delimiter = ',', help_heading = "General")]
     pub labels: Vec<(String, String)>,
 
-    /// What is logged: error, warn, info, debug, trace, or per module as in `ingest=debug,info`
+    /// Log level: error, warn, info, debug or trace, optionally per module as in `ingest=debug,info`
     #[arg(
         long = "log.level",
         env = "NARTHEX_LOG_LEVEL",
@@ -104,7 +105,7 @@ pub struct Settings {
     )]
     pub log_level: String,
 
-    /// How log lines look: text or json
+    /// Log format
     #[arg(long = "log.format", env = "NARTHEX_LOG_FORMAT", value_name = "FORMAT", default_value = "text", value_parser = one_of(&["text", "json"]), ignore_case = true, help_heading = "General")]
     pub log_format: String,
 
@@ -118,7 +119,7 @@ pub struct Settings {
     )]
     pub objstore_config_file: Option<PathBuf>,
 
-    /// The text of that YAML itself
+    /// The same YAML inline
     #[arg(
         long = "objstore.config",
         env = "NARTHEX_OBJSTORE_CONFIG",
@@ -129,7 +130,7 @@ pub struct Settings {
     )]
     pub objstore_config: Option<String>,
 
-    /// How often the bucket is searched for new blocks
+    /// How often to list the bucket for new blocks
     #[arg(long = "store.sync-interval", env = "NARTHEX_STORE_SYNC_INTERVAL", value_name = "DURATION", default_value = "1m", value_parser = duration, help_heading = "Bucket")]
     pub store_sync_interval: Duration,
 
@@ -137,27 +138,27 @@ pub struct Settings {
     #[command(flatten)]
     pub store: StoreSettings,
 
-    /// When an acknowledged sample is on disk: `every-write` (before the answer), `interval` (a power loss takes up to 100 ms),
-    /// `never` (left to the kernel)
+    /// When to fsync the WAL: `every-write` (before the response), `interval` (a power loss can lose 100 ms) or `never`
+    /// (left to the kernel)
     #[arg(long = "wal.sync", env = "NARTHEX_WAL_SYNC", value_name = "POLICY", default_value = "every-write", value_parser = one_of(&["every-write", "interval", "never"]), ignore_case = true, help_heading = "Writing")]
     pub wal_sync: String,
 
-    /// Largest accepted request body in bytes, compressed and decompressed
+    /// Maximum size of a request body, both compressed and decompressed
     #[arg(long = "write.body-bytes-max", env = "NARTHEX_WRITE_BODY_BYTES_MAX", value_name = "BYTES", default_value_t = 32 << 20, value_parser = positive, help_heading = "Writing")]
     pub write_body_bytes_max: usize,
 
-    /// How far ahead of our clock a sample may be
+    /// How far in the future a sample may be
     #[arg(long = "write.future-max", env = "NARTHEX_WRITE_FUTURE_MAX", value_name = "DURATION", default_value = "10m", value_parser = duration, help_heading = "Writing")]
     pub write_future_max: Duration,
 
-    /// How far behind the newest sample of its series a sample may be, and from two hours on how old the first one of a series; 0s refuses all
-    /// that are not newer. Local blocks are kept as long
+    /// Accept samples up to this much older than the newest of their series; 0s disables out-of-order writes. Above 2h
+    /// it also sets the maximum age of a new series' first sample. Local blocks are kept this long
     #[arg(long = "write.out-of-order-window", env = "NARTHEX_WRITE_OUT_OF_ORDER_WINDOW", value_name = "DURATION", default_value = "2h", value_parser = duration, help_heading = "Writing")]
     pub write_out_of_order_window: Duration,
 
-    /// gRPC address of a member of the ring to join (repeatable), or with `query` to read from. Give all receivers the same list of all of
-    /// them: the first one founds the ring once all others have answered that they have none. Without it a new receiver founds one at
-    /// once; a restarted one finds its ring in its data
+    /// gRPC address of a ring member to join or, for `query`, to read from (repeatable). Give all receivers the same
+    /// full list: the first bootstraps the ring once the others confirm that they have none. Without it a new receiver
+    /// bootstraps a ring, and a restarted one uses its stored ring
     #[arg(
         long = "cluster.join",
         env = "NARTHEX_CLUSTER_JOIN",
@@ -167,7 +168,7 @@ pub struct Settings {
     )]
     pub cluster_join: Vec<String>,
 
-    /// Copies of each series, set by whoever founds the ring and later changed by `narthex tools ring replication-factor`
+    /// Copies of each series in a new ring; change it later with `narthex tools ring replication-factor`
     #[arg(
         long = "cluster.replication-factor",
         env = "NARTHEX_CLUSTER_REPLICATION_FACTOR",
@@ -178,7 +179,7 @@ pub struct Settings {
     )]
     pub cluster_replication_factor: u32,
 
-    /// Zone of this node; copies of a series lie in distinct zones as far as there are zones
+    /// Availability zone of this node; copies of a series are spread over zones
     #[arg(
         long = "cluster.zone",
         env = "NARTHEX_CLUSTER_ZONE",
@@ -188,7 +189,7 @@ pub struct Settings {
     )]
     pub cluster_zone: String,
 
-    /// Share of the series of this node when it joins; 200 is twice the usual
+    /// Relative share of the series that this node gets when it joins
     #[arg(
         long = "cluster.weight",
         env = "NARTHEX_CLUSTER_WEIGHT",
@@ -199,7 +200,7 @@ pub struct Settings {
     )]
     pub cluster_weight: u32,
 
-    /// Where other members reach the gRPC of this node; default: --grpc.address. On several hosts one of the two must be an address that all of them reach
+    /// gRPC address at which other members reach this node; default: --grpc.address
     #[arg(
         long = "cluster.advertise",
         env = "NARTHEX_CLUSTER_ADVERTISE",
@@ -208,7 +209,7 @@ pub struct Settings {
     )]
     pub cluster_advertise: Option<String>,
 
-    /// Static ring in Thanos's hashring schema instead of consensus; read again when it changes
+    /// Static ring in Thanos's hashring format, instead of consensus; reloaded on change
     #[arg(
         long = "ring.file",
         env = "NARTHEX_RING_FILE",
@@ -218,7 +219,7 @@ pub struct Settings {
     )]
     pub ring_file: Option<PathBuf>,
 
-    /// Algorithm of the rings of --ring.file that name none
+    /// Default algorithm for the hashrings in --ring.file
     #[arg(
         long = "ring.algorithm",
         env = "NARTHEX_RING_ALGORITHM",
@@ -230,7 +231,7 @@ pub struct Settings {
     )]
     pub ring_algorithm: String,
 
-    /// Queries that run at the same time; more wait in a bounded queue
+    /// Maximum concurrent queries; further ones wait in a bounded queue
     #[arg(
         long = "query.concurrency",
         env = "NARTHEX_QUERY_CONCURRENCY",
@@ -240,7 +241,8 @@ pub struct Settings {
     )]
     pub query_concurrency: usize,
 
-    /// Queries, lookups and remote reads, each, that run at the same time for one tenant; 0 for three quarters of all
+    /// Maximum concurrent queries per tenant, and likewise lookups and remote reads; 0 = three quarters of the overall
+    /// limit
     #[arg(
         long = "query.tenant-concurrency",
         env = "NARTHEX_QUERY_TENANT_CONCURRENCY",
@@ -250,7 +252,7 @@ pub struct Settings {
     )]
     pub query_tenant_concurrency: usize,
 
-    /// Remote reads that run at the same time; more wait in a bounded queue
+    /// Maximum concurrent remote reads; further ones wait in a bounded queue
     #[arg(
         long = "query.remote-read-concurrency",
         env = "NARTHEX_QUERY_REMOTE_READ_CONCURRENCY",
@@ -260,7 +262,7 @@ pub struct Settings {
     )]
     pub query_remote_read_concurrency: usize,
 
-    /// Samples that one remote read may return in one message; streamed ones are not bounded by it
+    /// Maximum samples in a remote read response that is not streamed
     #[arg(
         long = "query.remote-read-samples-max",
         env = "NARTHEX_QUERY_REMOTE_READ_SAMPLES_MAX",
@@ -270,7 +272,7 @@ pub struct Settings {
     )]
     pub query_remote_read_samples_max: usize,
 
-    /// Longest time that a query may take
+    /// Query timeout
     #[arg(long = "query.timeout", env = "NARTHEX_QUERY_TIMEOUT", value_name = "DURATION", default_value = "2m", value_parser = some_time, help_heading = "Querying")]
     pub query_timeout: Duration,
 
@@ -278,11 +280,11 @@ pub struct Settings {
     #[arg(long = "query.lookback-delta", env = "NARTHEX_QUERY_LOOKBACK_DELTA", value_name = "DURATION", default_value = "5m", value_parser = duration, help_heading = "Querying")]
     pub query_lookback_delta: Duration,
 
-    /// Step of subqueries that name none, as in `[1h:]`: what the rules of your Prometheus are evaluated at
+    /// Default step of subqueries such as `[1h:]`
     #[arg(long = "query.default-evaluation-interval", env = "NARTHEX_QUERY_DEFAULT_EVALUATION_INTERVAL", value_name = "DURATION", default_value = "1m", value_parser = some_time, help_heading = "Querying")]
     pub query_default_evaluation_interval: Duration,
 
-    /// Samples that one query may hold in memory
+    /// Maximum samples that one query may hold in memory
     #[arg(
         long = "query.max-samples",
         env = "NARTHEX_QUERY_MAX_SAMPLES",
@@ -292,7 +294,8 @@ pub struct Settings {
     )]
     pub query_max_samples: usize,
 
-    /// Samples that all queries may hold in memory together; those of one tenant may hold half of it. 0 for what takes a quarter of the memory of this machine or container, at most 200 million
+    /// Maximum samples in memory for all queries together; one tenant may use half. 0 = automatic: 25% of memory, at
+    /// most 200 million samples
     #[arg(
         long = "query.max-samples-together",
         env = "NARTHEX_QUERY_MAX_SAMPLES_TOGETHER",
@@ -302,7 +305,7 @@ pub struct Settings {
     )]
     pub query_max_samples_together: usize,
 
-    /// Label that tells the replicas of a scraped HA pair apart; their series become one in answers (repeatable)
+    /// Label that distinguishes the replicas of an HA pair; queries deduplicate their series (repeatable)
     #[arg(
         long = "query.replica-label",
         env = "NARTHEX_QUERY_REPLICA_LABEL",
@@ -312,7 +315,8 @@ pub struct Settings {
     )]
     pub query_replica_labels: Vec<String>,
 
-    /// How the series of a pair become one: `gaps` (one replica speaks, the others fill its gaps) or `penalty` (as Thanos does)
+    /// Deduplication algorithm: `gaps` (follow one replica and fill its gaps from the others) or `penalty` (as in
+    /// Thanos)
     #[arg(long = "query.dedup", env = "NARTHEX_QUERY_DEDUP", value_name = "ALGORITHM", default_value = "gaps", value_parser = one_of(&["gaps", "penalty"]), ignore_case = true, help_heading = "Querying")]
     pub query_dedup: String,
 
@@ -320,9 +324,8 @@ pub struct Settings {
     #[arg(long = "query.experimental-functions", env = "NARTHEX_QUERY_EXPERIMENTAL_FUNCTIONS", num_args = 0..=1, default_value_t = false, default_missing_value = "true", help_heading = "Querying")]
     pub query_experimental_functions: bool,
 
-    /// Parts of PromQL to switch on, by the names that Prometheus has for them (repeatable, or separated by commas);
-    /// `type-and-unit-labels` also makes labels of what remote write 2.0 tells of a metric, `search-api` serves /api/v1/search/…, which is
-    /// experimental
+    /// Features to enable, by their Prometheus names (repeatable or comma-separated). `type-and-unit-labels` also turns
+    /// remote write 2.0 metadata into labels; `search-api` serves the experimental /api/v1/search/ routes
     #[arg(
         long = "enable-feature",
         env = "NARTHEX_ENABLE_FEATURE",
@@ -334,12 +337,11 @@ pub struct Settings {
     )]
     pub enable_feature: Vec<String>,
 
-    /// Whether an answer may lack what a failing source holds, with a warning; a request can say otherwise with `partial_response`
+    /// Return a partial response with a warning when a source fails; the `partial_response` parameter overrides it
     #[arg(long = "query.partial-response", env = "NARTHEX_QUERY_PARTIAL_RESPONSE", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Querying")]
     pub query_partial_response: bool,
 
-    /// Another process to read from, by its gRPC address: HOST:PORT, dns+HOST:PORT (all its addresses) or dnssrv+NAME; anything that
-    /// speaks Thanos's StoreAPI (repeatable)
+    /// StoreAPI endpoint to query: HOST:PORT, dns+HOST:PORT (all its addresses) or dnssrv+NAME (repeatable)
     #[arg(
         long = "endpoint",
         env = "NARTHEX_ENDPOINT",
@@ -349,8 +351,8 @@ pub struct Settings {
     )]
     pub endpoints: Vec<String>,
 
-    /// YAML or JSON file with more of them: a list of addresses, or of `targets` as in Prometheus's file discovery; read again when it
-    /// changes. The file name may be a pattern such as *.json (repeatable)
+    /// YAML or JSON file of endpoints: a list of addresses, or of `targets` as in Prometheus's file discovery. Reloaded
+    /// on change; the name may be a pattern such as *.json (repeatable)
     #[arg(
         long = "endpoint.file",
         env = "NARTHEX_ENDPOINT_FILE",
@@ -360,19 +362,19 @@ pub struct Settings {
     )]
     pub endpoint_files: Vec<PathBuf>,
 
-    /// How often endpoints are looked up and asked what they hold
+    /// How often to resolve endpoints and refresh their labels and time ranges
     #[arg(long = "endpoint.interval", env = "NARTHEX_ENDPOINT_INTERVAL", value_name = "DURATION", default_value = "5s", value_parser = duration, help_heading = "Endpoints")]
     pub endpoint_interval: Duration,
 
-    /// How long a call to an endpoint, or one batch of its answer, may take
+    /// Timeout for a call to an endpoint, or for one batch of its response
     #[arg(long = "endpoint.timeout", env = "NARTHEX_ENDPOINT_TIMEOUT", value_name = "DURATION", default_value = "30s", value_parser = duration, help_heading = "Endpoints")]
     pub endpoint_timeout: Duration,
 
-    /// Speak TLS to endpoints
+    /// Use TLS to connect to endpoints
     #[arg(long = "endpoint.tls", env = "NARTHEX_ENDPOINT_TLS", num_args = 0..=1, default_value_t = false, default_missing_value = "true", help_heading = "Endpoints")]
     pub endpoint_tls: bool,
 
-    /// PEM file with the authorities that sign certificates of endpoints; default: those of the system
+    /// PEM file with the CA certificates of endpoints; default: the system's
     #[arg(
         long = "endpoint.tls-ca",
         env = "NARTHEX_ENDPOINT_TLS_CA",
@@ -381,7 +383,7 @@ pub struct Settings {
     )]
     pub endpoint_tls_ca: Option<PathBuf>,
 
-    /// PEM file with our certificate, for endpoints that ask for one
+    /// PEM file with the client certificate for endpoints
     #[arg(
         long = "endpoint.tls-cert",
         env = "NARTHEX_ENDPOINT_TLS_CERT",
@@ -391,7 +393,7 @@ pub struct Settings {
     )]
     pub endpoint_tls_cert: Option<PathBuf>,
 
-    /// PEM file with the key of that certificate
+    /// PEM file with the private key of that certificate
     #[arg(
         long = "endpoint.tls-key",
         env = "NARTHEX_ENDPOINT_TLS_KEY",
@@ -401,7 +403,7 @@ pub struct Settings {
     )]
     pub endpoint_tls_key: Option<PathBuf>,
 
-    /// The name in the certificates of endpoints when it is not that of their address
+    /// Server name to expect in the certificates of endpoints; default: the endpoint's host
     #[arg(
         long = "endpoint.tls-server-name",
         env = "NARTHEX_ENDPOINT_TLS_SERVER_NAME",
@@ -410,7 +412,7 @@ pub struct Settings {
     )]
     pub endpoint_tls_server_name: Option<String>,
 
-    /// Origins (an anchored regular expression) whose web pages may read answers; none by default
+    /// Allowed CORS origins, as an anchored regular expression; none by default
     #[arg(
         long = "web.cors.origin",
         env = "NARTHEX_WEB_CORS_ORIGIN",
@@ -420,7 +422,7 @@ pub struct Settings {
     )]
     pub web_cors_origin: Option<String>,
 
-    /// Serve what changes data: POST /api/v1/admin/cut and /api/v1/admin/tsdb/{delete_series,clean_tombstones,snapshot}
+    /// Enable POST /api/v1/admin/cut and /api/v1/admin/tsdb/{delete_series,clean_tombstones,snapshot}
     #[arg(long = "web.enable-admin-api", env = "NARTHEX_WEB_ENABLE_ADMIN_API", num_args = 0..=1, default_value_t = false, default_missing_value = "true", help_heading = "General")]
     pub web_enable_admin_api: bool,
 

@@ -15,17 +15,17 @@ use tokio::runtime::Runtime;
 /// `narthex tools …`
 #[derive(Debug, Subcommand)]
 pub enum Tool {
-    /// Run PromQL test scripts (files or folders of `.test` files) against the engine
+    /// Run PromQL test scripts (`.test` files, or directories of them)
     Promqltest(promqltest::Promqltest),
-    /// Look into a bucket
+    /// Inspect or change a bucket
     #[command(subcommand)]
     Bucket(bucket::BucketTool),
-    /// Look into a local block
+    /// Inspect a local block
     #[command(subcommand)]
     Block(bucket::BlockTool),
     /// Cut the head of a running process into blocks and ship them now, instead of every two hours
     Cut(cut::Cut),
-    /// Bring along the data of a Prometheus that does not run: blocks and write-ahead log go into the bucket
+    /// Import the blocks and WAL of a stopped Prometheus into the bucket
     Import(Box<import::Import>),
     /// Show or change the ring of a running process
     Ring(ring::Ring),

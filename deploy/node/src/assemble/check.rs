@@ -1,6 +1,7 @@
 //! A dry run of start-up: calls the same loaders, but opens no listener and writes nothing.
 
 use super::{labels, translate};
+use crate::settings::ServerSettings;
 use crate::{
     ops::banner,
     server::{grpc_tls, tenancy},
@@ -20,7 +21,8 @@ use std::{io, sync::Arc};
 use tokio_util::sync::CancellationToken;
 
 /// Validates the settings and every file they refer to.
-pub(crate) fn check(role: Role, settings: &Settings, env: &Env) -> anyhow::Result<()> {
+pub(crate) fn check(role: Role, server: &ServerSettings, env: &Env) -> anyhow::Result<()> {
+    let settings = &server.base;
     let stop = CancellationToken::new();
     stop.cancel();
     let files = SettingsFiles::new(env.clone(), stop, &mut Registry::default());

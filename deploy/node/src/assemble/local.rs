@@ -61,7 +61,7 @@ impl Build<'_> {
         if self.role.ingests() {
             let (ingest, labels) = (
                 translate::ingest(settings, &self.book),
-                membership::member::tenant_labels(&settings.into(), env),
+                membership::member::tenant_labels(&(&settings.base).into(), env),
             );
             let ingester = Ingester::open_with_labels(env.clone(), ingest, labels, store, registry)?;
             registry.register_collector(Box::new(SeriesMetrics {

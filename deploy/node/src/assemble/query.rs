@@ -70,7 +70,7 @@ impl Build<'_> {
         reading: &Reading,
         membership: Option<&Arc<Membership>>,
     ) -> anyhow::Result<Vec<watch::Receiver<bool>>> {
-        let (settings, env, interval) = (self.settings, &self.env, self.settings.endpoint_interval);
+        let (settings, env, interval) = (&self.settings.base, &self.env, self.settings.endpoint_interval);
         let mut needed = Vec::new();
         if self.role.queries() && !(settings.endpoints.is_empty() && settings.endpoint_files.is_empty()) {
             let discovery = Discovery::new(settings, env.fs.clone(), Arc::new(SystemDns::new()?))?;
@@ -136,13 +136,14 @@ impl Build<'_> {
 
     /// What answers PromQL.
     pub(super) fn querier(&mut self, local: &Local, reading: &Reading, membership: Option<&Arc<Membership>>) -> Router {
-        let status = Arc::new(Status::new(
+        let status = Status::new(
             self.settings,
             &self.env,
             self.metrics.clone(),
             local.ingester.clone(),
             self.administer(local, membership),
-        ));
+        );
+        let status = Arc::new(status.with_flags(self.settings.shown()));
         let settings = translate::querier(self.settings, &self.env);
         let (env, fanout) = (self.env.clone(), reading.fanout.clone());
         let routes = querier::http::routes(Querier::new(env.clone(), settings, fanout, status, &mut self.registry));

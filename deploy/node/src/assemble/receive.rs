@@ -14,7 +14,7 @@ impl Build<'_> {
         };
         let membership = Membership::open(
             self.role,
-            self.settings,
+            &self.settings.base,
             self.addresses.grpc,
             ingester.clone(),
             &self.security,
@@ -24,7 +24,7 @@ impl Build<'_> {
         let membership = membership.await?;
         let (ring, dir) = (membership.clone(), &self.settings.data_dir);
         self.book.follow_ring(ring, dir, &self.env, self.stop.clone());
-        membership.follow(self.settings, self.stop.clone());
+        membership.follow(&self.settings.base, self.stop.clone());
         Ok(Some(membership))
     }
 

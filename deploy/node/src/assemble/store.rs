@@ -41,7 +41,7 @@ impl Build<'_> {
         let describe = describe(self.role, local, passed_on, is_ready);
         let view = labels::ThanosView {
             inner: shared.clone(),
-            show_tenant: self.settings.store.store_show_tenant_label,
+            show_tenant: self.settings.store_show_tenant_label,
             members: reading.members.clone(),
         };
         StoreService::new(shared, describe, querier::endpoint::selectors_of)

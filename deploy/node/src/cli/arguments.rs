@@ -1,7 +1,7 @@
 //! Argument handling common to all subcommands: the settings file, and keeping secrets out of help and usage errors.
 
 use crate::{
-    settings::{self, Settings},
+    settings::{self, ServerSettings},
     tools::import,
 };
 use clap::{
@@ -9,6 +9,7 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
     parser::ValueSource,
 };
+use config::role::Role;
 use std::{ffi::OsString, path::PathBuf};
 
 /// A parsed command line, merged with the environment and the settings file.
@@ -22,7 +23,7 @@ pub(super) struct Arguments {
 
 /// Usage errors and requests for help are returned as [`clap::Error`].
 pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Result<Arguments> {
-    let mut command = prepare(command, &Settings::augment_args(Command::new("narthex"))).args_override_self(true);
+    let mut command = prepared(command);
     let mut warnings = Vec::new();
     let arguments = settings::merge(&command, arguments, &mut warnings)?;
     let matches = command.try_get_matches_from_mut(arguments).map_err(redact)?;
@@ -60,6 +61,11 @@ pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Resul
     })
 }
 
+/// The command as users see it.
+pub(super) fn prepared(command: Command) -> Command {
+    prepare(command, &ServerSettings::augment_args(Command::new("narthex"))).args_override_self(true)
+}
+
 /// Whether a tool accepts `flag` only because it shares a group of flags with other subcommands.
 fn ignores(tool: &str, flag: &str) -> bool {
     match tool {
@@ -80,8 +86,14 @@ fn prepare(mut command: Command, server: &Command) -> Command {
         command = command.args(file.map(|arg| arg.clone().id("settings_file")));
     }
     let name = command.get_name().to_owned();
+    // A role accepts every flag, so that all roles can share a file, but lists only its own.
+    let role = Role::named(&name).filter(|_| command.get_arguments().any(|arg| arg.get_id() == "grpc_address"));
+    let is_foreign = |flag: &str| role.is_some_and(|role| settings::unused_by_role(role, flag).is_some());
     let adjust = |arg: Arg| {
-        let hide = arg.is_hide_set() || arg.get_long().is_some_and(|flag| ignores(&name, flag));
+        let hide = arg.is_hide_set()
+            || arg
+                .get_long()
+                .is_some_and(|flag| ignores(&name, flag) || is_foreign(flag));
         let has_value = arg.get_action().takes_values();
         arg.hide(hide).hide_env_values(has_value)
     };

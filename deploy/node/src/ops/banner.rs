@@ -105,8 +105,12 @@ pub fn welcome(role: Role, settings: &Settings, address: SocketAddr, web: &Web, 
         "" => String::new(),
         bucket => format!("  Data     {data}   (bucket: {bucket})\n"),
     };
+    let durability = match settings.wal_sync.as_str() {
+        "every-write" => "; acknowledged samples survive a crash or power loss",
+        _ => "; with this --wal.sync a power loss can lose acknowledged samples",
+    };
     let (shown, stop) = match role {
-        Role::All | Role::Receive => (format!("{send}{query}{data}"), "; nothing acknowledged is ever lost"),
+        Role::All | Role::Receive => (format!("{send}{query}{data}"), durability),
         Role::Store => (format!("{store}{data}"), ""),
         Role::Query => (format!("{query}{store}{data}"), ""),
     };

@@ -25,6 +25,11 @@ pub struct Status {
 }
 
 impl Status {
+    /// Replaces the flags that the status routes show.
+    pub(crate) fn with_flags(self, flags: Vec<(String, String)>) -> Self {
+        Self { flags, ..self }
+    }
+
     /// For a process that starts now.
     pub fn new(
         settings: &Settings,

@@ -17,14 +17,9 @@ pub struct StoreSettings {
     #[arg(long = "store.max-time", env = "NARTHEX_STORE_MAX_TIME", value_name = "TIME", value_parser = time_bound, allow_hyphen_values = true, help_heading = "Bucket")]
     pub store_max_time: Option<TimeBound>,
 
-    /// Keep a manifest in the bucket, one object that lets a process with an empty disk serve at once
+    /// Maintain a manifest in the bucket, which lets a process with an empty disk serve after one request
     #[arg(long = "store.manifest", env = "NARTHEX_STORE_MANIFEST", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Bucket")]
     pub store_manifest: bool,
-
-    /// Add the label tenant_id to series returned to a Thanos querier, so that they merge with those of Thanos receivers
-    /// and store gateways; by default only while the ring has a Thanos receiver
-    #[arg(long = "store.show-tenant-label", env = "NARTHEX_STORE_SHOW_TENANT_LABEL", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Bucket")]
-    pub store_show_tenant_label: Option<bool>,
 
     /// YAML file with relabel rules over the external labels of blocks and `__block_id`;
     /// only blocks that pass are served, so that several stores share a bucket
@@ -37,7 +32,7 @@ pub struct StoreSettings {
     )]
     pub selector_relabel_config_file: Option<PathBuf>,
 
-    /// The text of that YAML itself
+    /// The same YAML inline
     #[arg(
         long = "selector.relabel-config",
         env = "NARTHEX_SELECTOR_RELABEL_CONFIG",
@@ -51,12 +46,12 @@ pub struct StoreSettings {
     #[arg(long = "store.consistency-delay", env = "NARTHEX_STORE_CONSISTENCY_DELAY", value_name = "DURATION", default_value = "0s", value_parser = duration, help_heading = "Bucket")]
     pub store_consistency_delay: Duration,
 
-    /// Serve a block for so long after it was marked for deletion, so that its successor is known to every store. Shorter than the
-    /// delay of whatever deletes marked blocks
+    /// Keep serving a block this long after it is marked for deletion, so that every store finds its successor. Must be
+    /// shorter than the delete delay of the compactor
     #[arg(long = "store.ignore-deletion-marks-delay", env = "NARTHEX_STORE_IGNORE_DELETION_MARKS_DELAY", value_name = "DURATION", default_value = "10m", value_parser = duration, help_heading = "Bucket")]
     pub store_ignore_deletion_marks_delay: Duration,
 
-    /// Memory for parts of blocks read before, such as 250MB
+    /// Size of the in-memory cache of block data, such as 250MB
     #[arg(
         long = "store.cache-memory-bytes",
         env = "NARTHEX_STORE_CACHE_MEMORY_BYTES",
@@ -67,7 +62,7 @@ pub struct StoreSettings {
     )]
     pub store_cache_memory_bytes: u64,
 
-    /// Disk for parts of blocks that leave that memory, in bytes; 0 for none
+    /// Size of the disk cache of block data; 0 disables it
     #[arg(
         long = "store.cache-disk-bytes",
         env = "NARTHEX_STORE_CACHE_DISK_BYTES",
@@ -78,9 +73,8 @@ pub struct StoreSettings {
     )]
     pub store_cache_disk_bytes: u64,
 
-    /// Memory for what queries hold between the bucket and those who asked, of all queries together, in bytes; the more is held, the
-    /// smaller are the steps in which queries read. Those over very many blocks and series take turns, with 1000 blocks at a time for
-    /// each 16 MiB
+    /// Buffer for bucket reads, shared by all queries. As it fills, queries read smaller batches. Very large queries
+    /// are admitted 1000 blocks at a time per 16 MiB
     #[arg(
         long = "store.query-memory-bytes",
         env = "NARTHEX_STORE_QUERY_MEMORY_BYTES",
@@ -91,8 +85,7 @@ pub struct StoreSettings {
     )]
     pub store_query_memory_bytes: u64,
 
-    /// Answers with series that are given to other processes over gRPC at the same time. Ten times as many wait for their turn, others
-    /// are refused
+    /// Maximum concurrent StoreAPI Series calls; ten times as many may wait, further ones are rejected
     #[arg(
         long = "store.concurrency",
         env = "NARTHEX_STORE_CONCURRENCY",
@@ -102,7 +95,7 @@ pub struct StoreSettings {
     )]
     pub store_concurrency: usize,
 
-    /// Series that one query may find in the blocks of the bucket
+    /// Maximum series that one query may select from the bucket
     #[arg(
         long = "store.series-max",
         env = "NARTHEX_STORE_SERIES_MAX",
@@ -112,7 +105,7 @@ pub struct StoreSettings {
     )]
     pub store_series_max: usize,
 
-    /// Chunks that one query may find there
+    /// Maximum chunks that one query may select from the bucket
     #[arg(
         long = "store.chunks-max",
         env = "NARTHEX_STORE_CHUNKS_MAX",
@@ -122,7 +115,7 @@ pub struct StoreSettings {
     )]
     pub store_chunks_max: usize,
 
-    /// Bytes of chunks that one query may read from there
+    /// Maximum bytes of chunks that one query may read from the bucket
     #[arg(
         long = "store.query-bytes-max",
         env = "NARTHEX_STORE_QUERY_BYTES_MAX",

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 /// Settings about tenants.
 #[derive(Debug, Clone, Default, Args)]
 pub struct TenancySettings {
-    /// TLS and users of the HTTP listener, in the format of Prometheus's web configuration file; read again when it changes
+    /// TLS and credentials for HTTP, in the format of Prometheus's web configuration file; reloaded on change
     #[arg(
         long = "web.config.file",
         env = "NARTHEX_WEB_CONFIG_FILE",
@@ -18,8 +18,7 @@ pub struct TenancySettings {
     )]
     pub web_config_file: Option<PathBuf>,
 
-    /// TLS between nodes, for the gRPC listener and for dialling: YAML with tls_server_config and tls_config as Prometheus has them; read
-    /// again when it changes
+    /// TLS for gRPC between nodes: YAML with tls_server_config and tls_config as in Prometheus; reloaded on change
     #[arg(
         long = "grpc.config.file",
         env = "NARTHEX_GRPC_CONFIG_FILE",
@@ -48,7 +47,7 @@ pub struct TenancySettings {
     )]
     pub default: String,
 
-    /// The user of basic authentication is the tenant
+    /// Use the basic authentication user name as the tenant
     #[arg(long = "tenant.basic-auth", env = "NARTHEX_TENANT_BASIC_AUTH", num_args = 0..=1, default_value_t = false, default_missing_value = "true", help_heading = "Tenants")]
     pub basic_auth: bool,
 
@@ -63,7 +62,7 @@ pub struct TenancySettings {
     )]
     pub certificate_field: Option<String>,
 
-    /// Label that names the tenant of its series; it is taken out of the series
+    /// Label that names the tenant of its series; it is removed from the series
     #[arg(
         long = "tenant.series-label",
         env = "NARTHEX_TENANT_SERIES_LABEL",
@@ -72,7 +71,7 @@ pub struct TenancySettings {
     )]
     pub series_label: Option<String>,
 
-    /// YAML file with limits of tenants and of this process; read again when it changes
+    /// YAML file with tenant and process limits; reloaded on change
     #[arg(
         long = "limits.file",
         env = "NARTHEX_LIMITS_FILE",
@@ -81,7 +80,7 @@ pub struct TenancySettings {
     )]
     pub limits_file: Option<PathBuf>,
 
-    /// YAML file with a list of Prometheus's relabel_configs, applied to what is received; read again when it changes
+    /// YAML file with Prometheus relabel_configs for incoming series; reloaded on change
     #[arg(
         long = "write.relabel-config-file",
         env = "NARTHEX_WRITE_RELABEL_CONFIG_FILE",

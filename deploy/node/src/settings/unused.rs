@@ -4,29 +4,39 @@ use super::Settings;
 use clap::Command;
 use config::{self, role::Role};
 
+/// Why the flag `name` never has an effect on `role`; `None` if it can have one.
+pub(crate) fn unused_by_role(role: Role, name: &str) -> Option<&'static str> {
+    let under = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix));
+    let for_receivers = under(&[
+        "wal.",
+        "write.",
+        "ring.",
+        "cluster.",
+        "limits.",
+        "label",
+        "tenant.series-label",
+        "web.enable-admin-api",
+    ]);
+    let for_queriers = under(&["query.", "endpoint", "enable-feature", "web.cors.", "cluster.join"]);
+    match name {
+        // Every role serves the StoreAPI.
+        "query.partial-response" | "query.replica-label" => None,
+        _ if for_queriers && !role.queries() => Some("this role does not evaluate queries"),
+        _ if for_receivers && !for_queriers && !role.ingests() => Some("this role does not ingest samples"),
+        _ => None,
+    }
+}
+
 impl Settings {
     /// Why the flag `name` has no effect on a server with these settings; `None` if it has one.
     pub(crate) fn why_unused(&self, role: Role, name: &str) -> Option<&'static str> {
+        if let Some(reason) = unused_by_role(role, name) {
+            return Some(reason);
+        }
         let under = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix));
         let has_bucket = self.objstore_config.is_some() || self.objstore_config_file.is_some();
-        let for_receivers = under(&[
-            "wal.",
-            "write.",
-            "ring.",
-            "cluster.",
-            "limits.",
-            "label",
-            "tenant.series-label",
-            "web.enable-admin-api",
-        ]);
-        let for_queriers = under(&["query.", "endpoint", "enable-feature", "web.cors.", "cluster.join"]);
         Some(match name {
-            // Every role serves the StoreAPI.
-            "store.concurrency" | "store.show-tenant-label" | "query.partial-response" | "query.replica-label" => {
-                return None;
-            }
-            _ if for_queriers && !role.queries() => "this role does not evaluate queries",
-            _ if for_receivers && !for_queriers && !role.ingests() => "this role does not ingest samples",
+            "store.concurrency" | "store.show-tenant-label" => return None,
             _ if under(&["store.", "selector."]) && !role.reads_bucket(has_bucket) => "no bucket is configured",
             _ if under(&["endpoint.tls-"]) && !self.endpoint_tls => "--endpoint.tls is off",
             "ring.algorithm" if self.ring_file.is_none() => "there is no --ring.file",

@@ -12,7 +12,8 @@ const CUT_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 /// Flags of the tool.
 #[derive(Debug, Args)]
 pub struct Cut {
-    /// Where the process serves HTTP: HOST:PORT or a URL, with user:password@ before the host where it wants them. It must run with --web.enable-admin-api
+    /// HTTP address of the process: HOST:PORT or a URL, optionally with user:password@. It must run with
+    /// --web.enable-admin-api
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:10902", value_parser = server)]
     server: String,
 

@@ -13,15 +13,15 @@ use std::{
 /// Flags of the command.
 #[derive(Debug, Args)]
 pub struct Healthcheck {
-    /// What to ask; default: /-/ready on the port of --http.address
+    /// URL to check; default: /-/ready on the port of --http.address
     #[arg(long, value_name = "URL", value_parser = super::server::server)]
     url: Option<String>,
 
-    /// Where the process listens, as it was told itself
+    /// The --http.address of the process
     #[arg(long = "http.address", env = "NARTHEX_HTTP_ADDRESS", value_name = "HOST:PORT", default_value = "127.0.0.1:10902", value_parser = listening)]
     http_address: SocketAddr,
 
-    /// Longest time to wait for the answer, in seconds
+    /// Timeout in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 3.0)]
     timeout: f64,
 

@@ -33,7 +33,7 @@ const WORK_DIR: &str = "import";
 /// Bring along the data of a Prometheus: its blocks and its write-ahead log. It must not run meanwhile; its folder is only read
 #[derive(Debug, Args)]
 pub struct Import {
-    /// Data folder of the Prometheus (its --storage.tsdb.path)
+    /// Prometheus's data directory (its --storage.tsdb.path)
     #[arg(long = "prometheus.data", value_name = "DIR")]
     prometheus_data: PathBuf,
 
@@ -41,7 +41,7 @@ pub struct Import {
     #[arg(long = "import.tenant", value_name = "TENANT")]
     tenant: Option<String>,
 
-    /// External label `replica` of the new blocks; another one for each Prometheus
+    /// External label `replica` of the new blocks; use a different value for each Prometheus
     #[arg(long = "import.replica", value_name = "NAME", default_value = "import")]
     replica: String,
 

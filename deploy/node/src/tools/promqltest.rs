@@ -11,11 +11,11 @@ use std::{
 /// Flags of the tool.
 #[derive(Debug, Args)]
 pub struct Promqltest {
-    /// Scripts, or folders whose `.test` files are run in the order of their names
+    /// Scripts, or directories whose `.test` files are run in name order
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
 
-    /// Name file, line, expression and reason of each failure
+    /// Print the file, line, expression and reason of each failure
     #[arg(long = "list-failures")]
     list_failures: bool,
 }

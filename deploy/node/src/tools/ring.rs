@@ -21,7 +21,7 @@ pub struct Ring {
     #[command(subcommand)]
     verb: Verb,
 
-    /// Where any member of the ring serves HTTP: HOST:PORT or a URL, with user:password@ before the host where it wants them
+    /// HTTP address of any ring member: HOST:PORT or a URL, optionally with user:password@
     #[arg(long, global = true, value_name = "URL", default_value = "http://127.0.0.1:10902", value_parser = server)]
     server: String,
 
@@ -33,45 +33,45 @@ pub struct Ring {
 enum Verb {
     /// Show the members
     Show {
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Give a member its share of the series (again): one that is JOINING, LEAVING or GONE
+    /// Make a JOINING, LEAVING or GONE member active
     Join {
-        /// Its id or address
+        /// Member id or address
         member: String,
     },
-    /// Let a member take nothing new, ship all it has, and leave
+    /// Make a member refuse new writes, upload its data and leave the ring
     Drain {
-        /// Its id or address
+        /// Member id or address
         member: String,
     },
-    /// Strike a member off that is lost or has left
+    /// Remove a member that is lost or has left
     Remove {
-        /// Its id or address
+        /// Member id or address
         member: String,
-        /// Also when it still answers, or when fewer active members than copies remain
+        /// Remove it even if it responds, or if too few active members remain for the replication factor
         #[arg(long)]
         force: bool,
     },
     /// Stop warning about samples that may have been lost with the disks that `show` lists as missing
     AcceptLoss,
-    /// Change a member's share; 100 is usual
+    /// Change a member's relative share of the series; the default is 100
     Weight {
-        /// Its id or address
+        /// Member id or address
         member: String,
         /// From 1 to 1000
         weight: u32,
     },
-    /// After more members were lost for ever than a majority can spare: let the one with this data directory go on alone. It must not run;
-    /// start it afterwards, strike the lost members off (`remove --force`), and the others that live follow it. Do it with one member only
+    /// Recover from permanent loss of quorum. Stop one surviving node and run this on its data directory, on that node
+    /// only. Then start it and remove the lost members with `remove --force`
     Recover {
-        /// Its --data.dir
+        /// Data directory of the surviving node
         #[arg(long = "data.dir", value_name = "DIR")]
         data_dir: PathBuf,
     },
-    /// Change the number of copies of each series
+    /// Change the replication factor
     ReplicationFactor {
         /// From 1 to 9
         copies: u32,

@@ -1,0 +1,85 @@
+//! All settings of a server process. New flags go here: [`Settings`] and its parts are released with a fixed set of
+//! public fields.
+
+use super::Settings;
+use clap::{Args, Command, FromArgMatches as _};
+use std::{collections::BTreeMap, fmt, ops::Deref};
+
+/// The settings of a server process.
+#[derive(Clone, Args)]
+#[non_exhaustive]
+pub struct ServerSettings {
+    /// The settings of the first release.
+    #[command(flatten)]
+    pub base: Settings,
+
+    /// Add the label tenant_id to series returned to a Thanos querier, so that they merge with those of Thanos receivers
+    /// and store gateways; by default only while the ring has a Thanos receiver
+    #[arg(long = "store.show-tenant-label", env = "NARTHEX_STORE_SHOW_TENANT_LABEL", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Bucket")]
+    pub store_show_tenant_label: Option<bool>,
+
+    /// The flags that were set by argument, variable or file, without their dashes.
+    #[arg(skip)]
+    pub given: Vec<String>,
+
+    /// The effective values of the flags outside `base`, without secrets.
+    #[arg(skip)]
+    pub(crate) values: BTreeMap<String, String>,
+}
+
+impl ServerSettings {
+    /// Names and values for the status routes.
+    pub fn shown(&self) -> Vec<(String, String)> {
+        let mut shown = self.values.clone();
+        shown.extend(self.base.shown());
+        shown.into_iter().collect()
+    }
+
+    /// Records the values of the flags outside `base`. One whose value name is YAML or URL may hold a secret.
+    pub(crate) fn record_values(&mut self, matches: &clap::ArgMatches) {
+        let base = Settings::augment_args(Command::new("narthex"));
+        for arg in Self::augment_args(Command::new("narthex")).get_arguments() {
+            let is_secret = arg
+                .get_value_names()
+                .into_iter()
+                .flatten()
+                .any(|name| name == "YAML" || name == "URL");
+            if let (Some(flag), false) = (arg.get_long(), is_secret)
+                && base.get_arguments().all(|other| other.get_id() != arg.get_id())
+            {
+                let values = matches
+                    .try_get_raw(arg.get_id().as_str())
+                    .ok()
+                    .flatten()
+                    .into_iter()
+                    .flatten();
+                let values: Vec<_> = values.map(|value| value.to_string_lossy()).collect();
+                self.values.insert(flag.to_owned(), values.join(","));
+            }
+        }
+    }
+}
+
+/// Leaves out values that may hold credentials.
+impl fmt::Debug for ServerSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.shown()).finish()
+    }
+}
+
+impl Deref for ServerSettings {
+    type Target = Settings;
+
+    fn deref(&self) -> &Settings {
+        &self.base
+    }
+}
+
+/// Every flag outside `base` has its default.
+impl From<Settings> for ServerSettings {
+    fn from(base: Settings) -> Self {
+        let command = Self::augment_args(Command::new("narthex")).mut_args(|arg| arg.env(None));
+        let defaults = Self::from_arg_matches(&command.get_matches_from(["narthex"])).expect("no flag is required");
+        Self { base, ..defaults }
+    }
+}
