@@ -38,13 +38,13 @@ use std::{net::SocketAddr, path::PathBuf, sync::atomic::AtomicBool, time::Durati
 pub enum Command {
     /// Write a population of series, scrape after scrape.
     Write(Box<WriteArguments>),
-    /// Ask what dashboards ask of such a population: what each question costs, or how long it takes at a pace.
+    /// Run dashboard queries over such a population and measure their cost, or their latency at a fixed rate.
     Query(QueryArguments),
     /// Read everything in a ledger back and compare.
     Verify(VerifyArguments),
     /// Measure Narthex and its installed peers side by side.
     Compare(Box<CompareArguments>),
-    /// Be the least that a receiver can be, to see how far above it a server is.
+    /// Run a minimal receiver, as a lower bound for the cost of ingestion.
     Floor(FloorArguments),
 }
 
@@ -110,7 +110,7 @@ struct LoadArguments {
     /// the same.
     #[arg(long, value_enum, default_value = "standard")]
     snappy: SnappyArgument,
-    /// How long to wait after the last answer before a server is measured a second time.
+    /// How long to wait after the last response before measuring the server again.
     #[arg(long, default_value = "5s", value_parser = parse_duration)]
     settle: Duration,
     /// Write the result to this file.
@@ -138,13 +138,13 @@ pub struct WriteArguments {
     /// Samples per second over all connections.
     #[arg(long, conflicts_with = "saturate")]
     rate: Option<f64>,
-    /// Send as fast as the server answers (the default).
+    /// Send as fast as the server responds (the default).
     #[arg(long)]
     saturate: bool,
-    /// Make all requests before the first one is sent, so that the generator takes next to nothing from a server beside it.
+    /// Generate all requests in advance, so that the generator uses almost no CPU during the run.
     #[arg(long)]
     ahead: bool,
-    /// How often a request that failed for now is sent again.
+    /// Maximum retries of a request after a temporary failure.
     #[arg(long, default_value_t = 10)]
     retries: u32,
     /// Write recognisable samples and record the fate of each in this file, for `loadtest verify`.
@@ -185,19 +185,19 @@ pub struct QueryArguments {
     /// Header on every request, as "NAME: VALUE" (repeatable).
     #[arg(long = "header", value_name = "HEADER")]
     headers: Vec<String>,
-    /// The newest moment to ask about, in milliseconds [default: now].
+    /// Latest time to query, in milliseconds [default: now].
     #[arg(long)]
     time: Option<i64>,
-    /// Process id of the server, to measure what each question costs it.
+    /// Process id of the server, to measure the cost of each query.
     #[arg(long, required_unless_present = "rate")]
     pid: Option<u32>,
-    /// How often each question is asked to learn its cost.
+    /// How often to run each query.
     #[arg(long, default_value_t = 20)]
     repeat: u32,
-    /// Ask this many questions per second instead, each in turn, and tell how long answers take.
+    /// Run this many queries per second instead, and report their latency.
     #[arg(long, value_name = "PER_SECOND", conflicts_with = "repeat")]
     rate: Option<f64>,
-    /// How long to ask at that rate.
+    /// How long to run at that rate.
     #[arg(long = "for", value_name = "DURATION", default_value = "1m", value_parser = parse_duration)]
     time_span: Duration,
     /// Write the result to this file.
@@ -225,10 +225,10 @@ pub struct VerifyArguments {
 /// Arguments of `loadtest floor`.
 #[derive(clap::Args)]
 pub struct FloorArguments {
-    /// Where to take remote write 1.0.
+    /// Address for remote write 1.0.
     #[arg(long, default_value = "127.0.0.1:10912")]
     address: SocketAddr,
-    /// Where its logs go.
+    /// Directory for its write-ahead logs.
     #[arg(long, value_name = "FOLDER")]
     dir: PathBuf,
 }

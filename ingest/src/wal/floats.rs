@@ -2,7 +2,7 @@
 //!
 //! A steady scrape repeats itself: its series follow one another in number, share a timestamp, and differ little from the
 //! values before. So numbers and timestamps are written as runs, and each value as what changed since the previous value of
-//! its series in this segment. `WAL.md` draws the record. The writer is fed by the commit, sample by sample; the reader is
+//! its series in this segment. docs/wal-format.md draws the record. The writer is fed by the commit, sample by sample; the reader is
 //! replay, which hands in the previous values as it has rebuilt them.
 
 mod read;

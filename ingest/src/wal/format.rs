@@ -1,4 +1,4 @@
-//! How segments and records are framed; `WAL.md` draws it. The writer makes frames with it, the reader checks them with it.
+//! How segments and records are framed; docs/wal-format.md draws it. The writer makes frames with it, the reader checks them with it.
 
 use crate::codec::{Cursor, Damage};
 use xxhash_rust::xxh3::xxh3_64;

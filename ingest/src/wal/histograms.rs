@@ -1,4 +1,4 @@
-//! Histogram records: each histogram whole, since they are few and large. `WAL.md` draws the record.
+//! Histogram records: each histogram whole, since they are few and large. docs/wal-format.md draws the record.
 
 use crate::codec::{Cursor, Damage, put_uvarint, put_varint};
 use model::{

@@ -1,4 +1,4 @@
-//! Out-of-order records: samples that were older than the newest of their series. `WAL.md` draws the record.
+//! Out-of-order records: samples that were older than the newest of their series. docs/wal-format.md draws the record.
 //!
 //! Each sample stands for itself, so damage elsewhere in the log never costs one of them.
 

@@ -2,7 +2,7 @@
 //!
 //! Two ends. Commits encode records in memory through [`Wal::log`] and [submit](Wal::submit) them; one background task takes what
 //! has gathered, writes it with one sync, and releases everybody who waited for it in [`Wal::wait`] (group commit). The format is our own;
-//! `WAL.md` draws it.
+//! docs/wal-format.md draws it.
 
 pub(crate) mod floats;
 pub(crate) mod format;

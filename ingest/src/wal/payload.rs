@@ -1,4 +1,4 @@
-//! What the records other than floats hold: new series, metadata, exemplars. `WAL.md` draws them.
+//! What the records other than floats hold: new series, metadata, exemplars. docs/wal-format.md draws them.
 //!
 //! Each record names its tenant itself, so none depends on another one. Decoders believe nothing: a length is checked before
 //! memory is taken, a text before it becomes a label.

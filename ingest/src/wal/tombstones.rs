@@ -1,4 +1,4 @@
-//! Tombstone records: samples that were taken back. `WAL.md` draws the record.
+//! Tombstone records: samples that were taken back. docs/wal-format.md draws the record.
 //!
 //! A record names series by selectors, not by number, so that it also meets those that only come back while the log is read: series
 //! that had left the head when the deletion came.

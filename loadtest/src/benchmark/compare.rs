@@ -125,6 +125,24 @@ pub fn contest(
 ) -> anyhow::Result<Row> {
     let dir = tempfile::tempdir_in(dir).with_context(|| format!("make a folder in {}", dir.display()))?;
     let launch = contestant.launch(dir.path(), binaries)?;
+    measure(contestant, launch, plan, fleet, extent, progress)
+}
+
+/// Measures ingestion by Thanos Receive. Like the floor, it serves no queries itself.
+pub fn contest_thanos(binary: &Path, dir: &Path, plan: &Plan, fleet: &Fleet, extent: Extent) -> anyhow::Result<Row> {
+    let dir = tempfile::tempdir_in(dir)?;
+    let launch = Launch::thanos_receive(binary, dir.path())?;
+    measure(Contestant::Floor, launch, plan, fleet, extent, &|_| {})
+}
+
+fn measure(
+    contestant: Contestant,
+    launch: Launch,
+    plan: &Plan,
+    fleet: &Fleet,
+    extent: Extent,
+    progress: &(dyn Fn(u64) + Sync),
+) -> anyhow::Result<Row> {
     let server = launch.start()?;
     let mut client = Client::new(&launch.url, &[], Duration::from_secs(600));
     let version = contestant.version(&server, &mut client);

@@ -1,9 +1,9 @@
-//! `loadtest compare`: one shape of load as the arguments say, or the suite of BENCHMARKS.md.
+//! `loadtest compare`: one shape of load as the arguments say, or the suite of docs/benchmark-results.md.
 
 use super::{LoadArguments, parse_duration};
 use crate::{
     benchmark::{
-        compare::{Extent, Row, contest, questions_table, table},
+        compare::{Extent, Row, contest, contest_thanos, questions_table, table},
         html::{page, suite_page},
         markdown::{benchmarks, contents},
         suite,
@@ -27,10 +27,10 @@ use std::{path::PathBuf, time::Duration};
 /// Arguments of `loadtest compare`.
 #[derive(clap::Args)]
 pub struct CompareArguments {
-    /// Who takes part, in this order (repeatable) [default: all that are installed].
+    /// Servers to measure, in this order (repeatable) [default: all that are installed].
     #[arg(long = "server", value_enum)]
     servers: Vec<Contestant>,
-    /// How often the whole order is run; more than once shows how far figures scatter. Of a suite the best round is told.
+    /// Number of rounds; several show how much the figures vary. A suite reports its best round.
     #[arg(long, default_value_t = 1)]
     rounds: usize,
     #[command(flatten)]
@@ -44,10 +44,13 @@ pub struct CompareArguments {
     /// The VictoriaMetrics to compare with [default: that below the folder in NARTHEX_PEERS, or else Debian's].
     #[arg(long)]
     victoria_metrics: Option<PathBuf>,
-    /// How often each of the questions of `loadtest query` is asked after the load; 0 leaves them out.
+    /// Also measure ingestion by this `thanos` binary, as a single Thanos Receive.
+    #[arg(long, value_name = "FILE", conflicts_with = "suite")]
+    thanos: Option<PathBuf>,
+    /// How often to run each query of `loadtest query` after the load; 0 skips them.
     #[arg(long, value_name = "TIMES", default_value_t = 20)]
     questions: u32,
-    /// Also measure what reading and writing do to each other, each part for so long. Scrapes are a second apart then, or less.
+    /// Also measure concurrent reads and writes, each phase for this long. Scrapes are then at most a second apart.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     mixed: Option<Duration>,
     /// Write the result to this file as a page with charts.
@@ -57,7 +60,7 @@ pub struct CompareArguments {
     /// each round; print their tables as Markdown.
     #[arg(long, conflicts_with_all = ["questions", "mixed"])]
     suite: bool,
-    /// Divide the suite's numbers of series by this, to see that it works; the figures then say nothing.
+    /// Divide the suite's series counts by this, for a smoke test; the figures are then meaningless.
     #[arg(long, value_name = "NUMBER", requires = "suite", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     fraction: u32,
     /// Also write those tables to this file.
@@ -91,23 +94,26 @@ impl CompareArguments {
             eprintln!("left out: the floor takes remote write 1.0");
             contestants.retain(|contestant| *contestant != Contestant::Floor);
         }
+        let extent = Extent {
+            settle: self.load.settle,
+            questions: self.questions,
+            mixed: self.mixed,
+        };
         for contestant in contestants.repeat(self.rounds) {
             let bar = progress_bar(self.load.samples());
             bar.set_message(format!("{contestant:?}"));
             let progress = |samples| bar.inc(samples);
-            let extent = Extent {
-                settle: self.load.settle,
-                questions: self.questions,
-                mixed: self.mixed,
-            };
             let row = contest(contestant, &binaries, &self.dir, &plan, &fleet, extent, &progress);
             bar.finish_and_clear();
             rows.push(row.with_context(|| format!("measure {contestant:?}"))?);
         }
+        for binary in std::iter::repeat_n(&self.thanos, self.rounds).flatten() {
+            rows.push(contest_thanos(binary, &self.dir, &plan, &fleet, extent).context("measure Thanos")?);
+        }
         println!("{}\n\n{}", self.load.describe(), table(&rows));
         println!(
-            "\nNarthex acknowledges what is fsynced; the others acknowledge before that. Before the restart \
-             they are killed, but VictoriaMetrics ends by SIGTERM: else what it holds in memory would be lost."
+            "\nNarthex acknowledges after the fsync, the others before it. Servers are killed before the restart, except \
+             VictoriaMetrics, which gets SIGTERM because it would lose what it holds in memory."
         );
         if self.questions > 0 {
             println!("\n{}", questions_table(&rows));

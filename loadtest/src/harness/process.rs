@@ -101,6 +101,22 @@ impl Launch {
         Ok(launch)
     }
 
+    /// A single Thanos Receive without a bucket.
+    pub fn thanos_receive(binary: &Path, dir: &Path) -> anyhow::Result<Self> {
+        let mut launch = Self::new("thanos-receive", binary.to_owned(), dir, "/-/ready", "/api/v1/receive")?;
+        let [write, grpc, capnp] = [free_port()?, free_port()?, free_port()?];
+        launch.arguments = vec![
+            "receive".to_owned(),
+            format!("--tsdb.path={}", launch.data.display()),
+            "--label=receive_replica=\"0\"".to_owned(),
+            format!("--http-address={}", launch.url.authority),
+            format!("--remote-write.address=127.0.0.1:{write}"),
+            format!("--grpc-address=127.0.0.1:{grpc}"),
+            format!("--receive.capnproto-address=127.0.0.1:{capnp}"),
+        ];
+        Ok(launch)
+    }
+
     /// Debian's node exporter.
     pub fn node_exporter(dir: &Path) -> anyhow::Result<Self> {
         let mut launch = Self::new("node-exporter", NODE_EXPORTER.into(), dir, "/metrics", "")?;
@@ -148,7 +164,13 @@ impl Launch {
 
     /// Address of the remote write endpoint.
     pub fn write_url(&self) -> Url {
-        self.url.join(self.write_path)
+        // Thanos Receive has a listener of its own for remote write.
+        let own = self
+            .arguments
+            .iter()
+            .find_map(|argument| argument.strip_prefix("--remote-write.address="));
+        let own = own.and_then(|address| Url::parse(&format!("http://{address}")).ok());
+        own.as_ref().unwrap_or(&self.url).join(self.write_path)
     }
 
     /// The command line, for messages and reports: the program without its folder, and DIR for the folder of this run.
