@@ -114,7 +114,7 @@ impl ChunkState {
                 delta: cursor.uvarint()? as u32,
                 end: cursor.uvarint()? as u32,
             }),
-            _ => return Err(Damage("a chunk of an image is in a state that is not known")),
+            _ => return Err(Damage("a chunk in the head checkpoint has an unknown state")),
         })
     }
 }
@@ -240,7 +240,7 @@ pub(crate) fn write(core: &Core, dir: &Path, number: u64, safe: &[Arc<LocalBlock
     let parity = written?.encode();
     let beside = put_in_place(fs, &named(FileKind::Parity), |file| file.append(&parity));
     if let Err(error) = beside {
-        tracing::warn!(%error, "the new head image is without parity: damage to it could not be mended");
+        tracing::warn!(%error, "cannot write parity for the new head checkpoint; it cannot be repaired if damaged");
     }
     fs.size(&named(FileKind::Image))
 }

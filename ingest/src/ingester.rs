@@ -59,7 +59,7 @@ const DOUBT_ROUNDS: usize = 4;
 pub enum OpenError {
     /// Another process works in the folder.
     #[error(
-        "data folder {} is in use by another process; end it, or give this one a folder of its own",
+        "data directory {} is in use by another process; stop that process, or choose another --data.dir",
         dir.display()
     )]
     Locked {
@@ -67,7 +67,7 @@ pub enum OpenError {
         dir: PathBuf,
     },
     /// The folder cannot be used.
-    #[error("open data folder {}: {error}", dir.display())]
+    #[error("open data directory {}: {error}", dir.display())]
     Io {
         /// The folder.
         dir: PathBuf,
@@ -302,7 +302,8 @@ impl Ingester {
         self.settle_doubts(batch, &mut committed, received, wal).await?;
         if committed.refused {
             return Err(self.unavailable(
-                "some samples out of order could not be stored: memory for them is full, or their series or blocks have just changed; the others are stored",
+                "some out-of-order samples were not stored: their buffer is full, or their series or blocks just \
+                 changed; the other samples are stored",
             ));
         }
         self.count(&committed);
@@ -354,13 +355,13 @@ impl Ingester {
         let waiting = wal.waiting_bytes();
         if waiting > self.core.settings.pending_bytes_max {
             return Err(format!(
-                "overloaded: {waiting} bytes of the write-ahead log wait for the disk"
+                "overloaded: {waiting} bytes of the write-ahead log are waiting for the disk"
             ));
         }
         let (index, tenants_max) = (self.core.head.index.read(), self.core.settings.tenants_max);
         if index.tenants().len() >= tenants_max && index.tenant_id(tenant).is_none() {
             return Err(format!(
-                "tenant {tenant} is new, and a node takes samples of {tenants_max} tenants at most"
+                "cannot add tenant {tenant}: this node has reached its limit of {tenants_max} tenants"
             ));
         }
         Ok(wal)
@@ -474,7 +475,7 @@ async fn start_up(core: Arc<Core>, wal_dir: PathBuf) {
     let replayed = match result.lock().take() {
         Some(Ok(replayed)) => replayed,
         Some(Err(error)) => return fail(&core, error.to_string()),
-        None => return fail(&core, "the replay ended before it was done".to_owned()),
+        None => return fail(&core, "the WAL replay was interrupted".to_owned()),
     };
     let seconds = (core.env.clock.monotonic() - begin).as_secs_f64();
     core.metrics.replay_seconds.set(seconds);

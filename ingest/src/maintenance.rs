@@ -222,7 +222,7 @@ impl Maintenance {
             let _ = tell.send(outcome);
         };
         self.core.env.spawn.task("admin", Box::pin(task));
-        told.await.map_err(|_| "the work was cut short".into())
+        told.await.map_err(|_| "the task was interrupted".into())
     }
 
     /// Writes blocks anew that have deleted samples and are not in the bucket; gives what failed.
@@ -320,7 +320,7 @@ impl Maintenance {
         let core = Arc::clone(&self.core);
         let tenants: BTreeSet<Tenant> = jobs.iter().map(|job| job.tenant().clone()).collect();
         let cut_short = || {
-            let told = |tenant| (tenant, "the work was cut short".to_owned());
+            let told = |tenant| (tenant, "the task was interrupted".to_owned());
             tenants.into_iter().map(told).collect()
         };
         let mark = |core: &Core, job: Job| (cut::mark(core, &job), job);
@@ -354,7 +354,7 @@ impl Maintenance {
     async fn cut_window(&self, job: Job, ranks: &Arc<Mutex<Ranks>>, wal: &Wal) -> Result<(), String> {
         let core = Arc::clone(&self.core);
         let marked = self.background("cut", move || (cut::mark(&core, &job), job));
-        let (marking, job) = marked.await.ok_or("the work was cut short")?;
+        let (marking, job) = marked.await.ok_or("the task was interrupted")?;
         let logged = self.secure_log(wal, marking.logged).await;
         let (core, ranks) = (Arc::clone(&self.core), Arc::clone(ranks));
         let written = self.background("cut", move || match logged {
@@ -364,7 +364,7 @@ impl Maintenance {
                 Err(reason.to_string())
             }
         });
-        written.await.unwrap_or_else(|| Err("the work was cut short".into()))
+        written.await.unwrap_or_else(|| Err("the task was interrupted".into()))
     }
 
     /// Completes when the disk has the log up to a record. A block that outlives a crash must not hold what the log lost: nobody was told
@@ -377,7 +377,7 @@ impl Maintenance {
         wal.wait(sequence).await?;
         let (core, dir) = (Arc::clone(&self.core), self.wal_dir.clone());
         let synced = self.background("sync", move || sync_folders(&*core.env.fs, [dir.as_path()]));
-        let synced = synced.await.ok_or("the work was cut short")?;
+        let synced = synced.await.ok_or("the task was interrupted")?;
         synced.map_err(|error| format!("sync the write-ahead log: {error}").into())
     }
 
@@ -431,9 +431,9 @@ impl Maintenance {
             return Ok(Vec::new());
         };
         confirmed.map_err(|error| {
-            tracing::warn!(%error, "the bucket does not tell what it has; local blocks stay until it does");
+            tracing::warn!(%error, "cannot list the bucket; keeping local blocks until it can be listed");
             *self.bucket_not_before.lock() = core.env.clock.monotonic() + BUCKET_PAUSE;
-            format!("ask the bucket what it has: {error}")
+            format!("list the bucket: {error}")
         })
     }
 
@@ -469,11 +469,8 @@ impl Maintenance {
         written.map_err(|reason| {
             self.core.metrics.image_failures.inc();
             *self.image_not_before.lock() = self.core.env.clock.monotonic() + IMAGE_PAUSE;
-            tracing::warn!(
-                reason,
-                "no head image could be written; the write-ahead log keeps its segments"
-            );
-            format!("head image: {reason}")
+            tracing::warn!(reason, "cannot write a head checkpoint; keeping the WAL segments");
+            format!("head checkpoint: {reason}")
         })
     }
 
@@ -500,7 +497,9 @@ impl Maintenance {
             delete_segments(&core, &dir, &wal, number).map_err(|error| error.to_string())?;
             Ok::<u64, String>(bytes)
         });
-        let bytes = written.await.unwrap_or_else(|| Err("the work was cut short".into()))?;
+        let bytes = written
+            .await
+            .unwrap_or_else(|| Err("the task was interrupted".into()))?;
         self.core.replay.image_bytes.store(bytes, Ordering::Relaxed);
         Ok(())
     }
@@ -520,7 +519,7 @@ impl Maintenance {
 }
 
 fn cut_short() -> AdminError {
-    AdminError::Unavailable("the work was cut short, since the ingester is shutting down".into())
+    AdminError::Unavailable("interrupted: the ingester is shutting down".into())
 }
 
 /// Blocks whose samples the head need not hold: those in the bucket, and of those that wait the oldest, when a tenant has so many that

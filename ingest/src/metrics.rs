@@ -56,7 +56,7 @@ impl Metrics {
         let rejected = Family::<ReasonLabel, Counter>::default();
         registry.register(
             "samples_rejected",
-            "Samples that can never be stored, by reason",
+            "Samples rejected permanently, by reason",
             rejected.clone(),
         );
         let by_reason = |reason: &Reason| rejected.get_or_create_owned(&ReasonLabel { reason: reason.id() });
@@ -66,32 +66,32 @@ impl Metrics {
         let long = [0.01, 0.05, 0.25, 1.0, 5.0, 15.0, 60.0, 300.0];
         let mut make = Maker(registry);
         Self {
-            pushes: make.counter("pushes", "Batches that got verdicts"),
-            pushes_unavailable: make.counter("pushes_unavailable", "Batches that were turned away as a whole"),
+            pushes: make.counter("pushes", "Batches processed"),
+            pushes_unavailable: make.counter("pushes_unavailable", "Batches rejected as a whole"),
             samples_written: make.counter("samples_written", "Samples that were stored"),
-            samples_duplicate: make.counter("samples_duplicate", "Samples that were stored before"),
-            samples_out_of_order: make.counter(
-                "samples_out_of_order",
-                "Samples that were stored although older than the newest of their series",
-            ),
-            out_of_order_bytes: make.gauge("out_of_order_bytes", "Memory of samples that came out of order"),
+            samples_duplicate: make.counter("samples_duplicate", "Duplicate samples that were already stored"),
+            samples_out_of_order: make.counter("samples_out_of_order", "Out-of-order samples stored"),
+            out_of_order_bytes: make.gauge("out_of_order_bytes", "Memory used by out-of-order samples"),
             rejected: Reason::ALL.iter().map(by_reason).collect(),
             series: make.gauge("series", "Series in the head"),
-            series_created: make.counter("series_created", "Series that came into the head"),
-            series_dropped: make.counter("series_dropped", "Idle series that left the head"),
+            series_created: make.counter("series_created", "Series created in the head"),
+            series_dropped: make.counter("series_dropped", "Idle series removed from the head"),
             wal_bytes: make.counter("wal_written_bytes", "Bytes written to WAL segments"),
             wal_syncs: make.counter("wal_syncs", "Syncs of WAL segments"),
             wal_sync_seconds: make.histogram("wal_step_seconds", "Time of a group commit: write and sync", &seconds),
             wal_failures: make.counter("wal_failures", "Writes and syncs of the WAL that failed"),
             wal_healthy: make.gauge("wal_healthy", "1 while the WAL can be written"),
-            wal_unsettled_bytes: make.gauge("wal_unsettled_bytes", "WAL bytes in memory that the disk does not have"),
+            wal_unsettled_bytes: make.gauge(
+                "wal_unsettled_bytes",
+                "WAL bytes buffered in memory and not yet on disk",
+            ),
             replay_seconds: make.float_gauge("replay_seconds", "Time of the replay at the last start"),
             replay_records_mended: make.counter("replay_records_mended", "Damaged WAL records that were repaired"),
-            replay_gaps: make.counter("replay_gaps", "Places of the WAL where records were lost"),
+            replay_gaps: make.counter("replay_gaps", "WAL regions in which records were lost"),
             replay_gap_bytes: make.counter("replay_gap_bytes", "Bytes of the WAL that could not be read"),
             replay_samples_dropped: make.counter(
                 "replay_samples_dropped",
-                "Samples of the WAL that depend on what was lost",
+                "WAL samples dropped because they depend on lost records",
             ),
             blocks_cut: make.counter("blocks_cut", "Blocks written from the head"),
             cut_failures: make.counter("cut_failures", "Blocks that could not be written"),
@@ -99,13 +99,13 @@ impl Metrics {
             blocks_shipped: make.counter("blocks_shipped", "Blocks uploaded and verified"),
             ship_failures: make.counter("ship_failures", "Uploads that failed"),
             blocks_unshipped: make.gauge("blocks_unshipped", "Local blocks that are not in the bucket yet"),
-            images: make.counter("images", "Head images written"),
-            image_failures: make.counter("image_failures", "Head images that could not be written"),
+            images: make.counter("images", "Head checkpoints written"),
+            image_failures: make.counter("image_failures", "Head checkpoints that could not be written"),
             spilled_bytes: make.counter(
                 "spilled_bytes",
                 "Bytes of complete chunks moved from memory to mapped files",
             ),
-            spill_failures: make.counter("spill_failures", "Files for complete chunks that could not be written"),
+            spill_failures: make.counter("spill_failures", "Memory-mapped chunk files that could not be written"),
         }
     }
 

@@ -289,7 +289,7 @@ impl<'a> Replay<'a> {
             tracing::error!(%path, mended, gaps, gap_bytes, "the write-ahead log is damaged");
         }
         if wounds.torn_bytes > 0 {
-            tracing::info!(%path, bytes = wounds.torn_bytes, "the last write was not completed; nobody was told of it");
+            tracing::info!(%path, bytes = wounds.torn_bytes, "ignoring an incomplete last write, which was never acknowledged");
         }
         self.found.wounds.add(wounds);
         if source.kind == FileKind::Image {
@@ -330,7 +330,7 @@ impl<'a> Replay<'a> {
         if found.samples_dropped > 0 {
             tracing::error!(
                 samples = found.samples_dropped,
-                "samples of the write-ahead log are lost: a damaged part of it says which series they are of, or what came before them"
+                "WAL samples are lost: the records of their series or of their previous values are damaged"
             );
         }
         let (metrics, wounds) = (&self.core.metrics, found.wounds);

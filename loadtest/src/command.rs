@@ -315,7 +315,7 @@ impl WriteArguments {
         let stop = AtomicBool::new(false);
         let driven = match &self.ledger {
             None => {
-                bar.set_message("making the population");
+                bar.set_message("generating the series");
                 let fleet = self.load.fleet(plan.step, parse_labels(&self.labels)?)?;
                 self.drive(&plan, &fleet, &(), &stop, &bar)?
             }
@@ -358,10 +358,10 @@ impl WriteArguments {
         let progress = |samples| bar.inc(samples);
         let mut writing = Writing::new(plan, workload, observer, stop, &progress)?;
         if self.ahead {
-            bar.set_message("making the requests");
+            bar.set_message("generating the requests");
             ensure!(
                 writing.make_ahead()?,
-                "there is too little memory to make all requests ahead"
+                "not enough memory to generate all requests in advance"
             );
         }
         bar.set_message("writing");
@@ -414,7 +414,7 @@ impl QueryArguments {
         if let Some(rate) = self.rate {
             let latency = Latency::of(&asker.pace(rate, self.time_span, &AtomicBool::new(false))?);
             println!(
-                "answers p50 {:.1} ms, p99 {:.1} ms, max {:.1} ms",
+                "responses p50 {:.1} ms, p99 {:.1} ms, max {:.1} ms",
                 latency.p50, latency.p99, latency.max
             );
             write_json(self.json.as_deref(), &latency)?;
@@ -467,7 +467,7 @@ pub fn parse_duration(text: &str) -> anyhow::Result<Duration> {
     let (number, unit) = text.split_at(digits);
     let number: u64 = number
         .parse()
-        .with_context(|| format!("{text:?} is no duration such as 15s"))?;
+        .with_context(|| format!("invalid duration {text:?}; example: 15s"))?;
     let unit_ms = match unit {
         "ms" => 1,
         "s" => 1_000,

@@ -72,7 +72,7 @@ impl fmt::Display for Encoding {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CompressionError {
     /// The body declares or reaches more bytes than allowed.
-    #[error("the decompressed body has more than the limit of {limit} bytes{}", declared_text(.declared))]
+    #[error("the decompressed body exceeds the limit of {limit} bytes{}", declared_text(.declared))]
     TooLarge {
         /// How many are allowed.
         limit: usize,
@@ -80,7 +80,7 @@ pub enum CompressionError {
         declared: Option<u64>,
     },
     /// The body is not what its encoding says.
-    #[error("the body is no valid {encoding} data: {detail}")]
+    #[error("the body is not valid {encoding} data: {detail}")]
     Corrupt {
         /// What it should be.
         encoding: Encoding,
@@ -91,7 +91,7 @@ pub enum CompressionError {
     #[error("the body is in the snappy framed format; remote write uses the snappy block format, without frames")]
     SnappyFramed,
     /// The body does not even begin like its encoding, so the header is wrong rather than the body.
-    #[error("the Content-Encoding header says {0}, but the body does not begin like {0} data")]
+    #[error("the Content-Encoding header says {0}, but the body is not {0} data")]
     WrongEncoding(Encoding),
 }
 
@@ -240,7 +240,9 @@ impl Decompressor {
         }
         let context = match &mut self.zstd {
             Some(context) => context,
-            none => none.insert(zstd_safe::DCtx::try_create().ok_or_else(|| corrupt("no memory for a context"))?),
+            none => none.insert(
+                zstd_safe::DCtx::try_create().ok_or_else(|| corrupt("cannot allocate a decompression context"))?,
+            ),
         };
         let mut room = declared.map_or(body.len().saturating_mul(4), |declared| declared as usize);
         room = room.max(GROWTH_START_BYTES).max(self.buffer.len()).min(limit);

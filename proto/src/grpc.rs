@@ -119,7 +119,7 @@ pub(crate) fn said(status: &Status) -> String {
     match (status.message(), status.source()) {
         // What is read as the first byte of a message is a letter of a page.
         (message, _) if message.contains("invalid compression flag") => {
-            "answers, but not with gRPC: name the port of its gRPC listener (--grpc.address), not that of HTTP"
+            "responds, but not with gRPC: use the port of its gRPC listener (--grpc.address), not its HTTP port"
                 .to_owned()
         }
         // Of a connection that broke the message says no more than "transport error".
@@ -149,7 +149,7 @@ mod tests {
         let Either::Right((Err(AskError::Unreachable(text)), _)) = select(served, asked).await else {
             panic!("a page is no answer");
         };
-        assert!(text.contains("not that of HTTP"), "{text}");
+        assert!(text.contains("not its HTTP port"), "{text}");
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();

@@ -50,11 +50,11 @@ impl fmt::Display for Fault {
         match self {
             Fault::Truncated => f.write_str("a length points beyond the end"),
             Fault::Varint => f.write_str("a varint does not fit 64 bits"),
-            Fault::Tag(tag) => write!(f, "{tag} is no field tag"),
+            Fault::Tag(tag) => write!(f, "invalid field tag {tag}"),
             Fault::WireType { field, wire } => write!(f, "field {field} has wire type {wire}"),
             Fault::Enum { field, number } => write!(f, "field {field} has the unknown value {number}"),
-            Fault::Utf8 { field } => write!(f, "field {field} is no valid UTF-8"),
-            Fault::TooMany { field, max } => write!(f, "field {field} is there more than {max} times"),
+            Fault::Utf8 { field } => write!(f, "field {field} is not valid UTF-8"),
+            Fault::TooMany { field, max } => write!(f, "field {field} occurs more than {max} times"),
         }
     }
 }

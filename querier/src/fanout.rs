@@ -465,13 +465,13 @@ impl OnFailure for Failures {
         if let Some(silence) = &self.rules.silence {
             silence.given_up(name);
         }
-        let text = "it is silent, while others have answered";
+        let text = "it did not respond within the grace period";
         self.failed(index, SelectError::Unavailable(text.to_owned()))
     }
 }
 
 /// What an answer says that had to be made without sources: of a member before it has its ring, or of a querier without endpoints.
-const NOBODY_ASKED: &str = "nobody was asked: no endpoint and no member of a ring is known yet";
+const NOBODY_ASKED: &str = "no source was queried: no endpoint or ring member is known yet";
 
 /// The error with the name of the source before it.
 fn named(source: &str, error: SelectError) -> SelectError {

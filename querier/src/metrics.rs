@@ -64,31 +64,31 @@ impl Metrics {
         let name = |part: &str| format!("narthex_querier_{part}");
         registry.register(
             name("requests"),
-            "Requests answered, by handler and status code",
+            "Requests completed, by handler and status code",
             metrics.requests.clone(),
         );
         registry.register(
             name("request_duration_seconds"),
-            "Time from the request to the first byte of its answer",
+            "Time from the request to the first byte of the response",
             metrics.durations.clone(),
         );
-        registry.register(name("running"), "Requests that run", metrics.running.clone());
+        registry.register(name("running"), "Requests in progress", metrics.running.clone());
         registry.register(
             name("waiting"),
-            "Requests that wait for their turn",
+            "Requests waiting in the queue",
             metrics.waiting.clone(),
         );
         registry.register(
             name("refused"),
-            "Requests refused because too many were waiting",
+            "Requests rejected because the queue was full",
             metrics.refused.clone(),
         );
         registry.register(
             name("samples"),
-            "Samples that evaluations looked at",
+            "Samples read by query evaluation",
             metrics.samples.clone(),
         );
-        registry.register(name("warned"), "Answers with a warning", metrics.warned.clone());
+        registry.register(name("warned"), "Responses with a warning", metrics.warned.clone());
         metrics
     }
 
@@ -108,7 +108,7 @@ pub(crate) struct SourceMetrics {
 impl SourceMetrics {
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let failures = Family::<SourceName, Counter>::default();
-        let help = "Questions that a source did not answer";
+        let help = "Failed requests to a source";
         registry.register("narthex_querier_source_failures", help, failures.clone());
         Self { failures }
     }

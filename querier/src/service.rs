@@ -58,7 +58,7 @@ impl Origins {
                 matcher,
             }),
             Err(error) => {
-                tracing::warn!(pattern, %error, "the CORS origin is no regular expression; no page may read answers");
+                tracing::warn!(pattern, %error, "the CORS origin is not a valid regular expression; allowing no origin");
                 None
             }
         }

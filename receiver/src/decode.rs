@@ -556,13 +556,13 @@ fn metadata_len(metadata: &Metadata) -> usize {
 
 #[cold]
 fn too_long_together() -> String {
-    format!("the labels of new series take more than {NEW_LABELS_BYTES_MAX} bytes together; send fewer at once")
+    format!("the labels of the request's new series exceed {NEW_LABELS_BYTES_MAX} bytes; send smaller requests")
 }
 
 #[cold]
 fn series_too_large() -> Broken {
     Broken(format!(
-        "one series of the request has more than {SERIES_WEIGHT_MAX} samples and buckets; send them in parts"
+        "a series has more than {SERIES_WEIGHT_MAX} samples and buckets; split it over several requests"
     ))
 }
 

@@ -204,12 +204,12 @@ impl Collector for LimitMetrics {
         let gauges: [(&str, &str, Read); 2] = [
             (
                 "narthex_receiver_tenant_samples_per_second",
-                "Samples per second of a tenant with a limit, on this node, averaged over some ten seconds",
+                "Samples per second on this node, averaged over about ten seconds, for tenants with a rate limit",
                 |shown| shown.sent,
             ),
             (
                 "narthex_receiver_tenant_samples_per_second_max",
-                "This node's share of the tenant's limit",
+                "This node's share of the tenant's rate limit",
                 |shown| shown.max,
             ),
         ];
@@ -220,7 +220,7 @@ impl Collector for LimitMetrics {
                 ConstGauge::new(read(shown)).encode(family.encode_family(&labels)?)?;
             }
         }
-        let help = "Requests of a tenant turned away by its limit of samples per second";
+        let help = "Requests rejected by the tenant's rate limit";
         let name = "narthex_receiver_tenant_requests_limited";
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
         for shown in &shown {

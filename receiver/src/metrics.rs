@@ -111,22 +111,26 @@ impl Metrics {
     /// What came, and how it was answered.
     fn register_requests(&self, registry: &mut Registry) {
         let requests = self.requests.clone();
-        registry.register("write_requests", "Remote write requests answered", requests);
+        registry.register("write_requests", "Remote write requests completed", requests);
         let seconds = self.request_seconds.clone();
-        registry.register("write_request_seconds", "Time from the body to the answer", seconds);
+        registry.register(
+            "write_request_seconds",
+            "Time from receiving the request body to sending the response",
+            seconds,
+        );
         registry.register(
             "requests_limited",
-            "Requests turned away by a limit of their tenant",
+            "Requests rejected by a tenant limit",
             self.limited.clone(),
         );
-        registry.register("body_bytes", "Bytes of bodies as received", self.body_bytes.clone());
+        registry.register("body_bytes", "Request body bytes received", self.body_bytes.clone());
         let decoded = self.decoded_bytes.clone();
-        registry.register("decoded_bytes", "Bytes of bodies decompressed", decoded);
+        registry.register("decoded_bytes", "Request body bytes after decompression", decoded);
         let in_flight = self.in_flight_bytes.clone();
         registry.register("in_flight_bytes", "Bytes of requests in progress", in_flight);
         registry.register(
             "overloads",
-            "Requests told to come again for lack of memory",
+            "Requests rejected with 503 for lack of memory",
             self.overloads.clone(),
         );
     }
@@ -137,30 +141,30 @@ impl Metrics {
         registry.register("samples_written", "Samples stored, duplicates included", written);
         registry.register(
             "samples_rejected",
-            "Samples that can never be stored, by reason",
+            "Samples rejected permanently, by reason",
             self.rejected.clone(),
         );
         let dropped = self.dropped_samples.clone();
         registry.register("samples_dropped", "Samples dropped by relabelling", dropped);
         let dropped = self.dropped_exemplars.clone();
-        registry.register("exemplars_dropped", "Exemplars left out silently", dropped);
+        registry.register("exemplars_dropped", "Exemplars dropped without an error", dropped);
         let dropped = self.dropped_metadata.clone();
-        registry.register("metadata_dropped", "Metadata left out silently", dropped);
+        registry.register("metadata_dropped", "Metadata entries dropped without an error", dropped);
     }
 
     /// How series were recognised.
     fn register_routes(&self, registry: &mut Registry) {
         let hits = self.route_hits.clone();
-        registry.register("route_hits", "Series found by their label bytes", hits);
+        registry.register("route_hits", "Series cache hits", hits);
         let misses = self.route_misses.clone();
-        registry.register("route_misses", "Series whose labels had to be decoded", misses);
+        registry.register("route_misses", "Series cache misses", misses);
         registry.register(
             "routes_refused",
-            "Series numbers that the taker no longer knew",
+            "Cached series references that the ingester no longer knew",
             self.routes_refused.clone(),
         );
         let spellings = self.spellings.clone();
-        registry.register("route_spellings", "Spellings of series remembered", spellings);
+        registry.register("route_spellings", "Entries in the series cache", spellings);
     }
 }
 
@@ -187,30 +191,34 @@ impl ReplicationMetrics {
         let registry = registry.sub_registry_with_prefix("narthex_receiver_replication");
         registry.register(
             "pushes",
-            "Parts of batches handed to an owner, this node included",
+            "Sub-batches sent to an owner, this node included",
             metrics.pushes.clone(),
         );
         registry.register(
             "push_failures",
-            "Parts of batches that an owner gave no verdicts on",
+            "Sub-batches that an owner failed to process",
             metrics.failures.clone(),
         );
         registry.register(
             "hedges",
-            "Parts handed to another node because an owner was slow",
+            "Sub-batches sent to another node because an owner was slow",
             metrics.hedges.clone(),
         );
         registry.register(
             "substitutes",
-            "Parts handed to another node because an owner failed",
+            "Sub-batches sent to another node because an owner failed",
             metrics.substitutes.clone(),
         );
         registry.register(
             "quorums_missed",
-            "Batches answered with come again, because too few copies could be written",
+            "Batches rejected with 503 because the write quorum was not reached",
             metrics.quorums_missed.clone(),
         );
-        registry.register("series", "Series whose numbers are remembered", metrics.series.clone());
+        registry.register(
+            "series",
+            "Series whose references on other nodes are cached",
+            metrics.series.clone(),
+        );
         metrics
     }
 }

@@ -153,7 +153,7 @@ impl Replicator {
 
 fn no_answer() -> String {
     format!(
-        "no answer from a disk for {} s; if it is the one of this node, see whether it hangs",
+        "the write timed out after {} s; check whether a disk is hanging",
         ANSWER_WITHIN.as_secs()
     )
 }
@@ -175,7 +175,7 @@ impl Push for Replicator {
         match view {
             Some(view) if view.alone => Box::pin(self.push_near(batch, received)),
             Some(view) => Box::pin(async move { self.replicate(&view, batch, received).await }),
-            None => Box::pin(async { Err(not_now("this node does not know its ring yet".to_owned())) }),
+            None => Box::pin(async { Err(not_now("this node has not joined a ring yet".to_owned())) }),
         }
     }
 }

@@ -33,7 +33,7 @@ pub enum PlaceError {
     #[error("no member of the ring is active yet")]
     NoMembers,
     /// The ring file leaves the tenant out.
-    #[error("no hashring of the ring file is for tenant {0}")]
+    #[error("no hashring in the ring file matches tenant {0}")]
     NoRing(Tenant),
 }
 

@@ -53,7 +53,7 @@ const ASSUMED_RATIO: usize = 20;
 
 /// A fault of ours: what was sent may be stored once that is mended, so the sender is to keep it.
 fn panicked() -> Stop {
-    let text = "unexpected error: a part of the write path panicked, see the log; send again later";
+    let text = "unexpected error: the write path panicked, see the log; retry later";
     Stop::Unavailable(text.to_owned(), PANIC_RETRY_AFTER)
 }
 
@@ -273,20 +273,20 @@ impl Receiver {
     fn admit_request(&self, tenant: &Tenant, allowance: &Allowance, body_bytes: usize) -> Result<(), Stop> {
         if let Some(max) = allowance.body_bytes_max.filter(|max| body_bytes > *max) {
             self.metrics.count_limited("request_bytes");
-            let text = format!("the tenant's limit is {max} bytes in one request; let the sender make smaller ones");
+            let text = format!("the request exceeds the tenant's limit of {max} bytes; send smaller requests");
             return Err(Stop::Refused(StatusCode::BAD_REQUEST, text));
         }
         let now = self.env.clock.monotonic();
         self.limits.may_send(tenant, allowance, now).map_err(|too_much| {
             let (text, wait) = match too_much {
                 TooMuch::Tenant(wait) => (
-                    format!("tenant {tenant} has sent more samples per second than its limit"),
+                    format!("tenant {tenant} exceeded its limit of samples per second"),
                     wait,
                 ),
-                TooMuch::Process(wait) => ("this node takes no more samples per second".to_owned(), wait),
+                TooMuch::Process(wait) => ("this node exceeded its limit of samples per second".to_owned(), wait),
             };
             self.metrics.count_limited("samples_per_second");
-            Stop::Unavailable(text + "; send again later", wait)
+            Stop::Unavailable(text + "; retry later", wait)
         })
     }
 
@@ -338,8 +338,7 @@ impl Receiver {
         ] {
             if let Some(max) = max.filter(|max| found > *max) {
                 self.metrics.count_limited(limit);
-                let text =
-                    format!("the tenant's limit is {max} {what} in one request; let the sender make smaller ones");
+                let text = format!("the request exceeds the tenant's limit of {max} {what}; send smaller requests");
                 return Err(Stop::Refused(StatusCode::BAD_REQUEST, text));
             }
         }
@@ -412,12 +411,12 @@ impl Receiver {
         tally.refused_routes += outcome.unknown.len() as u64;
         let again = slice.with_labels(&outcome.unknown, request, &mut tally.rejections)?;
         if !again.elsewhere.is_empty() {
-            let text = "the rules that name tenants have changed meanwhile; send again";
+            let text = "the tenant rules changed during the request; retry it";
             return Err(Stop::Unavailable(text.to_owned(), OVERLOAD_RETRY_AFTER));
         }
         let outcome = self.push.push(&again.batch, received).await?;
         if !outcome.unknown.is_empty() {
-            let text = "the taker does not know series that were sent with their labels";
+            let text = "internal error: the ingester did not recognise series that were sent with their labels";
             return Err(Stop::Unavailable(text.to_owned(), OVERLOAD_RETRY_AFTER));
         }
         tally.settle(&again, &outcome, request);
@@ -471,7 +470,7 @@ impl Receiver {
         self.metrics.overloads.inc();
         Stop::Unavailable(
             format!(
-                "overloaded: requests in progress hold {} of {} bytes; send again later",
+                "overloaded: requests in progress hold {} of {} bytes; retry later",
                 self.budget.used(),
                 self.budget.max()
             ),
@@ -568,7 +567,7 @@ fn other_version(version: Version) -> Stop {
     Stop::Refused(
         StatusCode::UNSUPPORTED_MEDIA_TYPE,
         format!(
-            "the headers say remote write {}, but the body is a message of remote write {}",
+            "the headers declare remote write {}, but the body is a remote write {} message",
             says.as_str(),
             is.as_str()
         ),

@@ -109,7 +109,7 @@ impl Fs for Disk {
     }
 
     fn size(&self, path: &Path) -> io::Result<u64> {
-        Ok(fs::metadata(path).map_err(|error| told(error, "look at", path))?.len())
+        Ok(fs::metadata(path).map_err(|error| told(error, "stat", path))?.len())
     }
 
     #[expect(clippy::disallowed_methods, reason = "this is the implementation of the seam")]
@@ -157,7 +157,7 @@ impl Fs for Disk {
     }
 
     fn free_space(&self, path: &Path) -> io::Result<u64> {
-        let space = rustix::fs::statvfs(path).map_err(|error| told(error.into(), "ask for free space at", path))?;
+        let space = rustix::fs::statvfs(path).map_err(|error| told(error.into(), "check free space at", path))?;
         // What is free for us, not for root alone.
         Ok(space.f_bavail.saturating_mul(space.f_frsize))
     }

@@ -65,7 +65,7 @@ impl Sink {
     /// Writes a section: its length in four bytes, the content, its checksum.
     pub(crate) fn write_section(&mut self, content: &[u8]) -> io::Result<()> {
         let len = u32::try_from(content.len())
-            .map_err(|_| io::Error::new(io::ErrorKind::FileTooLarge, "a section of the index passes 4 GiB"))?;
+            .map_err(|_| io::Error::new(io::ErrorKind::FileTooLarge, "an index section exceeds 4 GiB"))?;
         self.write(&len.to_be_bytes())?;
         self.write(content)?;
         self.write(&crc32c::crc32c(content).to_be_bytes())

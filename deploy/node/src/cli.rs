@@ -166,7 +166,7 @@ fn start_threads() -> anyhow::Result<Runtime> {
     rayon::ThreadPoolBuilder::new()
         .thread_name(|number| format!("compute-{number}"))
         .build_global()
-        .context("start the threads that compute")?;
+        .context("start the compute threads")?;
     Builder::new_multi_thread()
         .event_interval(TASKS_BETWEEN_SOCKETS)
         .enable_all()
@@ -220,7 +220,7 @@ async fn listen(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> 
     let listener = TcpListener::bind(address).await;
     listener.map_err(|error| {
         let advice = match error.kind() {
-            io::ErrorKind::AddrInUse => "; another process has this port: end it, or choose another",
+            io::ErrorKind::AddrInUse => "; another process uses this port: stop it, or choose another port",
             io::ErrorKind::AddrNotAvailable => "; this machine has no such address",
             io::ErrorKind::PermissionDenied => "; ports below 1024 are for privileged users",
             _ => "",
@@ -244,13 +244,14 @@ fn stop_on_signal(stop: CancellationToken) -> anyhow::Result<()> {
             loop {
                 tokio::select! { _ = terminate.recv() => break, _ = interrupt.recv() => break, _ = hangup.recv() => {} }
                 tracing::info!(
-                    "SIGHUP changes nothing: files of limits, users and rules are followed by themselves, other settings need a new start"
+                    "SIGHUP is not needed: limits, credentials and relabel rules reload automatically, and other \
+                     settings need a restart"
                 );
             }
             if again {
                 std::process::exit(130);
             }
-            tracing::info!("stopping: no new requests; a second signal stops at once");
+            tracing::info!("shutting down; a second signal exits immediately");
             stop.cancel();
         }
     });

@@ -84,12 +84,12 @@ impl TokioSpawn {
 
 impl Spawn for TokioSpawn {
     fn task(&self, name: &str, task: BoxFuture<'static, ()>) {
-        tracing::trace!(name, "task starts");
+        tracing::trace!(name, "task started");
         self.here().spawn(task);
     }
 
     fn question(&self, name: &str, task: BoxFuture<'static, ()>) {
-        tracing::trace!(name, "question starts");
+        tracing::trace!(name, "query task started");
         self.questions.spawn(task);
     }
 
@@ -98,7 +98,7 @@ impl Spawn for TokioSpawn {
         let handle = self.here().spawn_blocking(work);
         Box::pin(async move {
             if let Err(error) = handle.await {
-                tracing::error!(name, %error, "blocking work ended early");
+                tracing::error!(name, %error, "blocking task panicked or was cancelled");
             }
         })
     }
@@ -119,14 +119,14 @@ impl Spawn for TokioSpawn {
             }),
         );
         if let Err(error) = started {
-            tracing::warn!(name, %error, "no thread for background work; it takes one of those that serve");
+            tracing::warn!(name, %error, "cannot start a background thread; using a serving thread instead");
             let work = work.lock().take();
             return work.map_or_else(|| Box::pin(async {}) as _, |work| self.blocking(name, work));
         }
         let name = name.to_owned();
         Box::pin(async move {
             if end.await.is_err() {
-                tracing::error!(name, "background work ended early");
+                tracing::error!(name, "background task panicked or was cancelled");
             }
         })
     }

@@ -118,7 +118,7 @@ pub async fn serve(listener: TcpListener, front: Front, web: Arc<Web>, env: Env,
     }
     drop(listener);
     if timeout(DRAIN_TIME_MAX, graceful.shutdown()).await.is_err() {
-        tracing::warn!("requests were still running after {DRAIN_TIME_MAX:?} and are cut off; senders repeat them");
+        tracing::warn!("aborting requests still running after {DRAIN_TIME_MAX:?}; senders will retry them");
     }
 }
 
@@ -140,7 +140,7 @@ async fn speak_tls(acceptor: TlsAcceptor, stream: TcpStream, peer: SocketAddr, f
             speak(stream, peer, front, certificate, watcher).await;
         }
         Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
-        Err(_) => tracing::debug!("TLS handshake took too long"),
+        Err(_) => tracing::debug!("TLS handshake timed out"),
     }
 }
 
@@ -222,7 +222,7 @@ pub fn serve_rpc(
 ) {
     let serve = async move {
         if let Err(error) = proto::grpc::serve(listener, ready, services, &security, stop.cancelled()).await {
-            tracing::error!(%error, "gRPC is not served any more");
+            tracing::error!(%error, "the gRPC server stopped");
         }
     };
     env.spawn.task("grpc", Box::pin(serve));

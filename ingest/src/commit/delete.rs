@@ -64,7 +64,7 @@ pub(crate) fn in_blocks(core: &Core, deletion: &Deletion) -> Result<InBlocks, St
         if series > 0 && local.state().shipped.is_some() {
             let TimeRange { min, max } = local.range();
             found.unreached.push(format!(
-                "block {} ({min} to {max}) is in the bucket, which keeps these samples and goes on giving them back",
+                "block {} ({min} to {max}) is in the bucket, which still returns these samples",
                 local.ulid
             ));
         }
@@ -115,6 +115,6 @@ fn earlier_blocks(core: &Core, deletion: &Deletion) -> Option<String> {
     let local = core.blocks.of(&deletion.tenant, TimeRange::ALL);
     let kept_from = local.iter().map(|local| local.range().min).min().unwrap_or(cut_until);
     (deletion.range.min < kept_from).then(|| {
-        format!("blocks from before {kept_from} that are in the bucket were not looked at; what they hold of these series stays")
+        format!("blocks in the bucket from before {kept_from} were not checked; their matching samples remain")
     })
 }

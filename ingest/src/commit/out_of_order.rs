@@ -172,14 +172,14 @@ pub(crate) fn forget_cut(core: &Core) {
             let late = match read {
                 Ok(late) => late,
                 Err(error) => {
-                    tracing::error!(%error, series = %labels, "late samples cannot be read and stay as they are");
+                    tracing::error!(%error, series = %labels, "cannot read out-of-order samples; leaving them unchanged");
                     continue;
                 }
             };
             let Some(span) = span(&late) else { continue };
             let blocks: Vec<_> = open.iter().filter(|local| local.tenant == tenant).cloned().collect();
             let known = block_on(read_series(&blocks, &labels, span)).unwrap_or_else(|error| {
-                tracing::warn!(%error, "late samples may be cut again, since a local block could not be read");
+                tracing::warn!(%error, "cannot read a local block; its out-of-order samples may be cut again");
                 SampleBuffer::default()
             });
             let mut shard = shard.lock();

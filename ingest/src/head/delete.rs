@@ -20,7 +20,7 @@ pub(super) fn delete_from(list: &mut Vec<Sealed>, range: TimeRange, chunks: &mut
         }
         if let Err(error) = chunk::decode(sealed.encoding, chunks.view(&sealed), TimeRange::ALL, &mut samples) {
             // Nobody can read it; the next start has it from the log, and takes the samples out then.
-            tracing::error!(%error, from = sealed.min_time, "a chunk that is to lose samples cannot be read and stays as it is");
+            tracing::error!(%error, from = sealed.min_time, "cannot read a chunk to delete samples from it; leaving it unchanged");
             left.push(sealed);
             any = true;
             continue;

@@ -126,7 +126,7 @@ impl Piece {
             Some(sum) => checksum(chunk.encoding, &full[data]).to_be_bytes() == *sum,
         };
         if !holds && !self.told.replace(true) {
-            tracing::error!("complete chunks in a file are damaged; restart to have them from the log");
+            tracing::error!("a memory-mapped chunk file is damaged; restart to recover it from the write-ahead log");
         }
         holds
     }

@@ -45,8 +45,8 @@ pub(crate) async fn confirm(
     if !missing.is_empty() {
         tracing::warn!(
             blocks = missing.len(),
-            "the bucket lacks blocks that were uploaded: it was another one at that time, or somebody deleted them. \
-             They are still here and go there again"
+            "uploaded blocks are missing from the bucket, which was replaced or cleaned by hand; uploading the \
+             local copies again"
         );
     }
     for local in shipped.iter().filter(|local| missing.contains(&local.ulid)) {

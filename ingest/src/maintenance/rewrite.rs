@@ -128,6 +128,7 @@ fn tell_lost(local: &LocalBlock) -> Result<String, String> {
         }
     }
     Ok(format!(
-        "there was no other copy, and {chunks} of its chunks and {entries} of its series are damaged; the rest was written anew"
+        "{chunks} chunks and {entries} series are damaged and there is no other copy; the block was rewritten \
+         without them"
     ))
 }

@@ -28,7 +28,7 @@ const TOGETHER_BYTES_MAX: u64 = 32 << 20;
 const SAVE_AFTER: usize = 256;
 
 /// What is said of a damaged block that the log has samples of.
-const IN_LOG: &str = "its samples are in the write-ahead log: start the process again to have them back";
+const IN_LOG: &str = "its samples are in the write-ahead log: restart the process to recover them";
 
 /// Uploads what waits, oldest first. With `now`, also what is in its pause after a failure. Gives the reasons of those that failed.
 pub(crate) async fn ship(core: &Core, bucket: &dyn ObjectStore, now: bool) -> Vec<String> {
@@ -82,7 +82,7 @@ pub(crate) async fn ship(core: &Core, bucket: &dyn ObjectStore, now: bool) -> Ve
 
 fn save(core: &Core, failures: &mut Vec<String>) {
     if let Err(error) = core.blocks.save_shipped() {
-        failures.push(format!("note which blocks are in the bucket: {error}"));
+        failures.push(format!("record the uploaded blocks: {error}"));
     }
 }
 
@@ -99,7 +99,7 @@ async fn ship_block(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBloc
     match uploaded {
         Ok(uploaded) => {
             core.metrics.blocks_shipped.inc();
-            tracing::info!(block = %local.ulid, tenant = %local.tenant, bytes = uploaded.bytes, "a block is in the bucket");
+            tracing::info!(block = %local.ulid, tenant = %local.tenant, bytes = uploaded.bytes, "uploaded a block");
             local.change(|state| {
                 state.shipped = Some(core.env.clock.now());
                 (state.failures, state.reason) = (0, None);
@@ -151,7 +151,7 @@ async fn set_damaged_aside(core: &Core, bucket: &dyn ObjectStore) -> Vec<String>
             Some(Ok(())) => local.change(|state| state.verified = true),
             Some(Err(reason)) if local.state().is_only_copy() => {
                 // There is no other copy. Its readers will leave out what is damaged.
-                tracing::error!(block = %local.ulid, reason, "the only copy of a block is damaged; what is left of it goes to the bucket");
+                tracing::error!(block = %local.ulid, reason, "the only copy of a block is damaged; uploading the intact part");
                 local.change(|state| state.verified = true);
             }
             Some(Err(_)) if local.state().is_in_log_only() => {
@@ -191,7 +191,7 @@ async fn is_in(bucket: &dyn ObjectStore, local: &LocalBlock) -> bool {
             false
         }
         Err(error) => {
-            tracing::warn!(block = %local.ulid, %error, "a damaged block stays until the bucket tells whether it has it");
+            tracing::warn!(block = %local.ulid, %error, "keeping a damaged block until the bucket can be checked for a copy");
             false
         }
     }

@@ -50,7 +50,7 @@ pub(crate) fn remove_unfinished(core: &Core) {
     for entry in entries.filter(|entry| entry.is_dir && entry.name.ends_with(".tmp")) {
         let unnamed = above.join(entry.name);
         if let Err(error) = fs.remove_dir(&unnamed) {
-            tracing::warn!(path = %unnamed.display(), %error, "what is left of a snapshot cannot be removed");
+            tracing::warn!(path = %unnamed.display(), %error, "cannot remove an incomplete snapshot");
         }
     }
 }

@@ -63,7 +63,7 @@ impl Rebuilt {
     fn damaged(&mut self, sequence: u64, bytes: u64, damage: Damage) {
         self.damaged += 1;
         self.damaged_bytes += bytes;
-        tracing::error!(sequence, %damage, "a record of the write-ahead log makes no sense");
+        tracing::error!(sequence, %damage, "invalid record in the write-ahead log");
     }
 }
 
@@ -139,7 +139,7 @@ impl<'a> Rebuild<'a> {
         // One that was set aside before the image was written is named by it.
         is_one_missing |= self.core.blocks.is_one_missing(&absorbed)?;
         if is_one_missing {
-            tracing::warn!("a block was set aside; its samples are replayed and cut again");
+            tracing::warn!("a block was quarantined; replaying its samples to cut it again");
             self.look_closer();
         }
         Ok(())
@@ -169,7 +169,7 @@ impl<'a> Rebuild<'a> {
         let blocks = self.core.blocks.all();
         for local in blocks.iter().filter(|local| !local.state().absorbed) {
             if let Err(reason) = self.learn_cuts(local, &cuts_of) {
-                tracing::warn!(block = %local.ulid, reason, "what a block has is not known, so its samples are replayed and cut again");
+                tracing::warn!(block = %local.ulid, reason, "cannot determine the contents of a block; replaying its samples to cut it again");
             }
         }
     }

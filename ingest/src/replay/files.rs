@@ -38,7 +38,7 @@ impl Source {
         let path = dir.join(kind.file_name(number));
         let mut salvaged = fs.salvage(&path)?;
         if salvaged.is_some() {
-            tracing::error!(path = %path.display(), "the disk does not give back all of a file; what is missing counts as damaged");
+            tracing::error!(path = %path.display(), "cannot read the whole file; treating the rest as damaged");
         }
         if kind == FileKind::Image {
             // An image of an earlier version has no parity.
@@ -77,7 +77,7 @@ impl Source {
         match mapped.len() < self.len {
             true => Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                format!("{} is shorter than it was", self.path.display()),
+                format!("{} shrank while it was being read", self.path.display()),
             )),
             false => Ok(mapped),
         }
@@ -128,7 +128,7 @@ impl Found {
         for entry in fs.list(dir)? {
             let number = |kind: FileKind| kind.number_of(&entry.name);
             if entry.is_dir {
-                tracing::warn!(dir = %dir.display(), name = entry.name, "a folder that is none of ours lies in the write-ahead log");
+                tracing::warn!(dir = %dir.display(), name = entry.name, "unexpected directory in the write-ahead log");
                 let number = number(FileKind::Segment).or_else(|| number(FileKind::Image));
                 found.taken = found.taken.max(number.unwrap_or_default());
             } else if let Some(number) = number(FileKind::Segment) {
@@ -167,7 +167,7 @@ pub(crate) fn sources(fs: &dyn Fs, dir: &Path) -> io::Result<Sources> {
         let before = position.checked_sub(1).map_or(1, |older| found.images[older]);
         let is_replaced_there = position > 0 || found.segments.first().is_some_and(|first| *first < number);
         if is_replaced_there && !source.is_whole(fs)? {
-            tracing::error!(path = %source.path.display(), "a head image is damaged, and what it was to replace is still there");
+            tracing::error!(path = %source.path.display(), "a head checkpoint is damaged; using the older files that it would have replaced");
             if found.has_all(before, number.min(found.behind_last())) {
                 continue;
             }
@@ -227,12 +227,12 @@ fn mend_image(fs: &dyn Fs, path: &Path, bytes: &[u8], parity: &[u8]) -> io::Resu
         Ok(None) => return Ok(Mended::Nothing),
         Ok(Some(mending)) => mending,
         Err(damage) => {
-            tracing::warn!(path = %path.display(), %damage, "the parity of the head image cannot be read; the next image has a new one");
+            tracing::warn!(path = %path.display(), %damage, "cannot read the parity of the head checkpoint; the next checkpoint will have new parity");
             return Ok(Mended::Nothing);
         }
     };
     let (mended, lost) = (mending.pages.len(), mending.lost);
-    tracing::error!(path = %path.display(), mended, lost, "pages of the head image were damaged");
+    tracing::error!(path = %path.display(), mended, lost, "pages of the head checkpoint were damaged");
     if mended == 0 && mending.len == bytes.len() {
         return Ok(Mended::Nothing);
     }
@@ -240,7 +240,7 @@ fn mend_image(fs: &dyn Fs, path: &Path, bytes: &[u8], parity: &[u8]) -> io::Resu
     let Err(error) = written else {
         return Ok(Mended::OnDisk);
     };
-    tracing::error!(path = %path.display(), %error, "the head image is mended in memory only");
+    tracing::error!(path = %path.display(), %error, "the head checkpoint was repaired in memory only");
     let mut whole = Vec::with_capacity(mending.len);
     each_page(bytes, &mending, |page| {
         whole.extend_from_slice(page);

@@ -141,7 +141,7 @@ impl LocalBlock {
         }
         match self.block.meta().stats.num_chunks {
             promised if promised == chunks => Ok(()),
-            promised => Err(format!("{chunks} of {promised} chunks are there")),
+            promised => Err(format!("found {chunks} of {promised} chunks")),
         }
     }
 
@@ -156,7 +156,7 @@ impl LocalBlock {
 pub(crate) enum OpenError {
     #[error(transparent)]
     Block(#[from] BlockError),
-    #[error("meta.json names no {TENANT_LABEL}")]
+    #[error("meta.json has no {TENANT_LABEL}")]
     NoTenant,
 }
 
@@ -193,7 +193,7 @@ impl LocalBlocks {
     pub(crate) fn open(fs: Arc<dyn Fs>, folder: PathBuf) -> io::Result<Self> {
         fs.create_dir(&folder)?;
         for name in remove_leftovers(&*fs, &folder)? {
-            tracing::info!(name, "removed a block that was not complete");
+            tracing::info!(name, "removed an incomplete block");
         }
         // A process that was killed may have left names that only the page cache knows. What is built on these blocks, such as an
         // image without their samples, must not outlive them.
@@ -359,7 +359,7 @@ impl LocalBlocks {
         let parents = blocks.iter().flat_map(|local| &local.block.meta().compaction.parents);
         let parents: BTreeSet<Ulid> = parents.map(|parent| parent.ulid).collect();
         for local in blocks.iter().filter(|local| parents.contains(&local.ulid)) {
-            tracing::info!(ulid = %local.ulid, "removed a block that was written anew");
+            tracing::info!(ulid = %local.ulid, "removed a block that was replaced by a rewrite");
             self.blocks.write().retain(|other| other.ulid != local.ulid);
             remove_block(&*self.fs, &self.folder, local.ulid)?;
         }
@@ -376,7 +376,7 @@ impl LocalBlocks {
 
     /// Moves a block that cannot be used out of the way, with the reason beside it.
     pub(crate) fn set_aside(&self, ulid: Ulid, reason: &str) {
-        tracing::error!(%ulid, reason, "a local block cannot be used and is set aside");
+        tracing::error!(%ulid, reason, "quarantining an unusable local block");
         self.blocks.write().retain(|other| other.ulid != ulid);
         let quarantine = self.folder.join(QUARANTINE_DIR);
         let moved = self.fs.create_dir(&quarantine).and_then(|()| {
@@ -386,7 +386,7 @@ impl LocalBlocks {
             file::replace(&*self.fs, &quarantine.join(format!("{ulid}.reason")), reason.as_bytes())
         });
         if let Err(error) = moved {
-            tracing::error!(%ulid, %error, "the block could not be moved to the quarantine folder");
+            tracing::error!(%ulid, %error, "cannot move the block to the quarantine directory");
         }
     }
 

@@ -25,7 +25,7 @@ pub(crate) fn name(env: &Env, dir: &Path) -> String {
     }
     let name = format!("narthex-{:08x}", env.rng.next_u64() as u32);
     if let Err(error) = file::replace(&*env.fs, &dir.join(NAME_FILE), name.as_bytes()) {
-        tracing::warn!(%error, name, "the name of this node for its blocks cannot be written down");
+        tracing::warn!(%error, name, "cannot save this node's replica label");
     }
     name
 }

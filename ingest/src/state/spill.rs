@@ -67,7 +67,7 @@ pub(crate) fn spill(core: &Core) {
         let group = moving.split_off(moving.len() - count);
         if let Err(error) = move_group(core, group) {
             core.metrics.spill_failures.inc();
-            tracing::warn!(%error, "complete chunks could not be moved to a file and stay in memory");
+            tracing::warn!(%error, "cannot move complete chunks to a file; keeping them in memory");
             return;
         }
     }
@@ -86,7 +86,7 @@ fn move_group(core: &Core, group: Vec<Moving>) -> io::Result<()> {
     if whole.len() != group.iter().map(|piece| piece.bytes.len()).sum::<usize>() {
         return Err(io::Error::new(
             io::ErrorKind::UnexpectedEof,
-            "the file is not as long as what was written",
+            "the file size differs from the bytes written",
         ));
     }
     let mut begin = 0;

@@ -93,9 +93,7 @@ impl SegmentHeader {
     pub(crate) fn decode(kind: FileKind, bytes: &[u8]) -> Result<Self, Damage> {
         let mut cursor = Cursor::new(bytes);
         if cursor.array::<8>()? != kind.magic() {
-            return Err(Damage(
-                "the file does not begin like a segment of a version that is known",
-            ));
+            return Err(Damage("not a WAL segment of a known version"));
         }
         let header = Self {
             number: cursor.u64()?,

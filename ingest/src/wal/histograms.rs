@@ -104,7 +104,7 @@ pub(crate) fn read_histogram(cursor: &mut Cursor<'_>) -> Result<Histogram, Damag
             3 => ResetHint::Gauge,
             _ => return Err(Damage("a histogram has unknown flags")),
         },
-        schema: i32::try_from(cursor.varint()?).map_err(|_| Damage("a histogram's schema is no number of 32 bits"))?,
+        schema: i32::try_from(cursor.varint()?).map_err(|_| Damage("a histogram's schema does not fit 32 bits"))?,
         zero_threshold: read_float(cursor)?,
         sum: read_float(cursor)?,
         count: read_count(cursor, whole)?,

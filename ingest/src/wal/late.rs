@@ -70,7 +70,7 @@ pub(crate) fn decode_late(payload: &[u8]) -> Result<Vec<LateEntry>, Damage> {
         let value = match cursor.u8()? {
             KIND_FLOAT => LateValue::Float(cursor.u64()?),
             KIND_HISTOGRAM => LateValue::Histogram(Arc::new(read_histogram(&mut cursor)?)),
-            _ => return Err(Damage("a late sample is of a kind that is not known")),
+            _ => return Err(Damage("an out-of-order sample has an unknown type")),
         };
         all.push(LateEntry { number, at, value });
     }

@@ -207,7 +207,9 @@ impl Wal {
             waiters.push(Waiter { sequence, answer });
             answered
         };
-        answered.await.unwrap_or_else(|_| Err("the ingester is gone".into()))
+        answered
+            .await
+            .unwrap_or_else(|_| Err("the ingester has stopped".into()))
     }
 
     /// Changes the status, and answers those who waited for that, in the order in which they came.
@@ -240,7 +242,7 @@ impl Wal {
             if let Some(failure) = current.failure {
                 return Err(failure);
             }
-            status.changed().await.map_err(|_| "the ingester is gone")?;
+            status.changed().await.map_err(|_| "the ingester has stopped")?;
         }
     }
 
@@ -288,7 +290,7 @@ impl Wal {
             if let Some(failure) = current.failure {
                 return Err(failure);
             }
-            status.changed().await.map_err(|_| "the ingester is gone")?;
+            status.changed().await.map_err(|_| "the ingester has stopped")?;
         }
     }
 
@@ -440,12 +442,12 @@ impl Wal {
         self.metrics.wal_failures.inc();
         let full = error.kind() == std::io::ErrorKind::StorageFull;
         let text = if full {
-            format!("the disk is full, nothing can be stored until there is space: {error}")
+            format!("the disk is full; writes fail until space is freed: {error}")
         } else {
             format!("the write-ahead log cannot be written: {error}")
         };
         if self.status.borrow().failure.is_none() {
-            tracing::error!(error = %error, "the write-ahead log failed; trying again in a new segment until it works");
+            tracing::error!(error = %error, "the write-ahead log failed; retrying in a new segment");
         }
         text.into()
     }

@@ -79,19 +79,19 @@ pub(crate) struct Mending {
 pub(crate) fn mending(data: &[u8], parity: &[u8]) -> Result<Option<Mending>, Damage> {
     let mut cursor = Cursor::new(parity);
     if cursor.array::<8>()? != FileKind::Parity.magic() {
-        return Err(Damage("the file does not begin like parity of a version that is known"));
+        return Err(Damage("not a parity file of a known version"));
     }
-    let len = usize::try_from(cursor.u64()?).map_err(|_| Damage("the file is said to be larger than memory"))?;
+    let len = usize::try_from(cursor.u64()?).map_err(|_| Damage("the declared file size exceeds the address space"))?;
     let count = len.div_ceil(PAGE_BYTES);
     let head = count.checked_mul(4).and_then(|sums| sums.checked_add(16));
     let Some((head, rest)) = head.and_then(|head| parity.split_at_checked(head)) else {
-        return Err(Damage("the parity is shorter than its head says"));
+        return Err(Damage("the parity file is shorter than its header declares"));
     };
     let Some((sum, groups)) = rest.split_first_chunk() else {
-        return Err(Damage("the parity ends in its checksums"));
+        return Err(Damage("the parity file is truncated in its checksums"));
     };
     if u32::from_le_bytes(*sum) != crc32c::crc32c(head) {
-        return Err(Damage("the head of the parity does not match its checksum"));
+        return Err(Damage("the parity header does not match its checksum"));
     }
     let (sums, _) = head[16..].as_chunks::<4>();
     let page = |number: usize| {

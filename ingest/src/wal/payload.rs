@@ -76,7 +76,7 @@ impl LabelsReader {
             let before = before.as_ref().filter(|before| index < before.len());
             let (name, value) = before
                 .map(|before| before.pair(index))
-                .ok_or(Damage("a label refers to a series that is not there"))?;
+                .ok_or(Damage("a label refers to an unknown series"))?;
             Ok((name.as_bytes(), value.as_bytes()))
         };
         self.text.clear();
@@ -87,7 +87,7 @@ impl LabelsReader {
                 PAIR_SAME => pair_before(index)?,
                 PAIR_VALUE => (pair_before(index)?.0, cursor.bytes()?),
                 PAIR_FULL => (cursor.bytes()?, cursor.bytes()?),
-                _ => return Err(Damage("a label is written in an unknown way")),
+                _ => return Err(Damage("a label has an unknown encoding")),
             };
             // Sorted, as they are written; the first name is compared with the empty one.
             if name <= &self.text[last_name.clone()] || value.is_empty() {
@@ -99,7 +99,7 @@ impl LabelsReader {
                 self.ends.push(self.text.len() as u32);
             }
         }
-        let labels = Labels::from_raw(&self.text, &self.ends).ok_or(Damage("a text is not UTF-8"))?;
+        let labels = Labels::from_raw(&self.text, &self.ends).ok_or(Damage("a string is not UTF-8"))?;
         self.before = Some(labels.clone());
         Ok(labels)
     }

@@ -59,9 +59,9 @@ impl Deletion {
 
 fn read_matcher(cursor: &mut Cursor<'_>) -> Result<Matcher, Damage> {
     let operator = OPERATORS.get(usize::from(cursor.u8()?));
-    let operator = *operator.ok_or(Damage("a deletion compares in a way that is not known"))?;
+    let operator = *operator.ok_or(Damage("a deletion has an unknown matcher type"))?;
     let (name, value) = (cursor.text()?, cursor.text()?);
-    Matcher::new(operator, name, value).map_err(|_| Damage("a deletion has an expression that cannot be read"))
+    Matcher::new(operator, name, value).map_err(|_| Damage("a deletion has an invalid regular expression"))
 }
 
 #[cfg(test)]

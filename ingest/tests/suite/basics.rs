@@ -501,7 +501,7 @@ async fn a_node_takes_so_many_tenants_and_no_more() {
     let Err(PushError::Unavailable { reason, .. }) = refused else {
         panic!("{refused:?}");
     };
-    assert!(reason.contains("2 tenants at most"), "{reason}");
+    assert!(reason.contains("limit of 2 tenants"), "{reason}");
     push(&ingester, &of("a", NOW + 1)).await;
     assert_eq!(ingester.tenants().len(), 2);
 }

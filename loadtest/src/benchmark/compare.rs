@@ -123,7 +123,7 @@ pub fn contest(
     extent: Extent,
     progress: &(dyn Fn(u64) + Sync),
 ) -> anyhow::Result<Row> {
-    let dir = tempfile::tempdir_in(dir).with_context(|| format!("make a folder in {}", dir.display()))?;
+    let dir = tempfile::tempdir_in(dir).with_context(|| format!("create a directory in {}", dir.display()))?;
     let launch = contestant.launch(dir.path(), binaries)?;
     measure(contestant, launch, plan, fleet, extent, progress)
 }
@@ -473,7 +473,7 @@ pub fn table(rows: &[Row]) -> String {
 
 /// The questions as a table: a line for each, and for each server the fastest answer and the CPU time, in milliseconds.
 pub fn questions_table(rows: &[Row]) -> String {
-    let mut cells = vec![vec!["question: best ms / CPU ms".to_owned()]];
+    let mut cells = vec![vec!["query: best ms / CPU ms".to_owned()]];
     cells[0].extend(rows.iter().map(|row| row.server.clone()));
     for (number, question) in QUESTIONS.iter().enumerate() {
         let mut line = vec![question.name.to_owned()];

@@ -83,7 +83,7 @@ impl Connection {
             if self.input.len() > HEAD_BYTES_MAX {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
-                    "the head of a request has no end",
+                    "the request header is too long",
                 ));
             }
             let len = self.input.len();

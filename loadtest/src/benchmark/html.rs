@@ -30,7 +30,7 @@ const CHARTS: &[Chart] = &[
     Chart {
         title: "CPU when settled",
         unit: "CPU-seconds per million samples",
-        note: "With the work that servers put off until after the acknowledgement.",
+        note: "Includes work that servers defer until after the acknowledgement.",
         figure: |row| Some(row.settled_per_million),
         of_each_part: false,
     },
@@ -44,7 +44,7 @@ const CHARTS: &[Chart] = &[
     Chart {
         title: "Acknowledgement, 99th percentile",
         unit: "ms",
-        note: "From when a request was due. Narthex answers after the fsync, the others before.",
+        note: "Measured from when a request was due. Narthex responds after the fsync, the others before.",
         figure: |row| Some(row.outcome.ack_ms.p99),
         of_each_part: true,
     },
@@ -72,19 +72,20 @@ const CHARTS: &[Chart] = &[
     Chart {
         title: "Stored",
         unit: "bytes per sample",
-        note: "In the lasting format, index included.",
+        note: "In the long-term format, index included.",
         figure: |row| Some(row.kept?.stored_per_sample),
         of_each_part: false,
     },
     Chart {
         title: "Restart after SIGKILL",
         unit: "s",
-        note: "Until the server says that it is ready. Who has no log to replay is fast and has lost what was in memory.",
+        note: "Until the server reports ready. A server without a log to replay is fast, but has lost what was in \
+             memory.",
         figure: |row| Some(row.kept?.restart_seconds),
         of_each_part: false,
     },
     Chart {
-        title: "Into the lasting format",
+        title: "Flush to the long-term format",
         unit: "CPU-seconds",
         note: "A block cut, a snapshot, or a merge.",
         figure: |row| Some(row.kept?.flush_cpu_seconds),

@@ -163,7 +163,7 @@ fn write_beside<T: Send>(
     });
     ensure!(
         tally.refused == 0 && tally.unknown == 0,
-        "samples were not taken: {:?}",
+        "samples were not accepted: {:?}",
         tally.errors
     );
     Ok((tally.acks, other))
@@ -173,8 +173,9 @@ impl std::fmt::Display for Mixed {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
-            "{:.0} samples and {QUESTIONS_PER_SECOND} questions per second: acks p99 {:.1} ms alone, {:.1} together, \
-             in the middle turn {:.1} and {:.1}; answers p99 {:.1} ms alone, {:.1} together; acks through a flush p99 {:.1} ms, slowest {:.1}",
+            "{:.0} samples and {QUESTIONS_PER_SECOND} queries per second: acks p99 {:.1} ms alone, {:.1} together, \
+             in the median phase {:.1} and {:.1}; responses p99 {:.1} ms alone, {:.1} together; acks during a \
+             flush p99 {:.1} ms, slowest {:.1}",
             self.rate,
             self.acks_alone.p99,
             self.acks_together.p99,

@@ -86,7 +86,7 @@ impl Asker {
     /// Asks each question some `repeat` times after once for warming up, and reads what process `pid` uses for it. Some answers of each
     /// round follow one another, so that what a server puts off is counted as well.
     pub fn costs(&self, pid: u32, repeat: u32) -> anyhow::Result<Vec<Cost>> {
-        ensure!(repeat > 0, "each question is asked at least once");
+        ensure!(repeat > 0, "each query must run at least once");
         let in_context = |question: &Question| format!("ask {}", question.query);
         let first = |question| self.first(question).with_context(|| in_context(question));
         let mut costs = QUESTIONS.iter().map(first).collect::<anyhow::Result<Vec<_>>>()?;
@@ -131,7 +131,7 @@ impl Asker {
     /// # Errors
     /// When an answer is not 200, or does not come.
     pub fn pace(&self, rate: f64, time: Duration, stop: &AtomicBool) -> anyhow::Result<Histogram<u64>> {
-        ensure!(rate > 0.0, "the rate of questions must be positive");
+        ensure!(rate > 0.0, "the query rate must be positive");
         let lanes = 4;
         let started = Instant::now();
         let waited: Vec<anyhow::Result<Histogram<u64>>> = thread::scope(|scope| {

@@ -158,7 +158,7 @@ impl Api {
 fn parse<T: DeserializeOwned>(response: &Response) -> anyhow::Result<(T, Vec<String>)> {
     let envelope: Envelope<T> = serde_json::from_slice(&response.body).with_context(|| {
         let text: String = response.text().chars().take(300).collect();
-        format!("status {}, not an answer of the query API: {text:?}", response.status)
+        format!("status {}, not a query API response: {text:?}", response.status)
     })?;
     ensure!(
         envelope.status == "success",
@@ -190,7 +190,7 @@ fn milliseconds(seconds: f64) -> i64 {
 }
 
 fn number(text: &str) -> anyhow::Result<f64> {
-    text.parse().with_context(|| format!("{text:?} is no number"))
+    text.parse().with_context(|| format!("{text:?} is not a number"))
 }
 
 /// Milliseconds as the decimal seconds of a query parameter.

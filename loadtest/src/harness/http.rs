@@ -215,9 +215,7 @@ fn read_response(stream: &mut impl BufRead, bodyless: bool) -> io::Result<(Respo
         body: Vec::new(),
     };
     if status < 200 {
-        return Err(invalid(format!(
-            "interim answer {status}, which no request here asks for"
-        )));
+        return Err(invalid(format!("unexpected interim response {status}")));
     }
     let mut keep = version == "HTTP/1.1" && response.header("connection").is_none_or(|value| value != "close");
     if bodyless || status == 204 || status == 304 {
@@ -259,7 +257,7 @@ fn read_chunks(stream: &mut impl BufRead) -> io::Result<Vec<u8>> {
 /// Appends `length` bytes to `body`, without trusting the number for the allocation.
 fn read_exactly(stream: &mut impl BufRead, length: usize, body: &mut Vec<u8>) -> io::Result<()> {
     if length > BODY_BYTES_MAX - body.len() {
-        return Err(invalid(format!("an answer of more than {BODY_BYTES_MAX} bytes")));
+        return Err(invalid(format!("the response exceeds {BODY_BYTES_MAX} bytes")));
     }
     let got = stream.take(length as u64).read_to_end(body)?;
     if got < length {
@@ -306,7 +304,7 @@ pub fn parse_header(text: &str) -> anyhow::Result<(String, String)> {
     let (name, value) = text
         .split_once(':')
         .with_context(|| format!("header {text:?} has no colon"))?;
-    ensure!(!text.contains(['\r', '\n']), "header {text:?} holds a line end");
+    ensure!(!text.contains(['\r', '\n']), "header {text:?} contains a line break");
     Ok((name.trim().to_owned(), value.trim().to_owned()))
 }
 

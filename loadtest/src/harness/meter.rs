@@ -28,12 +28,12 @@ pub struct Usage {
 impl Usage {
     /// Reads the usage of a process.
     pub fn of(pid: u32) -> anyhow::Result<Self> {
-        Self::read(&pid.to_string()).with_context(|| format!("read what process {pid} uses"))
+        Self::read(&pid.to_string()).with_context(|| format!("read the resource usage of process {pid}"))
     }
 
     /// Reads the usage of this process.
     pub fn own() -> anyhow::Result<Self> {
-        Self::read("self").context("read what this process uses")
+        Self::read("self").context("read the resource usage of this process")
     }
 
     fn read(pid: &str) -> anyhow::Result<Self> {
@@ -70,7 +70,7 @@ pub fn available_memory() -> anyhow::Result<u64> {
     let path = "/proc/meminfo";
     let text = std::fs::read_to_string(path).with_context(|| format!("read {path}"))?;
     let kib =
-        named_number(&text, "MemAvailable:").with_context(|| format!("{path} does not tell what is available"))?;
+        named_number(&text, "MemAvailable:").with_context(|| format!("{path} does not report available memory"))?;
     Ok(kib * 1024)
 }
 

@@ -126,7 +126,7 @@ impl Launch {
 
     /// This program as [`crate::benchmark::floor`].
     pub fn floor(dir: &Path) -> anyhow::Result<Self> {
-        let program = std::env::current_exe().context("find the program that runs")?;
+        let program = std::env::current_exe().context("find the running executable")?;
         let mut launch = Self::new("floor", program, dir, "/", "/api/v1/write")?;
         launch.arguments = vec![
             "floor".to_owned(),

@@ -92,7 +92,7 @@ pub fn any(dir: &Path) -> anyhow::Result<Bucket> {
             return Ok(bucket);
         }
     }
-    eprintln!("NO S3 SERVER at hand (weed, garage, s3s-fs or moto_server in PATH): the bucket is a folder");
+    eprintln!("NO S3 SERVER found (weed, garage, s3s-fs or moto_server in PATH): using a directory as the bucket");
     let folder = dir.join("bucket");
     Ok(Bucket {
         server: None,
@@ -228,11 +228,11 @@ fn answers(bucket: &mut Bucket, is_up: impl Fn() -> bool) -> anyhow::Result<bool
     while !is_up() {
         if let Some(status) = bucket.server.as_mut().map(Child::try_wait).transpose()?.flatten() {
             // A launcher whose server is not installed, mostly.
-            eprintln!("{} ended with {status} before it answered", bucket.name);
+            eprintln!("{} exited with {status} before it responded", bucket.name);
             return Ok(false);
         }
         if Instant::now() > deadline {
-            bail!("{} does not answer after {PATIENCE:?}", bucket.name);
+            bail!("{} does not respond after {PATIENCE:?}", bucket.name);
         }
         thread::sleep(Duration::from_millis(100));
     }

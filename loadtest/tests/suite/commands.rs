@@ -51,7 +51,7 @@ fn what_was_written_is_verified_and_its_questions_have_a_cost() {
     let text = loadtest(&["query", "--url", &url, "--pid", &pid, "--repeat", "1"]);
     assert!(text.contains("rate by mode") && !text.contains("refused"), "{text}");
     let text = loadtest(&["query", "--url", &url, "--rate", "20", "--for", "1s"]);
-    assert!(text.starts_with("answers p50 "), "{text}");
+    assert!(text.starts_with("responses p50 "), "{text}");
 }
 
 #[test]

@@ -38,7 +38,8 @@ impl SettingsFiles {
         let usable = Family::default();
         registry.register(
             "narthex_config_last_reload_successful",
-            "Whether a file of settings could be used when it was last read; what was there before stays if not",
+            "Whether the last reload of a configuration file succeeded; after a failure the previous settings stay \
+             in use",
             usable.clone(),
         );
         Self { env, stop, usable }
@@ -78,8 +79,8 @@ impl SettingsFiles {
                 };
                 usable.set(applied.is_ok().into());
                 match applied {
-                    Ok(()) => tracing::info!("{what}: a changed file is in use"),
-                    Err(error) => tracing::error!(error, "{what}: a changed file cannot be used, all stays as it was"),
+                    Ok(()) => tracing::info!("{what}: reloaded"),
+                    Err(error) => tracing::error!(error, "{what}: reload failed; keeping the previous settings"),
                 }
                 known = found;
             }

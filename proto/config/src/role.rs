@@ -59,9 +59,9 @@ impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Role::All => "all roles in one process",
-            Role::Receive => "receive, a member of a ring",
-            Role::Store => "store, the blocks of a bucket",
-            Role::Query => "query, PromQL over other processes",
+            Role::Receive => "receive (ring member)",
+            Role::Store => "store (store gateway)",
+            Role::Query => "query (querier)",
         })
     }
 }

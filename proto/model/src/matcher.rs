@@ -51,7 +51,7 @@ pub enum RegexError {
     #[error("error parsing regexp: {0}")]
     Invalid(String),
     /// There is no room for it now, since others are in use; it may be asked again. Gives the bound in bytes.
-    #[error("all regular expressions in use together would take more than {0} bytes of memory; try again later")]
+    #[error("the regular expressions in use would exceed {0} bytes of memory; try again later")]
     Exhausted(usize),
 }
 

@@ -24,7 +24,7 @@ pub enum TenantError {
     #[error("tenant id has {0} bytes, at most {TENANT_BYTES_MAX} are allowed")]
     TooLong(usize),
     /// The id holds a character outside the alphabet, or is `.` or `..`.
-    #[error("tenant id {0:?} holds characters other than letters, digits and !-_.*'()")]
+    #[error("tenant id {0:?} contains characters other than letters, digits and !-_.*'()")]
     Alphabet(String),
 }
 

@@ -92,7 +92,7 @@ impl fmt::Display for Reason {
             Reason::TooFarInFuture => "out of bounds: timestamp is too far in the future",
             Reason::MissingMetricName => "invalid metric name or labels: __name__ is missing",
             Reason::InvalidLabel => "invalid metric name or labels",
-            Reason::DuplicateLabel => "invalid labels: a label name stands twice",
+            Reason::DuplicateLabel => "invalid labels: duplicate label name",
             Reason::TooManyLabels => "too many labels",
             Reason::InvalidHistogram => "invalid histogram",
             Reason::SeriesLimit => "the tenant's limit of active series is reached",

@@ -217,7 +217,7 @@ impl PushClient {
     /// Why the peer is away, if it is.
     pub fn away_because(&self) -> Option<String> {
         if self.shared.silent.load(Ordering::Relaxed) {
-            return Some("it does not answer".to_owned());
+            return Some("it does not respond".to_owned());
         }
         match &*self.shared.state.borrow() {
             State::Away(reason) => Some(reason.to_string()),
@@ -369,18 +369,18 @@ impl Shared {
     /// The open session. While the peer is dialled for the first time it is waited for.
     async fn session(&self) -> Result<Session, PushError> {
         if self.silent.load(Ordering::Relaxed) {
-            return Err(self.unavailable("does not answer"));
+            return Err(self.unavailable("does not respond"));
         }
         let mut state = self.state.subscribe();
         let wait = state.wait_for(|state| !matches!(state, State::Dialling));
         let state = match within(&*self.clock, self.settings.open_time_max, wait).await {
             Some(Ok(state)) => state.clone(),
-            Some(Err(_)) | None => return Err(self.unavailable("is still being dialled")),
+            Some(Err(_)) | None => return Err(self.unavailable("is still connecting")),
         };
         match state {
             State::Open(session) => Ok(session),
             State::Away(reason) => Err(self.unavailable(reason)),
-            State::Dialling => Err(self.unavailable("is still being dialled")),
+            State::Dialling => Err(self.unavailable("is still connecting")),
         }
     }
 
@@ -394,7 +394,7 @@ impl Shared {
             let part = self.answer(session.life, &mut wait, begun).await?;
             sent += wait.sent.len();
             let part = part.of_whole(batch, &wait.sent);
-            let part = part.ok_or_else(|| self.unavailable("judged samples that it was not given"))?;
+            let part = part.ok_or_else(|| self.unavailable("returned results for samples that were not sent"))?;
             outcome.exceptions.extend(part.exceptions);
             outcome.unknown.extend(part.unknown);
             outcome.refs.extend(part.refs);
@@ -416,11 +416,11 @@ impl Shared {
         let limit = self.answer_time().saturating_sub(spent);
         let mut outcome = match within(&*self.clock, limit, &mut wait.answer).await {
             Some(Ok(result)) => result?,
-            Some(Err(_)) => return Err(self.unavailable("the session ended before the answer")),
+            Some(Err(_)) => return Err(self.unavailable("the session ended before the response")),
             None => {
                 // A peer that became slow for good is given more time from now on.
                 self.latency.lock().observe(spent + limit);
-                return Err(self.unavailable("no answer in time"));
+                return Err(self.unavailable("timed out"));
             }
         };
         self.latency
@@ -505,7 +505,7 @@ impl Shared {
         let queued = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         if queued > max {
             self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            return Err(self.unavailable(format_args!("{queued} bytes wait for it, at most {max} may")));
+            return Err(self.unavailable(format_args!("{queued} bytes are queued for it, the limit is {max}")));
         }
         let (answered, answer) = oneshot::channel();
         let since = self.clock.monotonic();

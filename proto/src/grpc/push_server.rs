@@ -227,7 +227,9 @@ impl Session {
     /// Hears a message; gives what is to be said at once, if anything.
     fn hear(&mut self, message: &[u8]) -> Option<Result<Bytes, Status>> {
         if self.series.lock().is_full() {
-            tracing::info!("a push session has numbered {NUMBERS_MAX} series; it ends, and the next one begins anew");
+            tracing::info!(
+                "a push session reached {NUMBERS_MAX} series references; closing it so that a new one starts"
+            );
             self.ended = true;
             self.under_way.clear();
             return None;
@@ -243,7 +245,7 @@ impl Session {
                 Some(Ok(pong.into()))
             }
             Err(error) => {
-                tracing::warn!(%error, "a node sent what is no push message; its session ends");
+                tracing::warn!(%error, "a node sent an invalid push message; closing its session");
                 self.ended = true;
                 self.under_way.clear();
                 Some(Err(Status::invalid_argument(error.to_string())))
@@ -265,7 +267,7 @@ impl Session {
             let taken = take(&*taker, &batch, unknown, received, &numbered);
             // A fault in the taker costs this batch its answer, not the others their session.
             let result = AssertUnwindSafe(taken).catch_unwind().await;
-            let result = result.unwrap_or_else(|_| Err(unavailable("a fault of the taker, told in its log")));
+            let result = result.unwrap_or_else(|_| Err(unavailable("internal ingester error; see its log")));
             spares.keep(batch);
             let mut message = Vec::new();
             write_outcome(id, &result, &mut message);
@@ -339,7 +341,9 @@ async fn take(
     let mut outcome = taker.push(&part, received).await?;
     numbered.lock().number(&batch.tenant, &mut outcome);
     let Some(mut outcome) = outcome.of_whole(batch, &kept) else {
-        return Err(unavailable("the taker judged samples that it was not given"));
+        return Err(unavailable(
+            "the ingester returned results for samples that were not sent",
+        ));
     };
     outcome.unknown.extend(unknown);
     Ok(outcome)

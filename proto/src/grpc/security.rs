@@ -49,7 +49,8 @@ const HANDSHAKES_MAX: usize = 1024;
 const HANDSHAKE: u8 = 0x16;
 
 /// What a caller is told that does not speak TLS to a node that does.
-const SPEAK_TLS: &str = "this port speaks TLS: give the calling process --grpc.config.file with a tls_config (for an --endpoint, --endpoint.tls with --endpoint.tls-ca, and --endpoint.tls-cert and --endpoint.tls-key where certificates are asked for)";
+const SPEAK_TLS: &str = "this port uses TLS: give the client --grpc.config.file with a tls_config (for an --endpoint: --endpoint.tls \
+     with --endpoint.tls-ca, plus --endpoint.tls-cert and --endpoint.tls-key if client certificates are required)";
 
 /// Keys for both ends.
 #[derive(Clone, Default)]
@@ -142,7 +143,7 @@ async fn shake(acceptor: TlsAcceptor, stream: TcpStream) -> Option<io::Result<Co
         let mut first = [0];
         if stream.peek(&mut first).await? == 1 && first[0] != HANDSHAKE {
             refuse(stream).await;
-            return Err(io::Error::other("the caller does not speak TLS and was told so"));
+            return Err(io::Error::other("refused a client that does not use TLS"));
         }
         match acceptor.accept(stream).into_fallible().await {
             Ok(stream) => Ok(stream),
@@ -155,11 +156,11 @@ async fn shake(acceptor: TlsAcceptor, stream: TcpStream) -> Option<io::Result<Co
     match timeout(HANDSHAKE_TIME_MAX, agree).await {
         Ok(Ok(stream)) => Some(Ok(Connection::Tls(Box::new(stream.into())))),
         Ok(Err(error)) => {
-            tracing::info!(?peer, %error, "a connection was refused: no TLS handshake");
+            tracing::info!(?peer, %error, "refused a connection: the TLS handshake failed");
             None
         }
         Err(_) => {
-            tracing::debug!(?peer, "the TLS handshake took too long");
+            tracing::debug!(?peer, "the TLS handshake timed out");
             None
         }
     }
@@ -190,13 +191,15 @@ fn advise(error: io::Error) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     let advice = match inner {
         Some(rustls::Error::InvalidCertificate(_)) => {
-            "its certificate is not to be trusted: look at ca_file and server_name of tls_config here and at cert_file of tls_server_config there"
+            "its certificate is not trusted: check ca_file and server_name in this node's tls_config, and \
+             cert_file in its tls_server_config"
         }
         Some(rustls::Error::AlertReceived(_)) => {
-            "it refuses the certificate of this node: look at cert_file of tls_config here and at client_ca_file of tls_server_config there"
+            "it rejects this node's certificate: check cert_file in this node's tls_config, and client_ca_file in \
+             its tls_server_config"
         }
-        Some(rustls::Error::InvalidMessage(_)) => "it does not speak TLS: give it --grpc.config.file as well",
-        Some(rustls::Error::NoCertificatesPresented) => "it shows no certificate",
+        Some(rustls::Error::InvalidMessage(_)) => "it does not use TLS: give it --grpc.config.file too",
+        Some(rustls::Error::NoCertificatesPresented) => "it presented no certificate",
         _ => return error,
     };
     io::Error::new(error.kind(), format!("{advice} ({error})"))

@@ -80,7 +80,7 @@ pub fn read_client_message(bytes: &[u8], mut batch: WriteBatch) -> Result<Client
     match message_kind {
         kind::PING => return Ok(ClientMessage::Ping { id }),
         kind::PUSH => {}
-        _ => return Err(MessageError::Column("a kind that this version does not know")),
+        _ => return Err(MessageError::Column("unknown message kind")),
     }
     batch.tenant = Tenant::new(tenant.ok_or(MessageError::Column("no tenant"))?)?;
     columns.fill(received, &mut batch)?;
@@ -91,10 +91,10 @@ impl Columns<'_> {
     fn fill(&self, received: Timestamp, batch: &mut WriteBatch) -> Result<(), MessageError> {
         let (floats, histograms, exemplars) = self.series(batch)?;
         if histograms != batch.histograms.len() || exemplars != batch.exemplars.len() {
-            return Err(MessageError::Column("the counts of histograms or exemplars do not fit"));
+            return Err(MessageError::Column("the histogram or exemplar count does not match"));
         }
         if self.lengths.len() != floats.div_ceil(2) {
-            return Err(MessageError::Column("the count of floats does not fit"));
+            return Err(MessageError::Column("the float count does not match"));
         }
         batch.floats.reserve_exact(floats);
         let (mut times, mut values) = (Reader::new(self.times), self.values);
@@ -119,7 +119,7 @@ impl Columns<'_> {
         }
         let starts_left = starts.is_some_and(|starts| !starts.rest().is_empty());
         if !times.rest().is_empty() || !values.is_empty() || starts_left {
-            return Err(MessageError::Column("a column goes on behind the last sample"));
+            return Err(MessageError::Column("a column continues after the last sample"));
         }
         Ok(())
     }
@@ -161,7 +161,7 @@ impl Columns<'_> {
             });
         }
         if !labels.rest().is_empty() {
-            return Err(MessageError::Column("labels of no series"));
+            return Err(MessageError::Column("labels without a series"));
         }
         Ok((ends[0] as usize, ends[1] as usize, ends[2] as usize))
     }
@@ -175,7 +175,7 @@ fn float<'a>(bytes: &'a [u8], length: usize, first: &mut u8) -> Result<(f64, &'a
         Some(_) | None => (0, length),
     };
     let taken = significant - same;
-    let missing = || MessageError::Column("a value that is not there");
+    let missing = || MessageError::Column("a missing value");
     // Eight bytes at once wherever there are so many, also where the value has fewer.
     let (word, rest) = match bytes.split_first_chunk() {
         Some((word, _)) => (u64::from_be_bytes(*word), &bytes[taken..]),
@@ -279,7 +279,7 @@ pub fn read_server_message(bytes: &[u8]) -> Result<ServerMessage, MessageError> 
                 }),
             },
         },
-        _ => return Err(MessageError::Column("a kind that this version does not know")),
+        _ => return Err(MessageError::Column("unknown message kind")),
     })
 }
 
@@ -298,14 +298,14 @@ fn exceptions(bytes: &[u8]) -> Result<Vec<Exception>, MessageError> {
             0 => SampleKind::Float,
             1 => SampleKind::Histogram,
             2 => SampleKind::Exemplar,
-            _ => return Err(MessageError::Column("a kind of sample that this version does not know")),
+            _ => return Err(MessageError::Column("unknown sample type")),
         };
         let verdict = match code >> 2 {
             DUPLICATE => Verdict::Duplicate,
             reason => {
                 let place = usize::try_from(reason - REASONS_FROM).unwrap_or(usize::MAX);
                 let reason = REASONS.get(place);
-                Verdict::Rejected(*reason.ok_or(MessageError::Column("a reason that this version does not know"))?)
+                Verdict::Rejected(*reason.ok_or(MessageError::Column("unknown rejection reason"))?)
             }
         };
         exceptions.push(Exception {

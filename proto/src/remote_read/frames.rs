@@ -19,7 +19,7 @@ pub enum FrameError {
     #[error("the stream ends inside a frame")]
     Truncated,
     /// The frame is longer than the reader takes.
-    #[error("a frame of {len} bytes is longer than the {max} that are read")]
+    #[error("a frame of {len} bytes exceeds the limit of {max}")]
     TooLong {
         /// What the frame claims.
         len: u64,

@@ -376,7 +376,7 @@ mod tests {
         let error = ReadRequest::decode(&broken).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "invalid protobuf in ReadRequest: field 2 is no valid UTF-8"
+            "invalid protobuf in ReadRequest: field 2 is not valid UTF-8"
         );
     }
 

@@ -336,7 +336,7 @@ async fn a_fault_in_the_taker_costs_one_batch_its_answer_and_no_session() {
         let (good, bad) = tokio::join!(client.push(&good, NOW), client.push(&bad, NOW));
         assert!(good.is_ok(), "{good:?}");
         let error = bad.unwrap_err().to_string();
-        assert!(error.contains("a fault of the taker"), "{error}");
+        assert!(error.contains("internal ingester error"), "{error}");
     }
     assert_eq!(client.counts().sessions.load(Ordering::Relaxed), 1);
 }
@@ -520,11 +520,11 @@ async fn what_is_under_way_is_bounded() {
         tokio::time::sleep(Duration::from_millis(300)).await;
         client.push(&batch, NOW).await
     });
-    assert!(first.unwrap_err().to_string().contains("in time"));
-    assert!(second.unwrap_err().to_string().contains("bytes wait"));
+    assert!(first.unwrap_err().to_string().contains("timed out"));
+    assert!(second.unwrap_err().to_string().contains("bytes are queued"));
     // Nobody waits for the first any more, but its message still takes room.
     let third = client.push(&batch, NOW).await;
-    assert!(third.unwrap_err().to_string().contains("bytes wait"));
+    assert!(third.unwrap_err().to_string().contains("bytes are queued"));
     // In the end the session is given up, and with it the message.
     for _ in 0..100 {
         if client.counts().sessions.load(Ordering::Relaxed) == 2 {
@@ -534,7 +534,7 @@ async fn what_is_under_way_is_bounded() {
     }
     assert_eq!(client.counts().sessions.load(Ordering::Relaxed), 2);
     let again = client.push(&batch, NOW).await;
-    assert!(again.unwrap_err().to_string().contains("in time"));
+    assert!(again.unwrap_err().to_string().contains("timed out"));
 }
 
 /// An answer that comes too late to be waited for gives its room back, and one that is always slow gets the time that it needs.
@@ -555,7 +555,7 @@ async fn a_peer_that_became_slow_is_given_time() {
     }
     slow.delay_ms.store(2_000, Ordering::Relaxed);
     let error = push(30).await.unwrap_err();
-    assert!(error.to_string().contains("in time"), "{error}");
+    assert!(error.to_string().contains("timed out"), "{error}");
     until("it is late", || client.is_late()).await;
     until("the late answer has come", || !client.is_late()).await;
     for step in 40..43 {

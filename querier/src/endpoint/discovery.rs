@@ -135,7 +135,9 @@ impl Spec {
                 true => Spec::Addresses(host.to_owned(), port),
                 false => Spec::Plain(place.to_owned()),
             }),
-            _ => Err(format!("{text:?} is no HOST:PORT, dns+HOST:PORT or dnssrv+NAME")),
+            _ => Err(format!(
+                "invalid endpoint {text:?}: expected HOST:PORT, dns+HOST:PORT or dnssrv+NAME"
+            )),
         }
     }
 }
@@ -249,7 +251,7 @@ impl Discovery {
         }
         for (path, error) in failed {
             // The cause can quote the file, so it goes only to the log.
-            tracing::warn!(file = %path.display(), "endpoints stay as they were: {error:#}");
+            tracing::warn!(file = %path.display(), "keeping the previous endpoints: {error:#}");
             self.gaps.push(format!("endpoint file {path:?} cannot be read"));
         }
     }

@@ -130,7 +130,10 @@ impl Health {
             return Err(SelectError::Unavailable(reason.clone()));
         }
         if monotonic < self.closed_until {
-            let text = format!("not asked after {} failures in a row: {}", self.failures, self.failure);
+            let text = format!(
+                "circuit breaker open after {} consecutive failures: {}",
+                self.failures, self.failure
+            );
             return Err(SelectError::Unavailable(text));
         }
         Ok(())
@@ -164,7 +167,10 @@ mod tests {
         }
         health.failed(&error, at);
         let refused = health.check(at).unwrap_err().to_string();
-        assert_eq!(refused, "not asked after 3 failures in a row: broken pipe");
+        assert_eq!(
+            refused,
+            "circuit breaker open after 3 consecutive failures: broken pipe"
+        );
         assert_eq!(health.check(at + PAUSE_MIN), Ok(()));
         health.failed(&error, at + PAUSE_MIN);
         assert!(health.check(at + PAUSE_MIN * 2).is_err());

@@ -121,7 +121,7 @@ impl Shared {
                 health
                     .info
                     .clone()
-                    .ok_or_else(|| SelectError::Unavailable("no answer".to_owned()))
+                    .ok_or_else(|| SelectError::Unavailable("no response".to_owned()))
             }
             Err(error) => {
                 health.silent(&error, now, monotonic);
@@ -136,7 +136,7 @@ impl Shared {
         match select(pin!(answer), pin!(self.env.clock.sleep(timeout))).await {
             Either::Left((answer, _)) => answer,
             Either::Right(_) => {
-                let text = format!("no answer within {} s", timeout.as_secs_f64());
+                let text = format!("no response within {} s", timeout.as_secs_f64());
                 Err(SelectError::Unavailable(text))
             }
         }

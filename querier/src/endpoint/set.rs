@@ -117,7 +117,7 @@ impl EndpointSet {
         let endpoints: Vec<Endpoint> = self.held.lock().values().cloned().collect();
         let probes = endpoints.into_iter().map(async |endpoint| {
             if let Err(error) = endpoint.probe().await {
-                tracing::debug!(address = endpoint.address(), %error, "endpoint does not answer");
+                tracing::debug!(address = endpoint.address(), %error, "endpoint does not respond");
             }
         });
         stream::iter(probes)

@@ -22,12 +22,12 @@ pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, asked: As
     }
     let range = asked.range()?;
     let selectors = selectors(&querier, &asked).await?;
-    tracing::info!(tenant = asked.tenant.as_str(), ?selectors, ?range, "series are deleted");
+    tracing::info!(tenant = asked.tenant.as_str(), ?selectors, ?range, "deleting series");
     let deleted = admin.delete_series(&asked.tenant, selectors, range).await?;
     tracing::info!(
         tenant = asked.tenant.as_str(),
         series = deleted.series,
-        "series were deleted"
+        "deleted series"
     );
     if deleted.unreached.is_empty() {
         return Ok(StatusCode::NO_CONTENT.into_response());

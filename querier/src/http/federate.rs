@@ -76,7 +76,7 @@ pub(super) async fn federate(State(querier): State<Arc<Querier>>, asked: Asked) 
         tracing::warn!(
             tenant = asked.tenant.as_str(),
             warning,
-            "a federated answer may be incomplete"
+            "a federation response may be incomplete"
         );
     }
     Ok(([(header::CONTENT_TYPE, format.content_type())], body).into_response())

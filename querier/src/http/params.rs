@@ -64,7 +64,7 @@ impl<S: Send + Sync> FromRequest<S> for Asked {
         };
         let body = to_bytes(body, FORM_BYTES_MAX)
             .await
-            .map_err(|error| form_error(format_args!("{error} (at most {FORM_BYTES_MAX} bytes are read)")))?;
+            .map_err(|error| form_error(format_args!("{error} (the limit is {FORM_BYTES_MAX} bytes)")))?;
         match form {
             Form::Encoded => Self::new(parts, &body),
             Form::Parts(boundary) => {
@@ -181,11 +181,7 @@ impl Asked {
     /// What is read must be in the catalogue, or the document would not tell it.
     fn known(&self, name: &str) {
         if let Some(call) = self.call {
-            debug_assert!(
-                call.names(name),
-                "{} reads {name}, which its row does not name",
-                call.path
-            );
+            debug_assert!(call.names(name), "{} reads the undeclared parameter {name}", call.path);
         }
     }
 

@@ -100,7 +100,7 @@ async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) 
     }
     let mut tail = Json::new();
     if stats == Stats::Unknown {
-        let text = "unknown value of parameter \"stats\", taken for \"true\"; say \"true\" or \"all\"";
+        let text = "unknown value of parameter \"stats\", treated as \"true\"; use \"true\" or \"all\"";
         result.warnings.push(text.to_owned());
     }
     if stats != Stats::None {

@@ -94,12 +94,12 @@ async fn answer(querier: &Arc<Querier>, request: Request) -> Result<Response, Ap
 }
 
 fn too_late() -> ApiError {
-    ApiError::new(ErrorKind::Timeout, "the series were not read in time")
+    ApiError::new(ErrorKind::Timeout, "timed out reading the series")
 }
 
 async fn receive(body: Body) -> Result<Bytes, ApiError> {
     let bytes = to_bytes(body, REQUEST_BYTES_MAX).await;
-    bytes.map_err(|error| unreadable(format_args!("{error} (at most {REQUEST_BYTES_MAX} bytes are read)")))
+    bytes.map_err(|error| unreadable(format_args!("{error} (the limit is {REQUEST_BYTES_MAX} bytes)")))
 }
 
 fn decode(body: &[u8]) -> Result<ReadRequest, ApiError> {
@@ -199,7 +199,7 @@ fn panicked() -> ApiError {
 
 fn log_warnings(set: &dyn SeriesSet) {
     for warning in set.warnings() {
-        tracing::warn!(warning, "an answer to a remote read may be incomplete");
+        tracing::warn!(warning, "a remote read response may be incomplete");
     }
 }
 

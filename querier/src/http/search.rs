@@ -72,11 +72,11 @@ async fn answer(
     with_metadata: bool,
 ) -> Result<Response, ApiError> {
     if !querier.settings.search {
-        let text = "the search API is experimental and off; start with --enable-feature=search-api to serve it";
+        let text = "the search API is experimental and disabled; start with --enable-feature=search-api to enable it";
         return Err(ApiError::new(ErrorKind::Disabled, text));
     }
     if label.as_deref() == Some("") {
-        return Err(ApiError::parameter("label", "the name of a label is needed"));
+        return Err(ApiError::parameter("label", "a label name is required"));
     }
     let question = Question::read(querier, asked, label).await?;
     let batch = match number(asked, "batch_size")? {
@@ -209,7 +209,10 @@ fn sought(asked: &Asked) -> Result<Sought, ApiError> {
         }),
     };
     if asked.all("search[]").count() > TEXTS_MAX {
-        return Err(ApiError::parameter("search[]", format!("more than {TEXTS_MAX} texts")));
+        return Err(ApiError::parameter(
+            "search[]",
+            format!("more than {TEXTS_MAX} search terms"),
+        ));
     }
     if asked.all("search[]").any(|text| text.len() > TEXT_BYTES_MAX) {
         let text = format!("longer than {TEXT_BYTES_MAX} bytes");

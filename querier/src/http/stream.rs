@@ -61,16 +61,16 @@ where
         let written = match work.await {
             Some(Either::Left((written, _))) => written,
             Some(Either::Right(_)) => Err(Torn::Gone),
-            None => Err(Torn::Failed("it was not read in time".to_owned())),
+            None => Err(Torn::Failed("the client did not read it in time".to_owned())),
         };
         match written {
             // The client is at the last pieces; whether it leaves now makes no difference.
             Ok(()) => drop(owner.within(owner.settings.send_timeout, sender.send(Piece::End)).await),
             Err(Torn::Gone) => {}
-            Err(Torn::Failed(reason)) => tracing::info!(reason, "an answer is broken off; so is its connection"),
+            Err(Torn::Failed(reason)) => tracing::info!(reason, "aborting a response and its connection"),
         }
     };
-    querier.env.spawn.task("send answer", Box::pin(bounded));
+    querier.env.spawn.task("send response", Box::pin(bounded));
     // Compression asks once more after the end.
     Body::from_stream(stream::unfold(Some(receiver), next_piece).fuse())
 }
@@ -84,7 +84,7 @@ async fn next_piece(
         Some(Piece::Bytes(bytes)) => Some((Ok(bytes), Some(receiver))),
         Some(Piece::End) => None,
         None => {
-            let text = "the answer was not read in time, or its rest could not be made";
+            let text = "the response was not read in time, or could not be completed";
             Some((Err(io::Error::new(io::ErrorKind::BrokenPipe, text)), None))
         }
     }

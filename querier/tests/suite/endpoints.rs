@@ -414,7 +414,7 @@ async fn a_slow_endpoint_is_given_up_after_its_time() {
     };
     let select = server.endpoint_with(settings).tenant(&Tenant::default());
     let error = answer(&*select, all()).await.unwrap_err();
-    assert_eq!(error, SelectError::Unavailable("no answer within 0.3 s".into()));
+    assert_eq!(error, SelectError::Unavailable("no response within 0.3 s".into()));
 }
 
 /// Series without end, counted as they are taken.

@@ -318,7 +318,7 @@ async fn an_answer_of_nobody_says_so() {
         let fanout = Fanout::new(vec![]).with_policy(policy);
         let (series, warnings) = ask(&fanout).await.unwrap();
         assert_eq!((series, warnings.len()), (0, 1));
-        assert!(warnings[0].starts_with("nobody was asked"), "{warnings:?}");
+        assert!(warnings[0].starts_with("no source was queried"), "{warnings:?}");
     }
 }
 

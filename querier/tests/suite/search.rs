@@ -219,7 +219,7 @@ async fn mistakes_and_failures_are_ordinary_errors() {
             "include_score",
             "cannot parse \"x\" to a bool",
         ),
-        ("label_values", "label", "the name of a label is needed"),
+        ("label_values", "label", "a label name is required"),
         (
             &format!("label_names?search[]={long}"),
             "search[]",
@@ -247,7 +247,7 @@ async fn mistakes_and_failures_are_ordinary_errors() {
 #[tokio::test]
 async fn search_is_off_unless_it_is_switched_on() {
     let api = Api::new(fleet());
-    let text = "the search API is experimental and off; start with --enable-feature=search-api to serve it";
+    let text = "the search API is experimental and disabled; start with --enable-feature=search-api to enable it";
     for path in ["metric_names", "label_names", "label_values"] {
         api.get(&format!("/api/v1/search/{path}"))
             .await

@@ -40,7 +40,7 @@ pub enum DiskError {
         error: io::Error,
     },
     /// Something in it cannot be understood.
-    #[error("{} holds {what} that cannot be read: {why}; start this node with an empty cluster directory to join anew", path.display())]
+    #[error("{} holds {what} that cannot be read: {why}; start this node with an empty ring directory to join again", path.display())]
     Malformed {
         /// Where the database lies.
         path: PathBuf,
@@ -173,8 +173,8 @@ fn move_snapshots_away(path: &Path) -> Result<usize, DiskError> {
             continue;
         };
         let from = entry.path();
-        std::fs::rename(&from, path.join(format!("broken-{name}"))).map_err(|error| io("move away", &from, error))?;
-        tracing::warn!(file = %from.display(), "moved a damaged snapshot of the database away, replaying its log");
+        std::fs::rename(&from, path.join(format!("broken-{name}"))).map_err(|error| io("quarantine", &from, error))?;
+        tracing::warn!(file = %from.display(), "quarantined a damaged database snapshot; replaying the log");
         moved += 1;
     }
     Ok(moved)

@@ -156,11 +156,12 @@ pub struct Newcomer {
 pub enum DocumentError {
     /// The ring was not founded yet.
     #[error(
-        "there is no ring yet: start one receiver without --cluster.join to found it, or give all the same --cluster.join"
+        "there is no ring yet: start one receiver without --cluster.join to bootstrap it, or give all receivers \
+         the same --cluster.join"
     )]
     NotFounded,
     /// The ring was founded before.
-    #[error("the ring is founded already, at epoch {0}")]
+    #[error("the ring already exists, at epoch {0}")]
     Founded(u64),
     /// No such member.
     #[error("no member {0} in the ring")]
@@ -177,7 +178,8 @@ pub enum DocumentError {
     },
     /// Another member is reached at that address.
     #[error(
-        "address {address} belongs to member {id} ({state}): when that one is lost, remove it first (narthex tools ring remove {id}, with --force if too few others remain)"
+        "address {address} belongs to member {id} ({state}): if that member is lost, remove it first (narthex \
+         tools ring remove {id}, with --force if too few others remain)"
     )]
     AddressTaken {
         /// The address.
@@ -189,7 +191,8 @@ pub enum DocumentError {
     },
     /// Too few active members would remain.
     #[error(
-        "{remaining} active members would remain for replication factor {factor}: let another join first, or lower the factor; --force removes one that is lost"
+        "only {remaining} active members would remain for replication factor {factor}: add a member first or lower \
+         the factor; --force removes a lost member"
     )]
     TooFewActive {
         /// Members that would remain active.
@@ -198,7 +201,7 @@ pub enum DocumentError {
         factor: u32,
     },
     /// The last active member cannot leave.
-    #[error("member {0} is the last active one: nobody would take writes")]
+    #[error("member {0} is the last active member: no node would accept writes")]
     LastActive(MemberId),
     /// The replication factor is out of range.
     #[error("replication factor {0} is not between 1 and {REPLICATION_FACTOR_MAX}")]
@@ -308,7 +311,7 @@ impl Document {
             Command::SetLimits { limits } => next.limits = *limits,
             Command::SetTenant { tenant, limits } => next.set_tenant(tenant, *limits)?,
         }
-        debug_assert_eq!(next.check(), Ok(()), "{command:?} broke the document");
+        debug_assert_eq!(next.check(), Ok(()), "{command:?} made the ring document invalid");
         if (Document {
             epoch: self.epoch,
             ..next.clone()
@@ -486,7 +489,7 @@ impl Document {
         }
         if self.tenants.len() >= TENANTS_MAX && !self.tenants.contains_key(tenant) {
             return Err(DocumentError::Full {
-                what: "tenants with limits of their own".into(),
+                what: "tenants with their own limits".into(),
                 max: TENANTS_MAX,
             });
         }
@@ -524,7 +527,7 @@ impl Document {
             }
         }
         if let Some(pair) = self.members.windows(2).find(|pair| pair[0].id >= pair[1].id) {
-            return malformed(format!("member {} stands behind member {}", pair[1].id, pair[0].id));
+            return malformed(format!("member {} is listed after member {}", pair[1].id, pair[0].id));
         }
         if addresses.len() > MEMBERS_MAX || self.members.len() - addresses.len() > GONE_MAX {
             return Err(DocumentError::Full {
@@ -534,7 +537,7 @@ impl Document {
         }
         if self.tenants.len() > TENANTS_MAX {
             return Err(DocumentError::Full {
-                what: "tenants with limits of their own".into(),
+                what: "tenants with their own limits".into(),
                 max: TENANTS_MAX,
             });
         }
@@ -553,7 +556,7 @@ impl Document {
     pub fn from_json(bytes: &[u8]) -> Result<Document, DocumentError> {
         if bytes.len() > DOCUMENT_BYTES_MAX {
             return Err(DocumentError::Malformed(format!(
-                "{} bytes, at most {DOCUMENT_BYTES_MAX} are read",
+                "{} bytes exceed the limit of {DOCUMENT_BYTES_MAX}",
                 bytes.len()
             )));
         }

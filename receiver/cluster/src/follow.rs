@@ -103,7 +103,7 @@ async fn follow(network: Network, seeds: Vec<String>, sender: watch::Sender<Arc<
             tracing::warn!(
                 error = last_error,
                 epoch = known.epoch,
-                "no member tells the ring; what is known of it stays in use until a restart"
+                "no ring member responds; using the last known ring"
             );
         }
         network.clock.sleep(ASK_EVERY).await;
@@ -132,8 +132,8 @@ async fn largest(network: &Network, seeds: &[String]) -> Result<News, String> {
     };
     if let Some((other, _)) = told.iter().find(|(_, other)| !other.may_be_ring_of(document.founder)) {
         tracing::error!(
-            "{address} and {other} belong to two rings; the one of {address} is read, which has more members. If {other} has lost its disk, its \
-             log says how it comes back"
+            "{address} and {other} belong to different rings; reading the larger one, of {address}. If {other} \
+             lost its disk, its log explains how to rejoin"
         );
     }
     Ok(Some((address.clone(), document.clone())))
@@ -194,7 +194,7 @@ async fn ask(network: &Network, member: Destination, known: &Document) -> Result
         }
         Answer::Document(None) if is_seed && known.epoch > 0 => Err("it belongs to no ring".to_owned()),
         Answer::Document(_) => Ok(None),
-        other => Err(format!("answered another question: {other:?}")),
+        other => Err(format!("sent an unexpected response: {other:?}")),
     }
 }
 

@@ -97,10 +97,10 @@ pub enum GroupError {
     #[error(transparent)]
     Disk(#[from] DiskError),
     /// Its settings make no sense.
-    #[error("settings of the cluster: {0}")]
+    #[error("consensus settings: {0}")]
     Settings(String),
     /// It stopped, for instance because its disk failed; it says so in the log, and the node must be started again.
-    #[error("the cluster stopped on this node: {0}")]
+    #[error("consensus stopped on this node: {0}")]
     Stopped(String),
 }
 
@@ -112,8 +112,8 @@ pub enum ProposeError {
     Refused(#[from] DocumentError),
     /// It was not agreed on in time. It may still be; asking again is safe.
     #[error(
-        "the change was not agreed on within {limit:?}, and may still take effect when members come back: {reason}. Look at the ring before you \
-         ask again; where most members are lost for good, `narthex tools ring recover` makes one of the others lead"
+        "the change was not committed within {limit:?} and may still take effect when members return: {reason}. \
+         Check the ring before retrying; if the quorum is permanently lost, use `narthex tools ring recover`"
     )]
     NotAgreed {
         /// How long was tried.
@@ -339,7 +339,7 @@ impl Group {
         Box::pin(async move {
             self.inner.stop.send_replace(true);
             if let Err(error) = self.inner.raft.shutdown().await {
-                tracing::warn!(%error, "stop the cluster group");
+                tracing::warn!(%error, "stop the consensus group");
             }
         })
     }
@@ -413,13 +413,13 @@ impl Inner {
                     Ok(Answer::NotLeader(Some(leader))) if leader != candidate => candidates.push_front(leader),
                     Ok(Answer::NotLeader(_)) => *reason = format!("{} knows no leader", candidate.address),
                     Ok(Answer::NotAgreed(why)) => *reason = format!("{}: {why}", candidate.address),
-                    Ok(_) => *reason = format!("{} answered another question", candidate.address),
+                    Ok(_) => *reason = format!("{} sent an unexpected response", candidate.address),
                     Err(error) => *reason = format!("{}: {error}", candidate.address),
                 }
             }
             // Who starts a node that may not join wants to know why at once, not when all attempts are over.
             if *reason != told {
-                tracing::info!(reason, "a change of the ring is not agreed on yet; it is tried again");
+                tracing::info!(reason, "a ring change is not committed yet; retrying");
                 told.clone_from(reason);
             }
             self.network.clock.sleep(pause).await;
@@ -473,7 +473,7 @@ impl Inner {
                 Answer::NotLeader(leader.leader_id.map(|id| self.network.destination(id, &address)))
             }
             Some(Err(error)) => Answer::NotAgreed(error.to_string()),
-            None => Answer::NotAgreed("too few voters answer".into()),
+            None => Answer::NotAgreed("too few voters respond".into()),
         }
     }
 
@@ -481,7 +481,7 @@ impl Inner {
         let meant = envelope.to.is_some();
         Ok(match envelope.request {
             Request::Append(_) | Request::Vote(_) | Request::Snapshot(_) if !meant => {
-                return Err(PeerError::Refused("a message of the group that names no member".into()));
+                return Err(PeerError::Refused("a consensus message names no member".into()));
             }
             Request::Append(request) => Answer::Append(self.raft.append_entries(request).await),
             Request::Vote(request) => Answer::Vote(self.raft.vote(request).await),
@@ -511,7 +511,7 @@ fn check_piece(piece: &InstallSnapshotRequest<TypeConfig>) -> Result<(), PeerErr
     match end <= crate::document::DOCUMENT_BYTES_MAX as u64 {
         true => Ok(()),
         false => Err(PeerError::Refused(format!(
-            "a snapshot of {end} bytes is larger than any document"
+            "a snapshot of {end} bytes exceeds the size limit of the ring document"
         ))),
     }
 }

@@ -119,23 +119,23 @@ fn weight_normal() -> u32 {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum MemberError {
     /// Not a number in range.
-    #[error("{0:?} is no member id: give a number from 1 to 9007199254740991")]
+    #[error("invalid member id {0:?}: expected a number from 1 to 9007199254740991")]
     Id(String),
     /// Not `host:port`.
-    #[error("{0:?} is no address of a member: give host:port")]
+    #[error("invalid member address {0:?}: expected host:port")]
     Address(String),
     /// Too long, or not printable.
-    #[error("{0:?} is no zone name: give up to {TEXT_BYTES_MAX} bytes without control characters")]
+    #[error("invalid zone name {0:?}: expected up to {TEXT_BYTES_MAX} bytes without control characters")]
     Zone(String),
     /// Outside 1 to [`WEIGHT_MAX`].
     #[error(
-        "weight {0} is not between 1 and {WEIGHT_MAX} ({WEIGHT_NORMAL} is usual); drain a member that shall get nothing"
+        "weight {0} is not between 1 and {WEIGHT_MAX} (default {WEIGHT_NORMAL}); to give a member no series, drain it"
     )]
     Weight(u32),
     /// It is not reached where it says, so nobody could agree with it, write to it or read from it.
     #[error(
-        "member {id} is not reached at {address}, where it says that it is: {why}. Start it with --cluster.advertise HOST:PORT, an address at \
-         which the other members reach its gRPC listener (--grpc.address)"
+        "member {id} is unreachable at its advertised address {address}: {why}. Start it with --cluster.advertise \
+         HOST:PORT, an address at which the other members reach its gRPC listener (--grpc.address)"
     )]
     NotReached {
         /// Which member.

@@ -38,27 +38,19 @@ impl Metrics {
         );
         gauge(
             "narthex_cluster_is_leader",
-            "Whether this node leads the group that agrees on the ring",
+            "Whether this node is the consensus leader",
             &metrics.is_leader,
         );
         gauge(
             "narthex_cluster_has_leader",
-            "Whether this node knows a leader of the group",
+            "Whether this node knows the consensus leader",
             &metrics.has_leader,
         );
-        gauge(
-            "narthex_cluster_voters",
-            "Members that decide on the ring",
-            &metrics.voters,
-        );
-        gauge(
-            "narthex_cluster_term",
-            "Term of the group, one more with each election",
-            &metrics.term,
-        );
+        gauge("narthex_cluster_voters", "Voting members of the ring", &metrics.voters);
+        gauge("narthex_cluster_term", "Current consensus term", &metrics.term);
         gauge(
             "narthex_cluster_stopped",
-            "Whether the group stopped on this node because its disk failed",
+            "Whether consensus stopped on this node because its disk failed",
             &metrics.stopped,
         );
         registry.register(
@@ -69,17 +61,17 @@ impl Metrics {
         let mut counter = |name: &str, help: &str, counter: &Counter| registry.register(name, help, counter.clone());
         counter(
             "narthex_cluster_leader_changes",
-            "Changes of the leader that this node saw",
+            "Leader changes seen by this node",
             &metrics.leader_changes,
         );
         counter(
             "narthex_cluster_proposals",
-            "Changes of the ring that this node asked for",
+            "Ring changes proposed by this node",
             &metrics.proposals,
         );
         counter(
             "narthex_cluster_proposals_failed",
-            "Changes of the ring that this node asked for and that were refused or not agreed on in time",
+            "Ring changes proposed by this node that were refused or timed out",
             &metrics.proposals_failed,
         );
         for state in [State::Joining, State::Active, State::Leaving, State::Gone] {

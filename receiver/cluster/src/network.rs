@@ -62,7 +62,7 @@ impl Network {
         })?;
         match within(&*self.clock, limit, self.peers.send(to, envelope)).await {
             Some(answer) => decode(&answer?),
-            None => Err(PeerError::Unreachable(format!("did not answer within {limit:?}"))),
+            None => Err(PeerError::Unreachable(format!("no response within {limit:?}"))),
         }
     }
 
@@ -108,7 +108,7 @@ fn unreachable<E: std::error::Error>(error: &PeerError) -> Failure<E> {
 }
 
 fn unexpected<E: std::error::Error>(answer: &Answer) -> Failure<E> {
-    let error = AnyError::error(format!("an answer to another question: {answer:?}"));
+    let error = AnyError::error(format!("unexpected response: {answer:?}"));
     RPCError::Unreachable(Unreachable::new(&error))
 }
 

@@ -98,7 +98,7 @@ pub(crate) fn encode<T: Serialize>(message: &T) -> Result<Bytes, PeerError> {
     match bytes.len() {
         0..=MESSAGE_BYTES_MAX => Ok(bytes.into()),
         length => Err(PeerError::Refused(format!(
-            "a message of {length} bytes, at most {MESSAGE_BYTES_MAX} are sent"
+            "a message of {length} bytes exceeds the send limit of {MESSAGE_BYTES_MAX}"
         ))),
     }
 }
@@ -108,7 +108,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, PeerError> 
     if bytes.len() > MESSAGE_BYTES_MAX {
         let length = bytes.len();
         return Err(PeerError::Refused(format!(
-            "a message of {length} bytes, at most {MESSAGE_BYTES_MAX} are read"
+            "a message of {length} bytes exceeds the receive limit of {MESSAGE_BYTES_MAX}"
         )));
     }
     serde_json::from_slice(bytes).map_err(|error| PeerError::Refused(format!("read a message: {error}")))

@@ -119,7 +119,7 @@ pub(crate) async fn make_sole_voter(path: &Path, spawn: &dyn Spawn) -> Result<Me
     blocking(spawn, move || {
         let disk = Disk::open(&path)?;
         let Some(id) = disk.get::<MemberId>("id")? else {
-            return Err(disk.malformed("no id", "there was never a member here"));
+            return Err(disk.malformed("no id", "this directory never belonged to a member"));
         };
         let applied: Applied = disk.get("applied")?.unwrap_or_default();
         let last = disk.last_log_id()?.max(applied.log_id);
@@ -143,7 +143,7 @@ pub(crate) async fn make_sole_voter(path: &Path, spawn: &dyn Spawn) -> Result<Me
             log_id: LogId::new(CommittedLeaderId::new(term, id), last.index + 1),
             payload: EntryPayload::Membership(openraft::Membership::new(vec![BTreeSet::from([id])], nodes)),
         };
-        let value = serde_json::to_vec(&entry).map_err(|error| disk.malformed("an entry of the log", error))?;
+        let value = serde_json::to_vec(&entry).map_err(|error| disk.malformed("a log entry", error))?;
         disk.log
             .insert(entry.log_id.index.to_be_bytes(), value)
             .map_err(|error| disk.error("write", error))?;
@@ -167,10 +167,10 @@ async fn blocking<T: Send + 'static>(
         .blocking("cluster-store", Box::new(move || drop(sender.send(work()))))
         .await;
     receiver.await.unwrap_or_else(|_| {
-        let error = std::io::Error::other("the work was dropped: the process is stopping");
+        let error = std::io::Error::other("cancelled: the process is stopping");
         Err(DiskError::Io {
             verb: "work on",
-            path: "the cluster's database".into(),
+            path: "the ring database".into(),
             error,
         })
     })
@@ -276,8 +276,8 @@ impl Disk {
 
     fn entry(&self, value: &[u8]) -> Result<Entry<TypeConfig>, DiskError> {
         serde_json::from_slice(value).map_err(|error| {
-            let why = format!("{error} (an entry of a newer version is read after an upgrade of this node)");
-            self.malformed("an entry of the log", why)
+            let why = format!("{error} (upgrade this node to read entries of a newer version)");
+            self.malformed("a log entry", why)
         })
     }
 
@@ -357,7 +357,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let written = self.0.write(ErrorSubject::Logs, move |disk| {
             let mut batch = sled::Batch::default();
             for entry in entries {
-                let value = serde_json::to_vec(&entry).map_err(|error| disk.malformed("an entry of the log", error))?;
+                let value = serde_json::to_vec(&entry).map_err(|error| disk.malformed("a log entry", error))?;
                 batch.insert(&entry.log_id.index.to_be_bytes(), value);
             }
             disk.log

@@ -76,7 +76,7 @@ pub(crate) fn answerer(own: Arc<dyn Administer>, allowed: bool) -> Answerer {
             }
             let order: Order = serde_json::from_slice(&question).map_err(|error| error.to_string())?;
             let (tenant, selectors, range) = order.read()?;
-            tracing::info!(%tenant, ?selectors, ?range, "series are deleted for another member");
+            tracing::info!(%tenant, ?selectors, ?range, "deleting series at the request of another member");
             let deleted = own.delete_series(&tenant, selectors, range).await;
             let Deleted { series, unreached } = deleted.map_err(|error| error.to_string())?;
             let done = serde_json::to_vec(&Done { series, unreached });
@@ -105,7 +105,7 @@ impl Everywhere {
     async fn pass_on(&self, address: &str, order: Vec<u8>) -> Result<Done, String> {
         let asked = self.asker.ask(address, Topic::Deletion, order.into());
         let Either::Left((answer, _)) = select(pin!(asked), self.env.clock.sleep(PATIENCE)).await else {
-            return Err(format!("no answer within {PATIENCE:?}"));
+            return Err(format!("no response within {PATIENCE:?}"));
         };
         serde_json::from_slice(&answer.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
     }
@@ -132,7 +132,8 @@ impl Administer for Everywhere {
                         deleted.unreached.extend(done.unreached);
                     }
                     Err(reason) => deleted.unreached.push(format!(
-                        "the copies of the member {address} are still there: {reason}; delete again when it can"
+                        "member {address} did not delete its copies: {reason}; repeat the request when it is \
+                         available"
                     )),
                 }
             }

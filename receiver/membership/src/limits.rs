@@ -153,7 +153,8 @@ fn parse(text: &str) -> anyhow::Result<LimitsFile> {
 fn limits(node: &Node, keys: &[&str]) -> anyhow::Result<Limits> {
     ensure!(
         node.get("shard_size").is_blank(),
-        "shard_size places series, which all nodes must agree on: set it in the ring (POST /api/v1/cluster/ring/limits)"
+        "shard_size affects placement, so all nodes must agree on it: set it in the ring (POST \
+         /api/v1/cluster/ring/limits)"
     );
     node.check_keys(keys)?;
     Ok(node.decode()?)
@@ -189,9 +190,12 @@ impl Collector for SeriesMetrics {
         let gauges = [
             (
                 "narthex_tenant_active_series",
-                "Series in the head of a tenant with a limit of them",
+                "Active series in the head, for tenants with a series limit",
             ),
-            ("narthex_tenant_active_series_max", "This node's share of that limit"),
+            (
+                "narthex_tenant_active_series_max",
+                "This node's share of the tenant's series limit",
+            ),
         ];
         for (index, (name, help)) in gauges.into_iter().enumerate() {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;

@@ -79,7 +79,7 @@ const ALONE: MemberId = MemberId::FIRST;
 const PEERS_PER_ROUND: usize = 4;
 
 /// The warning of a node that has no ring yet.
-pub(crate) const NO_RING: &str = "this process has not heard of its ring yet";
+pub(crate) const NO_RING: &str = "this process has not joined a ring yet; see its log";
 
 /// The warning of a process that follows a ring from outside and has lost contact.
 pub(crate) const STALE_RING: &str = "no member of the ring responds, so the list of members may be out of date";
@@ -137,7 +137,7 @@ impl Push for Gate {
         if self.shut.load(Ordering::Acquire) {
             return Box::pin(async {
                 Err(PushError::Unavailable {
-                    reason: "this node leaves the ring, or has no place in it any more".to_owned(),
+                    reason: "this node is draining or no longer a member of the ring".to_owned(),
                     retry_after: Duration::from_secs(1),
                 })
             });
@@ -186,7 +186,7 @@ impl Membership {
         let replicator = Replicator::new(env.clone(), gate.clone(), connect, SERIES_MAX, registry);
         let file_hash = Gauge::default();
         if settings.ring_file.is_some() {
-            let help = "Which ring file is in use: the number that Thanos gives as thanos_receive_config_hash";
+            let help = "Hash of the ring file in use; equal to Thanos's thanos_receive_config_hash";
             registry.register("narthex_ring_file_hash", help, file_hash.clone());
         }
         let group = match settings.ring_file.is_some() || is_alone(role, settings, env) {
@@ -331,9 +331,10 @@ impl Membership {
     /// Why nobody agrees here on the ring, and what to do; said where there is no group.
     pub fn no_group(&self) -> &'static str {
         match self.from_file {
-            true => "the ring comes from a file: change the file (--ring.file)",
+            true => "the ring is defined by a file: edit that file (--ring.file)",
             false => {
-                "this process is alone, with all roles: start it as `narthex receive`, on the same data, to found a ring"
+                "this process is standalone: restart it as `narthex receive` on the same data directory to \
+                 bootstrap a ring"
             }
         }
     }
@@ -419,7 +420,7 @@ impl Membership {
         tracing::info!(
             epoch = ring.document().epoch,
             nodes = ring.nodes().len(),
-            "series are placed by the ring"
+            "applied a new ring"
         );
         let placement = Arc::new(Placement::Document(ring));
         self.replicator.follow(placement, own.map(|own| own as NodeIndex));
@@ -464,8 +465,8 @@ fn unused_factor(asked: u32, ring: &Document) -> Option<String> {
     let has = ring.replication_factor;
     (ring.epoch > 0 && asked != 1 && asked != has).then(|| {
         format!(
-            "--cluster.replication-factor {asked} is only for founding a ring, and this one keeps {has} copies: to change that run \
-             `narthex tools ring replication-factor {asked}`"
+            "--cluster.replication-factor {asked} applies only when bootstrapping a ring, and this ring has \
+             replication factor {has}: to change it run `narthex tools ring replication-factor {asked}`"
         )
     })
 }
@@ -497,7 +498,7 @@ async fn open_group(
     let dir = settings.data_dir.join(RING_DIR);
     env.fs
         .create_dir(&dir)
-        .with_context(|| format!("create the folder {}", dir.display()))?;
+        .with_context(|| format!("create directory {}", dir.display()))?;
     let group_env = GroupEnv {
         spawn: env.spawn.clone(),
         clock: env.clock.clone(),
@@ -525,9 +526,7 @@ fn advertised(settings: &RingSettings, listening: SocketAddr) -> anyhow::Result<
         return Ok(listening.to_string());
     }
     if settings.ring_file.is_some() || !settings.cluster_join.is_empty() {
-        bail!(
-            "gRPC listens on {listening}, which is no address that others could use: say with --cluster.advertise HOST:PORT where they reach this node"
-        );
+        bail!("gRPC listens on {listening}, which other nodes cannot connect to: set --cluster.advertise HOST:PORT");
     }
     Ok(format!("127.0.0.1:{}", listening.port()))
 }

@@ -165,7 +165,7 @@ impl Ring {
         match self {
             Ring::Own(membership) => (membership.document()?.epoch == 0).then_some(NO_RING),
             Ring::Other(follower) => (follower.document().epoch == 0)
-                .then_some("this process does not know the members of its ring yet, and asks none of them"),
+                .then_some("this process has not discovered the members of its ring yet, so it queried none of them"),
         }
     }
 }

@@ -36,9 +36,9 @@ const DRAIN_BYTES_MAX: usize = 64 << 20;
 const AHEAD_BYTES_MAX: usize = 256 << 10;
 
 /// For people and health checks that look at a write path with GET.
-const HELP: &str = "This is the remote write endpoint of Narthex. Point the remote_write url of a Prometheus, an agent or \
-another sender here; it takes POST requests of remote write 1.0 and 2.0, compressed with snappy, zstd or gzip. The tenant \
-is named by the header THANOS-TENANT or X-Scope-OrgID, or by a path that begins with /t/TENANT/.\n";
+const HELP: &str = "This is Narthex's remote write endpoint. Use it as the remote_write url of Prometheus or another agent. It \
+     accepts POST requests of remote write 1.0 and 2.0, compressed with snappy, zstd or gzip. Name the tenant with \
+     the header THANOS-TENANT or X-Scope-OrgID, or with a path that begins with /t/TENANT/.\n";
 
 /// An extension of requests whose tenant was named by credentials: headers hold it, and nothing in the body can name another one.
 #[derive(Debug, Clone, Copy)]
@@ -142,7 +142,7 @@ async fn read_frames(
     let mut all = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| {
-            let text = format!("the body could not be read to its end: {error}");
+            let text = format!("cannot read the request body: {error}");
             WriteAnswer::unavailable(text, Duration::from_secs(1), &*receiver.env.rng)
         })?;
         let Ok(data) = frame.into_data() else { continue };
@@ -179,7 +179,7 @@ fn declared_len(headers: &HeaderMap) -> Option<usize> {
 /// Reads the rest away and says what the limit is.
 async fn too_large(body: Body, limit: usize) -> WriteAnswer {
     throw_away(body).await;
-    let text = format!("the body has more than the limit of {limit} bytes; let the sender make smaller requests");
+    let text = format!("the request body exceeds the limit of {limit} bytes; send smaller requests");
     WriteAnswer::refused(StatusCode::BAD_REQUEST, text)
 }
 

@@ -21,7 +21,7 @@ pub fn taker(ring: Arc<Receiver>, near: Arc<Receiver>) -> TakeWrite {
 
 async fn take(receiver: &Receiver, write: RemoteWrite) -> Result<(), WriteRefusal> {
     if write.replica < 0 {
-        let text = format!("{} is no number of a copy", write.replica);
+        let text = format!("invalid replica number {}", write.replica);
         return Err(WriteRefusal::Invalid(text));
     }
     let mut requests = Vec::with_capacity(write.parts.len());
@@ -30,7 +30,7 @@ async fn take(receiver: &Receiver, write: RemoteWrite) -> Result<(), WriteRefusa
         headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("identity"));
         if !tenant.is_empty() {
             let value = HeaderValue::from_str(&tenant);
-            let value = value.map_err(|_| WriteRefusal::Invalid(format!("{tenant:?} is no tenant")))?;
+            let value = value.map_err(|_| WriteRefusal::Invalid(format!("invalid tenant {tenant:?}")))?;
             headers.insert(TENANT_HEADERS[0], value);
         }
         requests.push(WriteRequest {

@@ -64,7 +64,7 @@ pub(crate) fn version(headers: &HeaderMap) -> Result<Version, Refusal> {
     };
     let Ok(value) = value.to_str() else {
         return Err(Refusal::unsupported(
-            "the Content-Type header is not readable".to_owned(),
+            "the Content-Type header is not valid text".to_owned(),
         ));
     };
     let mut parts = value.split(';').map(str::trim);
@@ -101,7 +101,7 @@ pub(crate) fn encoding(headers: &HeaderMap) -> Result<Encoding, Refusal> {
     let mut values = headers.get_all(header::CONTENT_ENCODING).iter();
     let named = match values.next() {
         None => None,
-        Some(value) => Some(value.to_str().unwrap_or("not readable")),
+        Some(value) => Some(value.to_str().unwrap_or("not valid text")),
     };
     let supported = Encoding::from_header(named).filter(|_| values.next().is_none());
     supported.ok_or_else(|| {
@@ -123,8 +123,12 @@ pub(crate) fn tenant(headers: &HeaderMap, in_path: Option<&str>) -> Result<Tenan
             return Err(Refusal::bad(format!("the header {name} names two tenants")));
         }
     }
-    let by_header = tenant_of(|name| headers.get(name).map(|value| value.to_str().unwrap_or("not readable")))
-        .map_err(|error| Refusal::bad(error.to_string()))?;
+    let by_header = tenant_of(|name| {
+        headers
+            .get(name)
+            .map(|value| value.to_str().unwrap_or("not valid text"))
+    })
+    .map_err(|error| Refusal::bad(error.to_string()))?;
     let Some(in_path) = in_path else { return Ok(by_header) };
     let by_path = Tenant::new(in_path).map_err(|error| Refusal::bad(format!("tenant in the path: {error}")))?;
     let named_by_header = TENANT_HEADERS.iter().any(|name| headers.contains_key(*name));

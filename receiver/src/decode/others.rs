@@ -22,9 +22,8 @@ impl Others {
     /// Notes a series for the tenant that it belongs to.
     pub(super) fn note(&mut self, tenant: Tenant, other: Other) -> Result<(), Broken> {
         if self.0.len() == OTHER_TENANTS_MAX && !self.0.contains_key(&tenant) {
-            let text = format!(
-                "the series of one request belong to more than {OTHER_TENANTS_MAX} tenants; send fewer at once"
-            );
+            let text =
+                format!("the request has series of more than {OTHER_TENANTS_MAX} tenants; send smaller requests");
             return Err(Broken(text));
         }
         self.0.entry(tenant).or_default().push(other);

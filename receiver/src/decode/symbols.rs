@@ -67,7 +67,7 @@ impl SymbolTable {
                 }
                 self.together_until = Some(start);
             } else if self.symbols.len() == max {
-                return Err(Broken(format!("the request has more than the limit of {max} symbols")));
+                return Err(Broken(format!("the request exceeds the limit of {max} symbols")));
             }
             self.push(start, text.len());
             Ok(())

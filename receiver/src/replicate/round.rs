@@ -346,8 +346,7 @@ impl<'a> Round<'a> {
         }
         let nodes = self.view.placement.nodes();
         let [one, two] = [other, node].map(|node| nodes[node as usize].address.as_str());
-        let reason =
-            format!("{one} and {two} are the same process: each member of the ring needs an address of its own");
+        let reason = format!("{one} and {two} are the same process: each ring member needs its own address");
         if !self.shared.told_twice.swap(true, Ordering::Relaxed) {
             tracing::error!("{reason}");
         }
@@ -462,12 +461,12 @@ impl<'a> Round<'a> {
             None => String::new(),
         };
         let what = match nodes < usize::from(rule.accept_at()) {
-            true => format!("the ring has {nodes} so far; others join it with --cluster.join"),
-            false => format!("{away} of {nodes} nodes are away"),
+            true => format!("the ring has only {nodes} so far; add nodes with --cluster.join"),
+            false => format!("{away} of {nodes} nodes are unreachable"),
         };
         PushError::Unavailable {
             reason: format!(
-                "{} of {} copies must be on disk and could not be written: {what}{why}",
+                "write quorum not reached (need {} of {}): {what}{why}",
                 rule.accept_at(),
                 rule.copies()
             ),
@@ -501,7 +500,7 @@ async fn give_way() {
 }
 
 fn fault() -> PushError {
-    not_now("a fault of the taker, told in the log".to_owned())
+    not_now("internal ingester error; see the log".to_owned())
 }
 
 /// Owners of a series among the nodes that can be asked: without those that are late, if there are enough others.

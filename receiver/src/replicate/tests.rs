@@ -354,7 +354,7 @@ async fn without_a_quorum_nothing_is_acknowledged() {
         .iter()
         .for_each(|far| far.up.store(false, Ordering::Relaxed));
     let error = cluster.push(&known(&numbers, NOW + 1)).await.unwrap_err();
-    assert!(error.to_string().contains("2 of 3 nodes are away"), "{error}");
+    assert!(error.to_string().contains("2 of 3 nodes are unreachable"), "{error}");
     cluster.far[1].up.store(true, Ordering::Relaxed);
     cluster.push(&known(&numbers, NOW + 1)).await.unwrap();
 }
@@ -405,7 +405,7 @@ async fn the_own_disk_may_hang_and_is_then_not_waited_for() {
         cluster.near.hangs.store(true, Ordering::Relaxed);
         cluster.world.hurry_ms.store(hurry_ms, Ordering::Relaxed);
         let error = cluster.push(&known(&numbers, NOW + 1)).await.unwrap_err();
-        assert!(error.to_string().contains("see whether it hangs"), "{error}");
+        assert!(error.to_string().contains("whether a disk is hanging"), "{error}");
     }
     // A quorum without it is one.
     let cluster = cluster(3, 3);
@@ -425,7 +425,7 @@ async fn a_fault_in_a_taker_costs_its_vote_and_nothing_else() {
     cluster.settled(30 + 20);
     cluster.near.panics.store(true, Ordering::Relaxed);
     let error = cluster.push(&known(&numbers, NOW + 2)).await.unwrap_err();
-    assert!(error.to_string().contains("a fault of the taker"), "{error}");
+    assert!(error.to_string().contains("internal ingester error"), "{error}");
     cluster.settled(30 + 20 + 10);
 }
 
@@ -482,7 +482,7 @@ async fn two_addresses_of_one_process_are_one_vote() {
     cluster.far[0].process.store(far, Ordering::Relaxed);
     cluster.near.taker.fail(Some(not_now("disk full".to_owned())));
     let error = cluster.push(&new_ones(5, NOW + 1)).await.unwrap_err().to_string();
-    assert!(error.contains("copies must be on disk"), "{error}");
+    assert!(error.contains("write quorum not reached"), "{error}");
 }
 
 /// Cut off from both others, a node acknowledges nothing: not while they hang, not by asking in their place, not when the detector still

@@ -151,7 +151,7 @@ impl Collector for PeerMetrics {
             ("sessions", "Push sessions opened to a peer", |client| {
                 client.counts().sessions.load(Ordering::Relaxed)
             }),
-            ("failures", "Pushes to a peer that got no verdicts", |client| {
+            ("failures", "Pushes to a peer that failed", |client| {
                 client.counts().failures.load(Ordering::Relaxed)
             }),
         ];
@@ -166,7 +166,7 @@ impl Collector for PeerMetrics {
         }
         let mut family = encoder.encode_descriptor(
             "narthex_receiver_peer_up",
-            "Whether a peer can be pushed to",
+            "Whether a peer accepts pushes",
             None,
             prometheus_client::metrics::MetricType::Gauge,
         )?;

@@ -22,7 +22,7 @@ impl Circle {
     /// A circle of tokens that are already in order. There must be fewer than 2^32.
     pub(super) fn new(sorted: impl ExactSizeIterator<Item = (u64, NodeIndex)>) -> Self {
         let (tokens, nodes): (Vec<u64>, Vec<NodeIndex>) = sorted.unzip();
-        assert!(tokens.is_sorted(), "tokens of a circle are out of order");
+        assert!(tokens.is_sorted(), "hash ring tokens are out of order");
         let bits = tokens.len().max(2).next_power_of_two().trailing_zeros();
         let shift = u64::BITS - bits;
         let mut starts = Vec::with_capacity(1 << bits);

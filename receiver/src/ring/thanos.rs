@@ -61,7 +61,10 @@ pub enum Fault {
         want: usize,
     },
     /// Zones too uneven for the copies.
-    #[error("zones this uneven can hold {most} copies, not {want}: even them out or lower the replication factor")]
+    #[error(
+        "the zones are too uneven: they can hold {most} copies, not {want}; balance them or lower the replication \
+         factor"
+    )]
     UnevenZones {
         /// Copies that can be placed.
         most: usize,
@@ -69,25 +72,25 @@ pub enum Fault {
         want: usize,
     },
     /// Too many nodes altogether.
-    #[error("more than {0} nodes in all rings together")]
+    #[error("more than {0} nodes in all hashrings")]
     TooManyNodes(usize),
     /// An address twice in one ring.
-    #[error("endpoint {0:?} stands twice, so that one node could get two copies of a series")]
+    #[error("endpoint {0:?} is listed twice, so one node could get two copies of a series")]
     Duplicate(String),
     /// An algorithm that nobody knows.
     #[error("unknown algorithm {0:?}: hashmod or ketama")]
     Algorithm(String),
     /// Zones with hashmod.
-    #[error("hashmod cannot heed zones (az): use ketama")]
+    #[error("hashmod does not support zones (az): use ketama")]
     HashmodZones,
     /// Shuffle sharding with hashmod.
-    #[error("hashmod cannot shuffle shards: use ketama")]
+    #[error("hashmod does not support shuffle sharding: use ketama")]
     HashmodShards,
     /// A matcher type that nobody knows.
     #[error("unknown tenant_matcher_type {0:?}: exact or glob")]
     Matcher(String),
     /// An override that fits nobody.
-    #[error("an override of the shard size without tenant_matcher_type fits no tenant: write exact or glob")]
+    #[error("a shard size override without tenant_matcher_type matches no tenant: set it to exact or glob")]
     MatcherUnset,
     /// A malformed glob.
     #[error("malformed tenant pattern {0:?}")]
@@ -104,7 +107,7 @@ pub enum Fault {
         endpoints: usize,
     },
     /// More nodes of a zone for a tenant than there are.
-    #[error("a shard wants {want} endpoints of each zone, and one zone has {smallest}")]
+    #[error("a shard needs {want} endpoints in each zone, but one zone has {smallest}")]
     ShardAboveZone {
         /// Nodes from each zone.
         want: usize,
@@ -120,7 +123,9 @@ pub enum Fault {
         copies: usize,
     },
     /// Shards whose zones may come out too uneven for the copies.
-    #[error("with zone_awareness_disabled a shard's zones may come out too uneven for {copies} copies: enable it")]
+    #[error(
+        "with zone_awareness_disabled a shard's zones may be too uneven for {copies} copies: enable zone awareness"
+    )]
     UnevenShards {
         /// Copies of each series.
         copies: usize,
@@ -271,7 +276,7 @@ impl OneRing {
         let shard = Ketama::new(&drawn, copies);
         debug_assert!(
             shard.is_ok(),
-            "a shard that was checked when the ring was built does not work: {shard:?}"
+            "internal error: cannot build a shard that passed validation: {shard:?}"
         );
         let shard = Arc::new(shard.ok()?);
         shuffle.cache.put(tenant, Arc::clone(&shard));

@@ -57,7 +57,7 @@ impl Shaping {
         let owner = match Tenant::new(id) {
             Ok(owner) => owner,
             Err(error) => {
-                let text = format!("the label {name} of {} names no tenant: {error}", show(&labels));
+                let text = format!("label {name} of {} is not a valid tenant: {error}", show(&labels));
                 return Shaped::Refused(Reason::InvalidLabel, text);
             }
         };
@@ -67,7 +67,7 @@ impl Shaping {
         }
         if bound {
             let text = format!(
-                "the label {name} of {} names the tenant {owner}, but the credentials of the request are those of {tenant}",
+                "label {name} of {} names tenant {owner}, but the request is authenticated for {tenant}",
                 show(&labels)
             );
             return Shaped::Refused(Reason::InvalidLabel, text);

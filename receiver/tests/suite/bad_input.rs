@@ -128,8 +128,8 @@ fn wrong_wire_types_bad_tags_and_endless_varints_are_400() {
     let bodies: [(&[u8], &str); 9] = [
         (b"\x08\x01", "WriteRequest: field 1 has wire type 0"),
         (b"\x0d\x01\x02\x03\x04", "WriteRequest: field 1 has wire type 5"),
-        (b"\x02\x00", "2 is no field tag"),
-        (b"\x0e\x00", "14 is no field tag"),
+        (b"\x02\x00", "invalid field tag 2"),
+        (b"\x0e\x00", "invalid field tag 14"),
         (
             b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff",
             "a varint does not fit 64 bits",
@@ -299,11 +299,7 @@ fn too_many_symbols_are_refused_by_their_limit() {
 fn one_series_cannot_outgrow_a_slice() {
     let stand = Stand::default();
     let samples: Vec<(i64, f64)> = (0..300_000).map(|step| (NOW - step, 1.0)).collect();
-    refused(
-        &stand.v1(&v1_floats(&[(UP, &samples)])),
-        400,
-        "one series of the request has more than",
-    );
+    refused(&stand.v1(&v1_floats(&[(UP, &samples)])), 400, "a series has more than");
     let fewer = &samples[..200_000];
     assert_eq!(stand.v1(&v1_floats(&[(UP, fewer)])).status, 204);
 }
@@ -322,7 +318,7 @@ fn memory_in_progress_is_bounded_and_says_so() {
             "snappy",
             snappy(&v1_floats(&[(labels, &[(NOW, 1.0)])])),
         ));
-        refused(&answer, 503, "of 1000 bytes; send again later");
+        refused(&answer, 503, "of 1000 bytes; retry later");
         assert!(answer.headers.contains_key("retry-after"));
         assert_eq!(written(&answer)[0], (version == V2).then_some(0));
     }

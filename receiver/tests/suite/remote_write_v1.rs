@@ -424,7 +424,7 @@ fn a_message_of_2_0_under_a_1_0_content_type_is_415_and_not_a_silent_loss() {
     let answer = stand.v1(&encoder.finish());
     assert_eq!(answer.status, StatusCode::UNSUPPORTED_MEDIA_TYPE);
     assert!(
-        answer.body.contains("the body is a message of remote write 2.0"),
+        answer.body.contains("the body is a remote write 2.0 message"),
         "{}",
         answer.body
     );

@@ -391,7 +391,7 @@ fn a_message_of_1_0_under_a_2_0_content_type_is_415_and_not_a_silent_loss() {
     let answer = stand.v2(&v1_floats(&[(UP, &[(NOW, 1.0)])]));
     check(&answer, 415, [0; 3]);
     assert!(
-        answer.body.contains("the body is a message of remote write 1.0"),
+        answer.body.contains("the body is a remote write 1.0 message"),
         "{}",
         answer.body
     );
@@ -433,5 +433,5 @@ fn one_long_text_in_many_series_takes_no_thousandfold_memory() {
     let series: Vec<Vec<u8>> = (6..1_106).map(|number| raw_series(&[1, 2, 3, 4, 5, number])).collect();
     let answer = stand.v2(&raw(&symbols, &series));
     check(&answer, 400, [1_048, 0, 0]);
-    assert!(answer.body.contains("send fewer at once"), "{}", answer.body);
+    assert!(answer.body.contains("send smaller requests"), "{}", answer.body);
 }

@@ -92,7 +92,7 @@ fn a_label_that_names_no_tenant_costs_only_its_series() {
     bound.bound = true;
     let answer = stand.write(bound);
     assert_eq!(answer.status, 400);
-    assert!(answer.body.contains("credentials"), "{}", answer.body);
+    assert!(answer.body.contains("authenticated for"), "{}", answer.body);
     assert!(stand.floats_of("two", &[("__name__", "b")]).is_empty());
     assert_eq!(stand.floats_of("one", &[("__name__", "a"), ("pod", "x")]).len(), 1);
 }

@@ -219,10 +219,7 @@ impl BlockMeta {
             return Err(format!("version {} is not supported, only version 1 is", meta.version));
         }
         if meta.min_time > meta.max_time {
-            return Err(format!(
-                "minTime {} lies after maxTime {}",
-                meta.min_time, meta.max_time
-            ));
+            return Err(format!("minTime {} is after maxTime {}", meta.min_time, meta.max_time));
         }
         Ok(meta)
     }

@@ -203,7 +203,7 @@ impl Inner {
     /// Remembers that something is damaged. The log is told once of each block, however much of it is.
     pub(super) fn suspect(&self, error: &dyn std::fmt::Display) {
         if !self.damaged.swap(true, Ordering::Relaxed) {
-            tracing::error!(block = %self.meta.ulid, %error, "a block that is open is damaged");
+            tracing::error!(block = %self.meta.ulid, %error, "an open block is damaged");
         }
     }
 }

@@ -62,16 +62,16 @@ pub struct ChunkFrame {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The segment does not begin as it should.
-    #[error("this is no chunk segment of version 1")]
+    #[error("not a version 1 chunk segment")]
     Header,
     /// The bytes end inside the chunk.
-    #[error("the chunk is cut off, it needs {needed} bytes")]
+    #[error("the chunk is truncated: it needs {needed} bytes")]
     Truncated {
         /// How many bytes from its start on are needed.
         needed: usize,
     },
     /// The chunk's length makes no sense.
-    #[error("the length of the chunk makes no sense")]
+    #[error("invalid chunk length")]
     Length,
     /// The chunk is not what was written.
     #[error("the chunk fails its checksum")]

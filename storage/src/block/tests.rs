@@ -329,7 +329,7 @@ fn the_writer_refuses_what_would_break_readers() {
             .add_series(&a, &[chunk(0)])
             .unwrap_err()
             .to_string()
-            .contains("not above")
+            .contains("out of order")
     );
     drop(writer);
     assert!(

@@ -372,7 +372,7 @@ fn give_names(fs: &dyn Fs, folder: &Path, blocks: &[(&Path, Ulid)]) -> io::Resul
     renamed.and_then(|()| fs.sync_dir(folder)).inspect_err(|_| {
         for (temporary, ulid) in &blocks[..named] {
             if let Err(error) = fs.rename(&folder.join(ulid.to_string()), temporary) {
-                tracing::error!(%ulid, %error, "a block stays although it does not count; the next start may find its samples twice");
+                tracing::error!(%ulid, %error, "cannot remove an uncommitted block; the next start may load its samples twice");
             }
         }
     })

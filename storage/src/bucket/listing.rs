@@ -89,7 +89,7 @@ pub async fn read_meta(store: &dyn ObjectStore, ulid: Ulid) -> Result<BlockMeta,
     if got.meta.size > META_BYTES_MAX {
         return Err(BucketError::invalid(
             &path,
-            format!("{} bytes are too many for a description", got.meta.size),
+            format!("meta.json is too large: {} bytes", got.meta.size),
         ));
     }
     let bytes = got.bytes().await.map_err(BucketError::store(format!("read {path}")))?;

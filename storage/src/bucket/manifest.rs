@@ -88,17 +88,14 @@ impl Manifest {
 
     /// Reads the object; says what is wrong with it.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, String> {
-        let line_end = bytes
-            .iter()
-            .position(|byte| *byte == b'\n')
-            .ok_or("it has no first line")?;
+        let line_end = bytes.iter().position(|byte| *byte == b'\n').ok_or("it has no header")?;
         let (line, json) = (&bytes[..line_end], &bytes[line_end + 1..]);
         let sum = std::str::from_utf8(line)
             .ok()
             .and_then(|line| line.strip_prefix(FIRST_WORDS));
         let sum = sum
             .and_then(|sum| u32::from_str_radix(sum, 16).ok())
-            .ok_or("its first line is not ours")?;
+            .ok_or("it has an unknown header")?;
         if sum != crc32c::crc32c(json) {
             return Err("it fails its checksum".to_owned());
         }
@@ -115,7 +112,7 @@ pub async fn read_manifest(store: &dyn ObjectStore) -> Result<Option<(Manifest, 
         Err(error) => return Err(BucketError::store(format!("read {path}"))(error)),
     };
     if got.meta.size > MANIFEST_BYTES_MAX {
-        let reason = format!("{} bytes are too many for a manifest", got.meta.size);
+        let reason = format!("the manifest is too large: {} bytes", got.meta.size);
         return Err(BucketError::invalid(&path, reason));
     }
     let tag = tag_of(&got.meta);
@@ -148,7 +145,7 @@ pub async fn write_manifest(store: &dyn ObjectStore, manifest: &Manifest) -> Res
     if bytes.len() as u64 > MANIFEST_BYTES_MAX {
         return Err(BucketError::invalid(
             &path,
-            "it would be too large; the bucket is listed instead",
+            "it would be too large; readers list the bucket instead",
         ));
     }
     let put = store.put(&path, PutPayload::from(bytes)).await;

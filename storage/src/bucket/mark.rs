@@ -108,7 +108,7 @@ pub async fn read_mark<M: Mark>(store: &dyn ObjectStore, ulid: Ulid) -> Result<O
     if got.meta.size > MARK_BYTES_MAX {
         return Err(BucketError::invalid(
             &path,
-            format!("{} bytes are too many for a mark", got.meta.size),
+            format!("the marker is too large: {} bytes", got.meta.size),
         ));
     }
     let bytes = got.bytes().await.map_err(BucketError::store(format!("read {path}")))?;

@@ -62,10 +62,10 @@ impl Metrics {
         };
         let registry = registry.sub_registry_with_prefix("narthex_bucket");
         let m = &metrics;
-        registry.register("operations", "What was asked of the bucket", m.operations.clone());
-        let help = "Operations that failed; an object that is not there is an answer and no failure";
+        registry.register("operations", "Bucket operations", m.operations.clone());
+        let help = "Failed bucket operations; a missing object is not a failure";
         registry.register("operation_failures", help, m.failures.clone());
-        let help = "Time until the bucket answered; bodies that are read come after it";
+        let help = "Duration of bucket operations, without reading the body";
         registry.register_with_unit("operation_duration", help, Unit::Seconds, m.durations.clone());
         registry.register_with_unit("read", "Bytes of objects read", Unit::Bytes, m.read_bytes.clone());
         registry.register_with_unit(
@@ -74,7 +74,7 @@ impl Metrics {
             Unit::Bytes,
             m.written_bytes.clone(),
         );
-        let help = "Time of the last object that was written";
+        let help = "Time of the last successful upload";
         registry.register_with_unit("last_upload_timestamp", help, Unit::Seconds, m.last_upload.clone());
         metrics
     }

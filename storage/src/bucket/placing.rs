@@ -64,7 +64,7 @@ impl Placing {
             let round = self.spawn.blocking("bucket", Box::new(move || placing.round()));
             self.spawn.task("bucket", round);
         }
-        let cut_short = |_| Err(io::Error::other("the work was cut short"));
+        let cut_short = |_| Err(io::Error::other("the task was interrupted"));
         answer.await.unwrap_or_else(cut_short)
     }
 

@@ -45,13 +45,13 @@ pub enum UploadError {
     #[error("local block: {0}")]
     Block(#[from] BlockError),
     /// The block must carry external labels, which say whose it is.
-    #[error("block {0} has no external labels; a bucket does not take it without")]
+    #[error("block {0} has no external labels, which uploads require")]
     NoLabels(ulid::Ulid),
     /// The block has deletions, and a bucket knows no tombstones: uploaded as it is, deleted samples would come back.
-    #[error("block {0} has deleted samples, which a bucket cannot express; compact it before")]
+    #[error("block {0} has tombstones, which a bucket cannot store; compact it first")]
     Deletions(ulid::Ulid),
     /// The bucket has a complete block of this id with other files, and keeps it.
-    #[error("the bucket has a block {} already, with other content", .0.ulid)]
+    #[error("the bucket already has a block {} with different content", .0.ulid)]
     Another(Box<BlockMeta>),
     /// The bucket refused or did not answer.
     #[error(transparent)]
@@ -171,7 +171,7 @@ impl Uploaded {
                 let reason = format!("{size} bytes were uploaded, the bucket has {found}");
                 return Err(BucketError::invalid(path, reason).into());
             }
-            None => return Err(BucketError::invalid(path, "it was uploaded and is not in the bucket").into()),
+            None => return Err(BucketError::invalid(path, "it is missing from the bucket after the upload").into()),
         }
         self.objects += 1;
         self.bytes += size;
@@ -196,7 +196,7 @@ impl Content<'_> {
         if range.end > whole.len() {
             return Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                "a file of the block is shorter than it was",
+                "a file of the block shrank during the upload",
             ));
         }
         Ok(whole.slice(range))

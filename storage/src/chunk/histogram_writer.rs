@@ -137,7 +137,7 @@ impl HistogramChunk {
         histogram_reader::decode(encoding, data, TimeRange::ALL, &mut samples)?;
         let (reset, layout) = histogram_reader::read_layout(data)?;
         if samples.histograms.is_empty() {
-            return Err(ChunkError::Malformed("a chunk without samples cannot be gone on with"));
+            return Err(ChunkError::Malformed("cannot resume an empty chunk"));
         }
         let mut chunk = Self::empty(integer, reset, layout);
         for sample in &samples.histograms {

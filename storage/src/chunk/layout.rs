@@ -130,7 +130,7 @@ fn read_spans(bits: &mut BitReader<'_>) -> Result<Vec<Span>, ChunkError> {
         let length = u32::try_from(bits.read_varbit_uint()?);
         let offset = i32::try_from(bits.read_varbit_int()?);
         let (Ok(length), Ok(offset)) = (length, offset) else {
-            return Err(ChunkError::Malformed("a span reaches too far"));
+            return Err(ChunkError::Malformed("a span is out of bounds"));
         };
         if index > 0 && offset < 0 {
             return Err(ChunkError::Malformed("spans overlap"));
@@ -138,7 +138,7 @@ fn read_spans(bits: &mut BitReader<'_>) -> Result<Vec<Span>, ChunkError> {
         // Bucket indices are 32 bits wide everywhere, and both sums stay far below 64.
         position += i64::from(offset) + i64::from(length);
         if i32::try_from(position).is_err() {
-            return Err(ChunkError::Malformed("a span reaches too far"));
+            return Err(ChunkError::Malformed("a span is out of bounds"));
         }
         spans.push(Span { offset, length });
     }

@@ -117,7 +117,7 @@ impl XorAppender {
         );
         assert!(
             self.count < XOR_SAMPLES_MAX,
-            "the chunk holds as many samples as it can count"
+            "the chunk has the maximum number of samples"
         );
         let mut tail = Tail::open(place, self.bits);
         match self.count {

@@ -91,7 +91,7 @@ impl Cache {
         match read(&bytes) {
             Some(content) => Some((bytes, content)),
             None => {
-                tracing::warn!(block = %Ulid::from_bytes(part.block), "a cached part of a block is damaged and is read anew");
+                tracing::warn!(block = %Ulid::from_bytes(part.block), "a cached block range is damaged; fetching it again");
                 self.forget(part);
                 None
             }
@@ -351,7 +351,7 @@ impl DiskTier {
         match written {
             Ok(()) => self.files.push_back(bytes),
             Err(error) => {
-                tracing::warn!(%error, "parts of blocks cannot be kept on disk");
+                tracing::warn!(%error, "cannot write the disk cache");
                 self.places.retain(|_, place| place.file != number);
             }
         }

@@ -99,7 +99,7 @@ impl Patience {
         if self.is_silent.swap(true, Ordering::Relaxed) {
             return;
         }
-        tracing::warn!("the bucket does not answer; queries do without it until it does");
+        tracing::warn!("the bucket does not respond; queries skip it until it does");
         let (clock, bucket, path) = (self.env.clock.clone(), self.bucket.clone(), path.clone());
         let is_silent = Arc::downgrade(&self.is_silent);
         let listen = async move {
@@ -109,7 +109,7 @@ impl Patience {
                 let asked = select(Box::pin(bucket.get_range(&path, 0..1)), limit).await;
                 if let Either::Left((Ok(_) | Err(Error::NotFound { .. }), _)) = asked {
                     is_silent.store(false, Ordering::Relaxed);
-                    tracing::info!("the bucket answers again");
+                    tracing::info!("the bucket responds again");
                     return;
                 }
                 clock.sleep(TICK).await;
@@ -122,6 +122,6 @@ impl Patience {
 fn silent() -> Error {
     Error::Generic {
         store: "bucket",
-        source: "it does not answer".into(),
+        source: "it does not respond".into(),
     }
 }

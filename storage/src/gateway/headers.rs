@@ -148,7 +148,7 @@ impl Shared {
         match Index::open_header(self.header_bytes(path).ok()?, size) {
             Ok(index) => Some(Arc::new(index)),
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "a cached index header is damaged and is fetched anew");
+                tracing::warn!(path = %path.display(), %error, "a cached index header is damaged; fetching it again");
                 None
             }
         }
@@ -196,7 +196,7 @@ impl Shared {
             true => Ok(()),
             false => Err(Failure::passing(
                 "unreadable",
-                format!("{INDEX_FILE}: the bucket gave {written} bytes instead of {length}"),
+                format!("{INDEX_FILE}: received {written} bytes instead of {length}"),
             )),
         }
     }
@@ -210,5 +210,5 @@ fn inside(tail: &Bytes, tail_begin: u64, range: &Range<u64>) -> Bytes {
 
 fn index_size(block: &ManifestBlock) -> Result<u64, Failure> {
     let size = block.files.get(INDEX_FILE).copied();
-    size.ok_or_else(|| Failure::lasting("index", "the bucket has no index of the block"))
+    size.ok_or_else(|| Failure::lasting("index", "the block's index is missing from the bucket"))
 }

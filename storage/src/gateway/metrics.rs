@@ -45,12 +45,12 @@ impl GatewayMetrics {
         registry.register("blocks", "Blocks of the bucket that are served", m.blocks.clone());
         registry.register(
             "blocks_aside",
-            "Blocks set aside because they cannot be read, by what is wrong with them",
+            "Unreadable blocks that are not served, by cause",
             m.blocks_aside.clone(),
         );
         registry.register(
             "blocks_hidden",
-            "Blocks that are in order and not served, by why",
+            "Valid blocks that are not served, by reason",
             m.blocks_hidden.clone(),
         );
         registry.register(
@@ -58,19 +58,11 @@ impl GatewayMetrics {
             "Blocks whose upload is not complete",
             m.blocks_partial.clone(),
         );
-        registry.register("syncs", "Times that the bucket was looked through", m.syncs.clone());
-        registry.register(
-            "sync_failures",
-            "Times that the bucket could not be listed",
-            m.sync_failures.clone(),
-        );
-        let help = "Time of the last successful look through the bucket";
+        registry.register("syncs", "Bucket syncs", m.syncs.clone());
+        registry.register("sync_failures", "Failed bucket syncs", m.sync_failures.clone());
+        let help = "Time of the last successful bucket sync";
         registry.register_with_unit("last_sync_timestamp", help, Unit::Seconds, m.last_sync.clone());
-        registry.register(
-            "fetches",
-            "Ranged reads of entries of series and of chunks",
-            m.fetches.clone(),
-        );
+        registry.register("fetches", "Range reads of series entries and chunks", m.fetches.clone());
         registry.register_with_unit(
             "fetched",
             "Bytes of entries, chunks and gaps read",
@@ -79,26 +71,22 @@ impl GatewayMetrics {
         );
         registry.register_with_unit(
             "needed",
-            "Bytes of the entries and chunks asked for",
+            "Bytes of series entries and chunks requested",
             Unit::Bytes,
             m.needed_bytes.clone(),
         );
         registry.register(
             "index_downloads",
-            "Headers of indexes copied to the local cache",
+            "Index headers copied to the local cache",
             m.index_downloads.clone(),
         );
         registry.register(
             "cache_hits",
-            "Entries and chunks that were at hand",
+            "Cache hits for series entries and chunks",
             m.cache_hits.clone(),
         );
-        registry.register(
-            "hedges",
-            "Reads that were asked for again because the answer took long",
-            m.hedges.clone(),
-        );
-        let help = "Entries and chunks that queries hold on their way to those who asked";
+        registry.register("hedges", "Hedged reads", m.hedges.clone());
+        let help = "Bytes of series entries and chunks buffered by running queries";
         registry.register_with_unit("query_memory", help, Unit::Bytes, m.query_memory.clone());
         let help = "Entries and chunks kept in memory, as of the last sync";
         registry.register_with_unit("cache_memory", help, Unit::Bytes, m.cache_memory.clone());

@@ -203,7 +203,7 @@ impl Reads {
         if bytes.len() as u64 != length {
             return Err(object_store::Error::Generic {
                 store: "bucket",
-                source: format!("{path}: {} bytes came instead of {length}", bytes.len()).into(),
+                source: format!("{path}: received {} bytes instead of {length}", bytes.len()).into(),
             });
         }
         let flow = Duration::from_millis(length / BYTES_PER_MS);
@@ -216,7 +216,7 @@ impl Reads {
 fn missing(path: &Path) -> object_store::Error {
     object_store::Error::Generic {
         store: "bucket",
-        source: format!("{path}: no answer").into(),
+        source: format!("{path}: no response").into(),
     }
 }
 

@@ -64,14 +64,10 @@ impl Index {
         let truncated = || IndexError::truncated(PART, 0);
         let mut cursor = Cursor::new(&bytes);
         if cursor.take(HEADER_MAGIC.len()).ok_or_else(truncated)? != HEADER_MAGIC {
-            return Err(IndexError::malformed(
-                PART,
-                0,
-                "it does not begin like one of this version",
-            ));
+            return Err(IndexError::malformed(PART, 0, "unknown format or version"));
         }
         if cursor.be64().ok_or_else(truncated)? != size {
-            return Err(IndexError::malformed(PART, 0, "it is of an index of another size"));
+            return Err(IndexError::malformed(PART, 0, "it belongs to an index of another size"));
         }
         let toc = cursor.take(TOC_BYTES).ok_or_else(truncated)?;
         let plan = HeaderPlan::read(toc, size)?;

@@ -45,13 +45,13 @@ const SAMPLING: usize = 32;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IndexError {
     /// The file does not begin like an index.
-    #[error("this is no index: it begins with {0:#010x}")]
+    #[error("not an index: it begins with {0:#010x}")]
     Magic(u32),
     /// The index has a version that is not read here.
     #[error("index version {0} is not supported, only version 2 is")]
     Version(u8),
     /// A part ends too early or points outside the file.
-    #[error("{part} at offset {offset} is cut off or points outside the index")]
+    #[error("{part} at offset {offset} is truncated or points outside the index")]
     Truncated {
         /// What was being read.
         part: &'static str,

@@ -61,12 +61,12 @@ pub(super) fn read(bytes: &[u8], offset: u64, series: &mut RawSeries) -> Result<
     read_labels(&mut cursor, series).ok_or(IndexError::malformed(
         PART,
         offset,
-        "its labels are cut off or unsorted",
+        "its labels are truncated or unsorted",
     ))?;
     read_chunks(&mut cursor, series).ok_or(IndexError::malformed(
         PART,
         offset,
-        "its chunks are cut off or unsorted",
+        "its chunks are truncated or unsorted",
     ))
 }
 

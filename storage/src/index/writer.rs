@@ -26,13 +26,13 @@ pub enum IndexWriteError {
     #[error("write index: {0}")]
     Io(#[from] io::Error),
     /// Symbols were not given in strictly ascending order.
-    #[error("symbol {0:?} is not above the one before it")]
+    #[error("symbol {0:?} is out of order")]
     SymbolOrder(String),
     /// A label of a series was not among the symbols.
     #[error("label text {0:?} is not among the symbols")]
     UnknownSymbol(String),
     /// A series does not come after the one before it.
-    #[error("series {0} is not above the one before it")]
+    #[error("series {0} is out of order")]
     SeriesOrder(Labels),
     /// Chunks of a series overlap or are not in order of time.
     #[error("chunks of series {0} overlap or are out of order")]
@@ -175,7 +175,7 @@ impl IndexWriter {
         self.out.align(SERIES_ALIGNMENT)?;
         let position = self.out.position();
         let id = u32::try_from(position / SERIES_ALIGNMENT)
-            .map_err(|_| IndexWriteError::TooLarge("the series of the index pass 64 GiB"))?;
+            .map_err(|_| IndexWriteError::TooLarge("the series section of the index exceeds 64 GiB"))?;
         series::write(&mut self.scratch, pairs, chunks);
         self.out.write_counted(&self.scratch)?;
         self.series_max_size = self
@@ -427,7 +427,7 @@ impl SymbolNumbers {
             put_uvarint(&mut section, symbol.len() as u64);
             section.extend(symbol.as_bytes());
             if section.len() > u32::MAX as usize {
-                return Err(IndexWriteError::TooLarge("the symbols of the index pass 4 GiB"));
+                return Err(IndexWriteError::TooLarge("the symbol table exceeds 4 GiB"));
             }
             gathered.text.push_str(symbol);
             gathered.ends.push(gathered.text.len());

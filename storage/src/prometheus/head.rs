@@ -134,7 +134,7 @@ impl Reader {
             let path = path.display();
             self.report
                 .damage
-                .push(format!("{path}: {places} places cannot be read"));
+                .push(format!("{path}: {places} regions cannot be read"));
         }
         if damage.torn {
             let text = format!("{}: ends inside a record", path.display());

@@ -68,7 +68,7 @@ pub(super) fn follow_bucket(
                     if report.from_manifest { Duration::ZERO } else { interval }
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "the bucket could not be listed; blocks known so far are served");
+                    tracing::warn!(%error, "cannot list the bucket; serving the blocks already known");
                     interval.min(SYNC_RETRY_PAUSE)
                 }
             };

@@ -80,7 +80,7 @@ pub(super) fn whose_folder(error: anyhow::Error, data_dir: &Path) -> anyhow::Err
     let text = format!("{error:#}");
     match crate::env::user().filter(|_| text.contains("Permission denied")) {
         Some(user) => anyhow!(
-            "{text}; this process runs as user {user}: `chown -R {user} {dir}` gives it its data folder, --data.dir names another",
+            "{text}; this process runs as user {user}: run `chown -R {user} {dir}`, or choose another --data.dir",
             dir = data_dir.display()
         ),
         None => error,
@@ -99,6 +99,6 @@ fn try_folder(env: &Env, folder: &Path) -> anyhow::Result<()> {
     match tried {
         // A full disk passes; who is up meanwhile says what is there.
         Err(error) if error.kind() == std::io::ErrorKind::StorageFull => Ok(()),
-        tried => tried.with_context(|| format!("write in {}", folder.display())),
+        tried => tried.with_context(|| format!("write to {}", folder.display())),
     }
 }

@@ -92,7 +92,8 @@ impl Build<'_> {
         };
         if self.role == Role::Query && local.gateway.is_none() && !is_named(settings) {
             tracing::warn!(
-                "nothing to read from is named, so answers will be empty: give --endpoint HOST:PORT, or --cluster.join for a ring"
+                "no data source is configured, so results will be empty: set --endpoint HOST:PORT, or \
+                 --cluster.join for a ring"
             );
         }
         if let Some(ingester) = &local.ingester {

@@ -29,7 +29,7 @@ pub(super) async fn answer(State(env): State<Env>, request: Request, next: Next)
     let failed = |_| {
         (
             StatusCode::INTERNAL_SERVER_ERROR,
-            "the answer failed; the log says why\n",
+            "the query failed; see the server log\n",
         )
             .into_response()
     };

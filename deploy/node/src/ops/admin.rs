@@ -58,20 +58,21 @@ pub fn routes(admin: Arc<Admin>) -> Router {
 
 async fn first_page(State(admin): State<Arc<Admin>>) -> String {
     let version = env!("CARGO_PKG_VERSION");
-    let ask = "Ask: the Prometheus HTTP API is at /api/v1/query and its siblings; in Grafana add a data source of type Prometheus with this \
-               address.";
+    let ask = "Query: the Prometheus HTTP API is under /api/v1/; in Grafana, add a Prometheus data source with this \
+         address.";
     match admin.role {
         Role::All | Role::Receive => format!(
-            "Narthex {version} takes Prometheus remote write and answers PromQL.\n\nSend samples, in prometheus.yml:\n\n{}\n\
-             {ask}\nSee: /metrics, /-/ready, /ring, /api/v1/status/tsdb\n",
+            "Narthex {version} accepts Prometheus remote write and serves PromQL.\n\nTo send samples, add to \
+             prometheus.yml:\n\n{}\n{ask}\nSee: /metrics, /-/ready, /ring, /api/v1/status/tsdb\n",
             banner::remote_write_block(admin.address, &admin.web),
         ),
         Role::Query => format!(
-            "Narthex {version} answers PromQL over other processes. Samples go to a receiver.\n\n{ask}\nSee: /metrics, /-/ready\n"
+            "Narthex {version} serves PromQL over other processes. Send samples to a receiver.\n\n{ask}\nSee: \
+             /metrics, /-/ready\n"
         ),
         Role::Store => format!(
-            "Narthex {version} serves the blocks of a bucket to queriers, over gRPC: give them --endpoint with that address.\n\n\
-             See: /metrics, /-/ready\n"
+            "Narthex {version} serves the blocks of a bucket over gRPC. Pass that address to queriers with \
+             --endpoint.\n\nSee: /metrics, /-/ready\n"
         ),
     }
 }
@@ -80,15 +81,14 @@ async fn first_page(State(admin): State<Arc<Admin>>) -> String {
 async fn nothing_here(State(admin): State<Arc<Admin>>) -> (StatusCode, &'static str) {
     let text = match admin.role {
         Role::All | Role::Receive => {
-            "There is nothing at this path. Remote write goes to /api/v1/write, queries go to /api/v1/query; / helps with the first steps, \
-             /api/v1/openapi.yaml lists everything.\n"
+            "Not found. Remote write goes to /api/v1/write and queries to /api/v1/query; see / for first steps and \
+             /api/v1/openapi.yaml for all routes.\n"
         }
         Role::Query => {
-            "There is nothing at this path. Queries go to /api/v1/query, remote write to a receiver; /api/v1/openapi.yaml lists everything.\n"
+            "Not found. Queries go to /api/v1/query and remote write to a receiver; /api/v1/openapi.yaml lists all \
+             routes.\n"
         }
-        Role::Store => {
-            "There is nothing at this path. Queries and remote write go to other processes; / says how they get here.\n"
-        }
+        Role::Store => "Not found. This process serves neither queries nor remote write; see /.\n",
     };
     (StatusCode::NOT_FOUND, text)
 }
@@ -104,11 +104,11 @@ async fn ready(State(admin): State<Arc<Admin>>) -> Response {
         (Some(ingester), _) => {
             let progress = ingester.progress();
             format!(
-                "Narthex is starting: {} of {} bytes of the write-ahead log are replayed.\n",
+                "Narthex is starting: replayed {} of {} bytes of the write-ahead log.\n",
                 progress.bytes_done, progress.bytes_total
             )
         }
-        (None, _) => "Narthex is starting: it looks through the bucket or asks its endpoints.\n".to_owned(),
+        (None, _) => "Narthex is starting: listing the bucket and contacting endpoints.\n".to_owned(),
     };
     (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], text).into_response()
 }
@@ -132,11 +132,14 @@ async fn metrics(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> Respons
 /// Cuts everything in memory into blocks, ships them, and lists them.
 async fn cut(State(admin): State<Arc<Admin>>, uri: Uri) -> Response {
     if !admin.admin_api {
-        let text = format!("{} is off; start with --web.enable-admin-api to serve it", uri.path());
+        let text = format!(
+            "{} is disabled; start with --web.enable-admin-api to enable it",
+            uri.path()
+        );
         return error(StatusCode::FORBIDDEN, "unavailable", &text);
     }
     let Some(ingester) = &admin.ingester else {
-        let text = "this process takes no samples and has nothing to cut";
+        let text = "this process does not ingest samples, so it has no head to cut";
         return error(StatusCode::NOT_FOUND, "not_found", text);
     };
     let blocks = match ingester.cut_now().await {
@@ -146,7 +149,7 @@ async fn cut(State(admin): State<Arc<Admin>>, uri: Uri) -> Response {
     if let Some(gateway) = &admin.gateway
         && let Err(failure) = gateway.sync().await
     {
-        tracing::warn!(error = %failure, "the bucket could not be listed after a cut; the next look will find the blocks");
+        tracing::warn!(error = %failure, "cannot list the bucket after a cut; the next sync will find the blocks");
     }
     let blocks: Vec<_> = blocks
         .iter()

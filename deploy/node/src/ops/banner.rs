@@ -25,13 +25,13 @@ pub(crate) fn filter(text: &str) -> anyhow::Result<EnvFilter> {
     let is_word = |part: &&str| part.chars().all(|c| c.is_ascii_alphabetic());
     for word in text.split(',').map(str::trim).filter(is_word) {
         if word.parse::<LevelFilter>().is_err() {
-            bail!("{word:?} is no log level (--log.level): error, warn, info, debug, trace, or off");
+            bail!("invalid log level {word:?} (--log.level): use error, warn, info, debug, trace or off");
         }
     }
     // The audit log stays on at the levels warn and error.
     let audit = if text.trim() == "off" { "off" } else { "info" };
     EnvFilter::try_new(format!("{QUIET},audit={audit},{text}"))
-        .with_context(|| format!("{text:?} is no log filter (--log.level)"))
+        .with_context(|| format!("invalid log filter {text:?} (--log.level)"))
 }
 
 /// Sends log lines to standard error, as the settings say.
@@ -87,9 +87,9 @@ pub fn welcome(role: Role, settings: &Settings, address: SocketAddr, web: &Web, 
         .map(|line| format!("      {line}\n"))
         .collect::<String>();
     let reach = if web.access().protections.authenticates() {
-        "as the web configuration file says"
+        "authentication by --web.config.file"
     } else if address.ip().is_loopback() {
-        "loopback only, no authentication; --http.address opens it to others"
+        "loopback only, no authentication; set --http.address to listen on the network"
     } else {
         "open to the network WITHOUT authentication; HOST is this machine's name or address"
     };
@@ -115,7 +115,7 @@ pub fn welcome(role: Role, settings: &Settings, address: SocketAddr, web: &Web, 
         Role::Query => (format!("{query}{store}{data}"), ""),
     };
     format!(
-        "\nnarthex {version}: {role}\n\n{shown}  Reach    {reach}\n  Stop     Ctrl-C{stop}\n",
+        "\nnarthex {version}: {role}\n\n{shown}  Access   {reach}\n  Stop     Ctrl-C{stop}\n",
         version = env!("CARGO_PKG_VERSION"),
     )
 }

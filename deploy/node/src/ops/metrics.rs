@@ -97,7 +97,7 @@ impl Collector for Process {
             ("process_threads", "Threads", usage.threads),
             (
                 "process_start_time_seconds",
-                "Start of the process since the Unix epoch",
+                "Start time of the process in seconds since the Unix epoch",
                 self.started_at_seconds,
             ),
         ] {

@@ -108,7 +108,7 @@ impl StatusProvider for Status {
         Box::pin(async move {
             self.env.spawn.blocking("head-stats", Box::new(count)).await;
             let counted = result.lock().take();
-            counted.ok_or_else(|| SelectError::Unavailable("the head could not be counted".to_owned()))
+            counted.ok_or_else(|| SelectError::Unavailable("cannot compute head statistics".to_owned()))
         })
     }
 }

@@ -36,7 +36,7 @@ pub fn is_open(settings: &TenancySettings) -> bool {
 pub fn guard(router: Router, settings: &TenancySettings, web: &Arc<Web>, env: &Env) -> anyhow::Result<Router> {
     let headers = settings.headers.iter().map(|name| {
         let header = name.parse();
-        header.with_context(|| format!("--tenant.header {name:?} is no name of a header"))
+        header.with_context(|| format!("--tenant.header {name:?} is not a valid header name"))
     });
     let tenancy = Tenancy {
         headers: headers.collect::<anyhow::Result<_>>()?,
@@ -70,7 +70,7 @@ pub(crate) fn follow_shaping(
     if let Some(name) = &tenant_label {
         ensure!(
             model::label::is_legacy_name(name) && name != model::label::METRIC_NAME,
-            "--tenant.series-label {name:?} is no name of a label that can be taken out"
+            "--tenant.series-label {name:?} is not a valid, removable label name"
         );
     }
     let Some(path) = settings.relabel_config_file.clone() else {

@@ -28,7 +28,8 @@ pub fn listening(text: &str) -> Result<SocketAddr, String> {
     if let Ok(address) = text.parse() {
         return Ok(address);
     }
-    let wrong = || format!("{text:?} is no address; examples: 127.0.0.1:10902, 0.0.0.0:10902, localhost:10902, :10902");
+    let wrong =
+        || format!("invalid address {text:?}; examples: 127.0.0.1:10902, 0.0.0.0:10902, localhost:10902, :10902");
     let (host, port) = text.rsplit_once(':').ok_or_else(wrong)?;
     let port: u16 = port.parse().map_err(|_| wrong())?;
     if host.is_empty() {
@@ -47,7 +48,7 @@ pub(super) fn label(text: &str) -> Result<(String, String), String> {
             Ok((name.to_owned(), value.trim_matches('"').to_owned()))
         }
         Some((name, value)) if !name.is_empty() && !value.is_empty() => Err(format!(
-            "{name:?} is no label name: letters, digits and _ make one, and no digit begins it"
+            "invalid label name {name:?}: use letters, digits and _, and do not start with a digit"
         )),
         _ => Err("a label is NAME=VALUE, for example region=eu".to_owned()),
     }
@@ -63,14 +64,15 @@ pub(super) fn time_bound(text: &str) -> Result<TimeBound, String> {
         return Ok(TimeBound::FromNow(sign * span.as_millis() as i64));
     }
     let at: Result<jiff::Timestamp, _> = text.parse();
-    at.map(|at| TimeBound::At(at.as_millisecond()))
-        .map_err(|_| format!("{text:?} is neither a time such as 2026-01-31T00:00:00Z nor a span such as -30d"))
+    at.map(|at| TimeBound::At(at.as_millisecond())).map_err(|_| {
+        format!("{text:?} is neither a time such as 2026-01-31T00:00:00Z nor a relative time such as -30d")
+    })
 }
 
 /// Parses a size of which 0 would refuse everything.
 pub(super) fn positive(text: &str) -> Result<usize, String> {
     match usize::try_from(parse_bytes(text)?) {
-        Ok(0) => Err("0 would refuse everything; leave it out for the default".to_owned()),
+        Ok(0) => Err("must be greater than 0; omit the setting to use the default".to_owned()),
         Ok(number) => Ok(number),
         Err(error) => Err(format!("{error}")),
     }
@@ -79,7 +81,7 @@ pub(super) fn positive(text: &str) -> Result<usize, String> {
 /// Parses a duration of which none would refuse everything.
 pub(super) fn some_time(text: &str) -> Result<Duration, String> {
     match duration(text)? {
-        Duration::ZERO => Err("no time at all would refuse everything; leave it out for the default".to_owned()),
+        Duration::ZERO => Err("must be longer than 0s; omit the setting to use the default".to_owned()),
         duration => Ok(duration),
     }
 }
@@ -95,7 +97,7 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
         ("m", 60_000),
         ("s", 1000),
     ];
-    let wrong = || format!("{text:?} is no duration; examples: 30s, 5m, 1h30m");
+    let wrong = || format!("invalid duration {text:?}; examples: 30s, 5m, 1h30m");
     if let Ok(seconds) = text.parse::<f64>() {
         return Duration::try_from_secs_f64(seconds).map_err(|_| wrong());
     }

@@ -37,12 +37,12 @@ impl Cut {
         let body = answer
             .text()
             .await
-            .with_context(|| format!("read the answer of {url}"))?;
+            .with_context(|| format!("read the response of {url}"))?;
         if !status.is_success() {
             bail!("{url} answered {status}: {}", body.trim());
         }
         let answer: serde_json::Value =
-            serde_json::from_str(&body).with_context(|| format!("{url} answered no JSON"))?;
+            serde_json::from_str(&body).with_context(|| format!("the response of {url} is not JSON"))?;
         let blocks = answer["data"]["blocks"].as_array().cloned().unwrap_or_default();
         for block in &blocks {
             let text = |key: &str| block[key].as_str().unwrap_or_default().to_owned();
@@ -55,8 +55,8 @@ impl Cut {
             ));
         }
         match blocks.len() {
-            1 => say("1 block cut and in the bucket"),
-            count => say(format_args!("{count} blocks cut and in the bucket")),
+            1 => say("1 block cut and uploaded"),
+            count => say(format_args!("{count} blocks cut and uploaded")),
         }
         Ok(ExitCode::SUCCESS)
     }

@@ -57,7 +57,7 @@ impl Healthcheck {
                 }
             }
         };
-        let answer = answer.context("ask the process whether it is ready")?;
+        let answer = answer.context("check readiness")?;
         let status = answer.status();
         say(format_args!(
             "{status}: {}",

@@ -118,7 +118,7 @@ impl Import {
         )?;
         ensure!(
             is_data || !imported.blocks.is_empty(),
-            "{} has neither blocks nor a write-ahead log: it is no data folder of a Prometheus",
+            "{} is not a Prometheus data directory: it has neither blocks nor a write-ahead log",
             self.prometheus_data.display()
         );
         for meta in std::mem::take(&mut imported.blocks) {
@@ -147,12 +147,12 @@ fn keep_stopped(fs: &dyn Fs, data: &Path) -> anyhow::Result<Option<Box<dyn Send 
     match fs.lock(&path) {
         Ok(lock) => Ok(Some(lock)),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => bail!(
-            "a Prometheus runs on {}: stop it first, or import a snapshot that it makes of its data",
+            "Prometheus is running on {}: stop it first, or import one of its snapshots",
             data.display()
         ),
         Err(error) => {
             eprintln!(
-                "it cannot be told whether a Prometheus still runs on {}: {error}",
+                "cannot determine whether Prometheus is running on {}: {error}",
                 data.display()
             );
             Ok(None)
@@ -169,19 +169,23 @@ fn check(
     let found = match uploaded {
         Ok(uploaded) => uploaded.meta,
         Err(UploadError::Another(found)) => *found,
-        Err(error) => return Err(error).with_context(|| format!("upload block {}; start again to go on", meta.ulid)),
+        Err(error) => {
+            return Err(error).with_context(|| format!("upload block {}; run the import again to resume", meta.ulid));
+        }
     };
     let (ulid, stats) = (meta.ulid, &meta.stats);
     let found_labels = found.thanos.map(|thanos| thanos.labels).unwrap_or_default();
     ensure!(
         found_labels == *labels,
-        "block {ulid} is in the bucket already, with other labels: {found_labels:?} instead of {labels:?}. Delete it there first"
+        "block {ulid} is already in the bucket with other labels: {found_labels:?} instead of {labels:?}; delete \
+         it there first"
     );
     // Files of another version may differ and say the same.
     let (there, here) = (found.stats.num_samples, stats.num_samples);
     if there != here {
         return Ok(Some(format!(
-            "block {ulid}: the bucket has it already, with {there} samples instead of {here}, and keeps that one. Delete it there first to replace it"
+            "block {ulid} is already in the bucket with {there} samples instead of {here} and was not replaced; \
+             delete it there first"
         )));
     }
     say(format_args!("{ulid} {} series {here} samples", stats.num_series));
@@ -198,7 +202,7 @@ fn tell(imported: &Imported, bucket: &str) -> ExitCode {
     }
     if imported.head.samples_of_unknown_series > 0 {
         eprintln!(
-            "{} samples of the log name no series",
+            "{} WAL samples refer to unknown series",
             imported.head.samples_of_unknown_series
         );
     }

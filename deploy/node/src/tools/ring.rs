@@ -115,13 +115,14 @@ async fn recover(data_dir: &Path) -> anyhow::Result<ExitCode> {
     // What is not there must not be made: it would be a member of nothing.
     env.fs
         .list(&dir)
-        .with_context(|| format!("{} holds no member of a ring", data_dir.display()))?;
+        .with_context(|| format!("{} contains no ring state", data_dir.display()))?;
     let lock = env.fs.lock(&data_dir.join("lock"));
-    let _lock = lock.with_context(|| format!("lock {}; does its process still run?", data_dir.display()))?;
+    let _lock = lock.with_context(|| format!("lock {}; is its process still running?", data_dir.display()))?;
     let id = Group::recover(&dir, &*env.spawn).await;
     let id = id.with_context(|| format!("recover the ring in {}", dir.display()))?;
     say(format_args!(
-        "member {id} will lead alone; start it, and strike the lost members off with `narthex tools ring remove --force`"
+        "member {id} is now the only voter; start it, then remove the lost members with `narthex tools ring remove \
+         --force`"
     ));
     Ok(ExitCode::SUCCESS)
 }
@@ -133,7 +134,7 @@ async fn answer(request: reqwest::RequestBuilder, url: &str) -> anyhow::Result<V
     let body = answer
         .text()
         .await
-        .with_context(|| format!("read the answer of {url}"))?;
+        .with_context(|| format!("read the response of {url}"))?;
     let json: Option<Value> = serde_json::from_str(&body).ok();
     match json {
         Some(json) if status.is_success() => Ok(json),

@@ -180,7 +180,7 @@ async fn a_ring_speaks_tls_and_lets_nobody_else_in() {
     let secure = config(dir, "grpc.yml", "ours", "ours");
     let first = Node::start(dir, "first", None, &[&secure, "--cluster.replication-factor=2"]);
     let join = format!("--cluster.join={}", first.grpc);
-    eventually("the ring is founded", || async { first.reached().await == 1 }).await;
+    eventually("the ring already exists", || async { first.reached().await == 1 }).await;
     let second = Node::start(dir, "second", None, &[&secure, &join]);
     for node in [&first, &second] {
         eventually("both are there", || async { node.reached().await == 2 }).await;
@@ -198,15 +198,15 @@ async fn a_ring_speaks_tls_and_lets_nobody_else_in() {
     .await;
 
     let plain = Node::start(dir, "plain", None, &[&join]);
-    plain.until_log_says("this port speaks TLS").await;
+    plain.until_log_says("this port uses TLS").await;
     let stranger = config(dir, "stranger.yml", "theirs", "theirs");
     let stranger = Node::start(dir, "stranger", None, &[&stranger, &join]);
-    stranger.until_log_says("its certificate is not to be trusted").await;
+    stranger.until_log_says("its certificate is not trusted").await;
     // It trusts us, we do not trust it.
     let follower = config(dir, "follower.yml", "theirs", "ours");
     let follower = Node::start(dir, "follower", None, &[&follower, &join]);
     first.until_log_says("invalid peer certificate: UnknownIssuer").await;
-    follower.until_log_says("it refuses the certificate of this node").await;
+    follower.until_log_says("it rejects this node's certificate").await;
     assert_eq!(first.reached().await, 2);
     drop(first);
     drop(second);
@@ -215,7 +215,7 @@ async fn a_ring_speaks_tls_and_lets_nobody_else_in() {
     eventually("the other ring is founded", || async { clear.reached().await == 1 }).await;
     let join = format!("--cluster.join={}", clear.grpc);
     let third = Node::start(dir, "third", None, &[&secure, &join]);
-    third.until_log_says("it does not speak TLS").await;
+    third.until_log_says("it does not use TLS").await;
     assert_eq!(clear.reached().await, 1);
 }
 
@@ -285,10 +285,12 @@ async fn new_certificates_need_no_restart() {
     eventually("both are there", || async { first.reached().await == 2 }).await;
     // Both read the file; a file that names nothing usable changes nothing.
     std::fs::write(dir.join("grpc.yml"), "tls_server_config: {cert_file: nowhere.pem}\n").unwrap();
-    first.until_log_says("cannot be used, all stays as it was").await;
+    first
+        .until_log_says("reload failed; keeping the previous settings")
+        .await;
     config(dir, "grpc.yml", "new", "new");
     for node in [&first, &second] {
-        node.until_log_says("a changed file is in use").await;
+        node.until_log_says(": reloaded").await;
     }
     // Connections that were there stay. One that is new can only come about with the new authority on both sides, in both directions.
     let second = Node::start(dir, "second", Some(second), &[&secure, &join]);

@@ -108,7 +108,7 @@ fn a_cut_is_refused_unless_switched_on() {
     let server = start(&data.path().join("on"), &["--web.enable-admin-api"]);
     let output = run(&["tools", "cut", "--server", &format!("http://{}", server.http)]);
     assert!(output.status.success(), "{}", text(&output.stderr));
-    assert_eq!(text(&output.stdout), "0 blocks cut and in the bucket\n");
+    assert_eq!(text(&output.stdout), "0 blocks cut and uploaded\n");
 }
 
 #[test]
@@ -219,10 +219,10 @@ fn who_cannot_start_is_told_what_to_do() {
     let data = tempfile::tempdir().unwrap();
     let data = data.path().to_str().unwrap();
     let cases: [(&[&str], &str); 4] = [
-        (&["--http.address", &taken], "another process has this port"),
+        (&["--http.address", &taken], "another process uses this port"),
         (&["--http.address", "192.0.2.1:1"], "no such address"),
         (&["--http.address", "nowhere"], "localhost:10902"),
-        (&["--log.level", "warning"], "is no log level"),
+        (&["--log.level", "warning"], "invalid log level"),
     ];
     for (flags, advice) in cases {
         let output = run(&[&["--data.dir", data, "--grpc.address", "127.0.0.1:0"][..], flags].concat());
@@ -237,7 +237,7 @@ fn who_cannot_start_is_told_what_to_do() {
     let output = run(&["store", "--data.dir", file, "--objstore.config", &bucket]);
     let told = text(&output.stderr);
     assert!(
-        !output.status.success() && told.contains(&format!("write in {file}/gateway")),
+        !output.status.success() && told.contains(&format!("write to {file}/gateway")),
         "{told}"
     );
 }

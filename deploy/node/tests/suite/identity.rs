@@ -106,7 +106,7 @@ fn a_founder_that_lost_its_disk_is_told_that_its_ring_lives_on() {
     drop(founder);
     std::fs::remove_dir_all(dir.join("founder")).unwrap();
     let founder = launch(dir, "founder", founder_grpc, &[]);
-    until_log_says(dir, "founder", "alone in a ring of its own");
+    until_log_says(dir, "founder", "bootstrapped a ring of its own");
     eventually("it is not ready any more", || !founder.is_ready());
     assert_eq!(
         founder.write(),
@@ -114,7 +114,7 @@ fn a_founder_that_lost_its_disk_is_told_that_its_ring_lives_on() {
         "readers of the ring that lives on would not find it"
     );
     eventually("an answer says what it lacks", || {
-        get(founder.http, "/api/v1/query?query=up").contains("the place of a member")
+        get(founder.http, "/api/v1/query?query=up").contains("the address of another ring's member")
     });
     assert_eq!(other.write(), 204);
 }
@@ -127,7 +127,7 @@ fn with_one_list_for_all_a_founder_that_lost_its_disk_comes_back_into_its_ring()
     let names = ["first", "second", "third"];
     let start = |number: usize| launch(dir, names[number], list[number], &list);
     let first = start(0);
-    until_log_says(dir, "first", "it waits for them");
+    until_log_says(dir, "first", "will bootstrap the ring once");
     let others = [start(1), start(2)];
     eventually("all decide on one ring", || {
         others.iter().all(|node| said(node, "\"voter\":true") == 3) && first.is_ready()
@@ -163,5 +163,5 @@ fn who_runs_beside_a_copy_of_itself_stores_nothing_that_readers_do_not_find() {
     assert!(copied.unwrap().success());
     let _second = start(dir, "second", second_grpc, None);
     let _copy = start(dir, "copy", free_address(), None);
-    until_log_says(dir, "second", "another process has taken the place of this one");
+    until_log_says(dir, "second", "has replaced this one in the ring");
 }

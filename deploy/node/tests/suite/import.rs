@@ -165,7 +165,7 @@ fn the_data_of_a_prometheus_that_runs_is_left_alone() {
     let refused = import(dir.path(), &dir.path().join("data"));
     let told = String::from_utf8_lossy(&refused.stderr);
     assert!(
-        !refused.status.success() && told.contains("a Prometheus runs on"),
+        !refused.status.success() && told.contains("Prometheus is running on"),
         "{told}"
     );
     drop(running);

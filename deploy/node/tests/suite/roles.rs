@@ -170,10 +170,7 @@ fn a_member_that_has_not_found_its_ring_says_that_answers_lack_something() {
     let nobody = free_address().to_string();
     let lost = start_until("503", &["receive"], dir.path(), &["--cluster.join", &nobody]);
     let answer = ask(&lost, "/api/v1/query?query=up");
-    assert!(
-        answer["warnings"].to_string().contains("not heard of its ring"),
-        "{answer}"
-    );
+    assert!(answer["warnings"].to_string().contains("not joined a ring"), "{answer}");
     let strict = ask(&lost, "/api/v1/query?query=up&partial_response=false");
     assert_eq!(strict["status"], "error", "{strict}");
 }
@@ -272,7 +269,7 @@ fn a_deletion_reaches_the_copies_of_all_members() {
     drop(second);
     let answer = request(first.http, "POST", order, &[], b"").unwrap();
     assert!(
-        answer.contains(&format!("the copies of the member {lost} are still there")),
+        answer.contains(&format!("member {lost} did not delete its copies")),
         "{answer}"
     );
 }

@@ -76,12 +76,12 @@ pub(crate) fn decode(payload: &[u8], bases: &mut impl Bases, out: &mut FloatRuns
         .ok_or(Damage("a float record has no trailer"))?;
     let (check, body) = body
         .split_first_chunk::<4>()
-        .ok_or(Damage("a float record has no check"))?;
+        .ok_or(Damage("a float record has no checksum"))?;
     let runs_len = u32::from_le_bytes(*runs_len) as usize;
     let values_len = body
         .len()
         .checked_sub(runs_len)
-        .ok_or(Damage("the runs of a float record reach too far"))?;
+        .ok_or(Damage("the runs of a float record are out of bounds"))?;
     let (values, runs) = body.split_at(values_len);
     let mut decoder = Decoder {
         values,
@@ -241,7 +241,9 @@ const fn forms() -> [Form; 256] {
 /// Reads one value that follows `base`.
 #[inline(always)]
 fn read_value(values: &mut &[u8], base: u64) -> Result<u64, Damage> {
-    let (&code, rest) = values.split_first().ok_or(Damage("ends inside a value"))?;
+    let (&code, rest) = values
+        .split_first()
+        .ok_or(Damage("unexpected end of data in a value"))?;
     let form = FORMS[usize::from(code)];
     let len = usize::from(form.len);
     // Eight bytes are read whatever the length, and cut to it: cheaper than reading as many as there are.
@@ -249,7 +251,7 @@ fn read_value(values: &mut &[u8], base: u64) -> Result<u64, Damage> {
         Some([_, word @ ..]) => u64::from_le_bytes(*word),
         None => short_word(rest, len)?,
     };
-    *values = rest.get(len..).ok_or(Damage("ends inside a value"))?;
+    *values = rest.get(len..).ok_or(Damage("unexpected end of data in a value"))?;
     let word = word & MASKS[len & 15];
     match form.behind {
         STEP if len == 0 => add_step(base, i64::from(code) - CODE_SMALL_ZERO),
@@ -277,7 +279,7 @@ const MASKS: [u64; 16] = {
 #[cold]
 fn short_word(rest: &[u8], len: usize) -> Result<u64, Damage> {
     let mut word = [0; 8];
-    word[..len].copy_from_slice(rest.get(..len).ok_or(Damage("ends inside a value"))?);
+    word[..len].copy_from_slice(rest.get(..len).ok_or(Damage("unexpected end of data in a value"))?);
     Ok(u64::from_le_bytes(word))
 }
 

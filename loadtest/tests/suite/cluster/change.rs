@@ -107,7 +107,7 @@ fn who_had_one_copy_is_missed_after_there_are_three() -> anyhow::Result<()> {
     raised.wait("there are three copies", |ring| ring["replication_factor"] == 3)?;
     assert_eq!(warnings(&raised)?, Vec::<String>::new());
     let shown = raised.nodes[0].tools_ring(&["show"])?;
-    anyhow::ensure!(shown.contains("have fewer copies"), "{shown}");
+    anyhow::ensure!(shown.contains("is under-replicated"), "{shown}");
     raised.kill(2)?;
     let told = warnings(&raised)?;
     let address = &raised.nodes[2].grpc;

@@ -290,7 +290,7 @@ fn a_node_dropped_from_the_ring_file_hands_over_and_stores_nothing() -> Result<(
     eventually(|| {
         let response = router.probe().push_one("refused", now_ms(), 1.0)?;
         assert_eq!(response.status, 503);
-        ensure!(response.text().contains("no place in it"), "{}", response.text());
+        ensure!(response.text().contains("no longer a member"), "{}", response.text());
         Ok(())
     })
 }

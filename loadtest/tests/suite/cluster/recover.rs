@@ -50,9 +50,9 @@ fn the_last_of_three_goes_on_alone() -> anyhow::Result<()> {
     assert_eq!(push(&cluster, 0, "before")?, 204);
     let (launch, data) = (cluster.nodes[0].launch.clone(), cluster.nodes[0].launch.data.clone());
     let (done, said) = recover(&data)?;
-    assert!(!done && said.contains("does its process still run?"), "{said}");
+    assert!(!done && said.contains("is its process still running?"), "{said}");
     let (done, said) = recover(&cluster.dir.path().join("nowhere"))?;
-    assert!(!done && said.contains("holds no member of a ring"), "{said}");
+    assert!(!done && said.contains("contains no ring state"), "{said}");
 
     let lost = [1, 2].map(|number| cluster.nodes[number].grpc.clone());
     cluster.kill(1)?;
@@ -60,7 +60,7 @@ fn the_last_of_three_goes_on_alone() -> anyhow::Result<()> {
     assert_eq!(push(&cluster, 0, "alone")?, 503, "one disk of three is no quorum");
     cluster.kill(0)?;
     let (done, said) = recover(&data)?;
-    assert!(done && said.contains("will lead alone"), "{said}");
+    assert!(done && said.contains("is now the only voter"), "{said}");
     cluster.restart(0)?;
     assert_eq!(push(&cluster, 0, "alone")?, 503, "the ring is still one of three");
     for member in &lost {

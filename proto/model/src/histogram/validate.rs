@@ -19,7 +19,7 @@ const LARGE_COUNT_TOLERANCE: f64 = 1e-9;
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum HistogramFault {
     /// The schema is neither exponential nor that of custom buckets.
-    #[error("schema {0} is none of -4 to 8 and -53")]
+    #[error("schema {0} is neither between -4 and 8 nor -53")]
     Schema(i32),
     /// A span after the first lies before the one before it.
     #[error("{side} span {index} has the negative offset {offset}")]
@@ -45,7 +45,7 @@ pub enum HistogramFault {
         buckets: usize,
     },
     /// A count is negative or no number.
-    #[error("{what} has the count {count}, which is negative or no number")]
+    #[error("{what} has the count {count}, which is negative or NaN")]
     NegativeCount {
         /// Which count.
         what: &'static str,
@@ -61,7 +61,7 @@ pub enum HistogramFault {
         count: f64,
     },
     /// Custom bounds with an exponential schema.
-    #[error("custom bounds come with the exponential schema {0}")]
+    #[error("custom bounds are not allowed with exponential schema {0}")]
     UnexpectedBounds(i32),
     /// A bound is infinite or no number.
     #[error("custom bound {0} is not finite")]
@@ -83,7 +83,7 @@ pub enum HistogramFault {
         bounds: usize,
     },
     /// Custom buckets with a zero bucket or negative buckets.
-    #[error("custom buckets come with a zero bucket or negative buckets")]
+    #[error("custom buckets are not allowed with a zero bucket or negative buckets")]
     NotOnlyPositive,
 }
 
@@ -322,12 +322,12 @@ mod tests {
     #[test]
     fn schemas_outside_the_defined_ones_fail() {
         for schema in [-54, -52, -9, -5, 9, 53, i32::MIN, i32::MAX] {
-            check(good(), |h| h.schema = schema, "is none of -4 to 8 and -53");
+            check(good(), |h| h.schema = schema, "is neither between -4 and 8 nor -53");
         }
         check(
             good(),
             |h| h.custom_values = vec![1.0],
-            "custom bounds come with the exponential schema 3",
+            "custom bounds are not allowed with exponential schema 3",
         );
     }
 

@@ -42,12 +42,12 @@ pub(super) async fn keep_open(weak: Weak<Shared>, clock: Arc<dyn Clock>) {
         let (first, last) = (shared.settings.pause_first, shared.settings.pause_last);
         let reason = match open(&shared).await {
             Ok((session, messages)) => {
-                tracing::info!(peer = shared.address, "push session open");
+                tracing::info!(peer = shared.address, "push session opened");
                 shared.counts.sessions.fetch_add(1, Ordering::Relaxed);
                 shared.silent.store(false, Ordering::Relaxed);
                 let send = session.send.clone();
                 // What came too late for the end of the session before.
-                shared.fail_all("the session ended before the answer");
+                shared.fail_all("the session ended before the response");
                 shared.state.send_replace(State::Open(session));
                 pause = None;
                 let settings = shared.settings.clone();
@@ -61,7 +61,7 @@ pub(super) async fn keep_open(weak: Weak<Shared>, clock: Arc<dyn Clock>) {
         };
         let Some(shared) = weak.upgrade() else { return };
         if !matches!(*shared.state.borrow(), State::Away(_)) {
-            tracing::warn!(peer = shared.address, reason, "push session lost; dialling again");
+            tracing::warn!(peer = shared.address, reason, "push session lost; reconnecting");
         }
         shared.state.send_replace(State::Away(reason.as_str().into()));
         shared.fail_all(&reason);
@@ -100,11 +100,9 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>), String> {
         let process = match read_server_message(&hello) {
             Ok(ServerMessage::Hello { version, process }) if version >= PROTOCOL_VERSION => process,
             Ok(ServerMessage::Hello { version, .. }) => {
-                return Err(format!(
-                    "speaks version {version} of the protocol, {PROTOCOL_VERSION} is needed"
-                ));
+                return Err(format!("uses protocol version {version}, expected {PROTOCOL_VERSION}"));
             }
-            Ok(_) => return Err("began with something other than hello".to_owned()),
+            Ok(_) => return Err("did not start the session with a hello message".to_owned()),
             Err(error) => return Err(error.to_string()),
         };
         let life = shared.lives.next().ok_or("too many sessions; restart this process")?;
@@ -143,7 +141,7 @@ async fn listen(
             }
         };
         let Some(shared) = weak.upgrade() else {
-            return "not needed any more".to_owned();
+            return "no longer needed".to_owned();
         };
         let now = clock.monotonic();
         match message {
@@ -160,7 +158,7 @@ async fn listen(
             None => {}
         }
         if let Some(time) = shared.unanswered_for().filter(|time| *time > settings.unanswered_max) {
-            return format!("left a push unanswered for {time:?}");
+            return format!("did not respond to a push for {time:?}");
         }
         match asked {
             None if now.saturating_sub(heard) > PING_AFTER => {
@@ -173,11 +171,14 @@ async fn listen(
             }
             Some(asked) if now.saturating_sub(asked) > settings.silence_max => {
                 if !shared.silent.swap(true, Ordering::Relaxed) {
-                    tracing::warn!(peer = shared.address, "does not answer; writes go elsewhere");
+                    tracing::warn!(
+                        peer = shared.address,
+                        "does not respond; sending its writes to other nodes"
+                    );
                 }
-                shared.fail_all("does not answer");
+                shared.fail_all("does not respond");
                 if now.saturating_sub(asked) > settings.session_silence_max {
-                    return format!("silent for {:?}", now.saturating_sub(heard));
+                    return format!("no response for {:?}", now.saturating_sub(heard));
                 }
             }
             _ => {}
@@ -196,7 +197,7 @@ impl Shared {
                 Ok(())
             }
             ServerMessage::Pong { .. } => Ok(()),
-            ServerMessage::Hello { .. } => Err("said hello twice".to_owned()),
+            ServerMessage::Hello { .. } => Err("sent a second hello message".to_owned()),
         }
     }
 }

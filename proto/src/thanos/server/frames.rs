@@ -240,5 +240,5 @@ pub(super) fn whole(strategy: i32, warnings: &[String]) -> Result<(), Status> {
 
 /// A panic is our fault, and ends one call and not the process.
 pub(super) fn panicked() -> Status {
-    Status::internal("the answer could not be made; the log of the process says why")
+    Status::internal("cannot build the response; see the server log")
 }

@@ -39,24 +39,19 @@ pub(super) const QUERY: Parameter = required(parameter(
 pub(super) const AT: Parameter = parameter(
     "time",
     Kind::Time,
-    "When to evaluate; now by default.",
+    "Evaluation time; now by default.",
     "2024-03-01T00:00:00Z",
 );
-pub(super) const START: Parameter = parameter(
-    "start",
-    Kind::Time,
-    "Start of the time looked at, included.",
-    "1709247600",
-);
-pub(super) const END: Parameter = parameter("end", Kind::Time, "End of the time looked at, included.", "1709251200");
+pub(super) const START: Parameter = parameter("start", Kind::Time, "Start of the time range, inclusive.", "1709247600");
+pub(super) const END: Parameter = parameter("end", Kind::Time, "End of the time range, inclusive.", "1709251200");
 pub(super) const STEP: Parameter = required(parameter("step", Kind::Duration, "Time between evaluations.", "15s"));
 pub(super) const TIMEOUT: Parameter = parameter(
     "timeout",
     Kind::Duration,
-    "Longest time for the answer. It can only shorten the server's own.",
+    "Timeout. It cannot exceed the server's.",
     "30s",
 );
-pub(super) const LIMIT: Parameter = parameter("limit", Kind::Integer, "Most elements to return; 0 for all.", "100");
+pub(super) const LIMIT: Parameter = parameter("limit", Kind::Integer, "Maximum number of results; 0 for all.", "100");
 pub(super) const LOOKBACK: Parameter = parameter(
     "lookback_delta",
     Kind::Duration,
@@ -66,31 +61,31 @@ pub(super) const LOOKBACK: Parameter = parameter(
 pub(super) const STATS: Parameter = parameter(
     "stats",
     Kind::Text,
-    "`true` adds statistics to the answer; `all` adds those of each step where the server counts them.",
+    "`true` adds statistics to the response; `all` adds per-step statistics if the server collects them.",
     "all",
 );
 pub(super) const MATCH: Parameter = repeated(parameter(
     "match[]",
     Kind::Text,
-    "A selector; series that match any of them count.",
+    "A series selector; the result is the union of all selectors.",
     "{__name__=~\"up|http_.*\"}",
 ));
 pub(super) const PARTIAL: Parameter = parameter(
     "partial_response",
     Kind::Flag,
-    "Whether an answer may lack, with a warning, what a failing source holds.",
+    "Whether a failing source gives a warning instead of an error.",
     "true",
 );
 pub(super) const DEDUP: Parameter = parameter(
     "dedup",
     Kind::Flag,
-    "Whether the series of an HA pair become one.",
+    "Whether to deduplicate the series of HA replicas.",
     "true",
 );
 pub(super) const REPLICA_LABELS: Parameter = repeated(parameter(
     "replicaLabels[]",
     Kind::Text,
-    "A label in which the series of an HA pair differ, instead of the server's setting.",
+    "A label that distinguishes HA replicas; overrides the server's setting.",
     "replica",
 ));
 pub(super) const RESOLUTION: Parameter = parameter(

@@ -9,55 +9,55 @@ use super::{
 const SEARCH: Parameter = repeated(parameter(
     "search[]",
     Kind::Text,
-    "What to look for; names that contain any of them are found. Without it, all are.",
+    "Search terms; a name matches if it contains any of them. Without it, all names match.",
     "job",
 ));
 const FUZZ_THRESHOLD: Parameter = parameter(
     "fuzz_threshold",
     Kind::Integer,
-    "From 0 to 100: names that are at least so similar are found as well. Without it, only those that contain what is searched.",
+    "Similarity from 0 to 100 at which a name also matches. Without it, only substrings match.",
     "80",
 );
 const FUZZ_ALG: Parameter = parameter(
     "fuzz_alg",
     Kind::OneOf(&["subsequence", "jarowinkler"]),
-    "What similar means: the same letters in the same order with others between them, or few changes.",
+    "Similarity measure: subsequence or edit distance.",
     "jarowinkler",
 );
 const CASE_SENSITIVE: Parameter = parameter(
     "case_sensitive",
     Kind::Flag,
-    "Whether large and small letters differ; they do by default.",
+    "Whether matching is case-sensitive, which is the default.",
     "false",
 );
 const SORT_BY: Parameter = parameter(
     "sort_by",
     Kind::OneOf(&["alpha", "score"]),
-    "Order of the results, which also says which ones a limit leaves out; alpha by default.",
+    "Sort key, applied before the limit; alpha by default.",
     "score",
 );
 const SORT_DIR: Parameter = parameter(
     "sort_dir",
     Kind::OneOf(&["asc", "dsc"]),
-    "Direction of the order; by default from a to z, and the best first.",
+    "Sort direction; by default ascending for names and descending for scores.",
     "dsc",
 );
 const INCLUDE_SCORE: Parameter = parameter(
     "include_score",
     Kind::Flag,
-    "Whether results tell how well they fit, from 0 to 1.",
+    "Whether to include each result's score, from 0 to 1.",
     "true",
 );
 const LIMIT: Parameter = parameter(
     "limit",
     Kind::Integer,
-    "Most results to return, 100 by default; 0 for all.",
+    "Maximum number of results, 100 by default; 0 for all.",
     "20",
 );
 const BATCH_SIZE: Parameter = parameter(
     "batch_size",
     Kind::Integer,
-    "Results in a line, 100 by default and 10000 at most.",
+    "Results per line, 100 by default and at most 10000.",
     "10",
 );
 
@@ -65,8 +65,8 @@ pub(super) const METRIC_NAMES: Call = Call {
     path: "/api/v1/search/metric_names",
     verbs: &[Get, Post],
     tag: "search",
-    about: "Searches names of metrics. Experimental, as in Prometheus; served with --enable-feature=search-api. \
-            Each line of the answer is JSON: lists of results, then the status and whether there are more.",
+    about: "Searches metric names. Experimental, as in Prometheus; needs --enable-feature=search-api. Each line of \
+         the response is JSON: batches of results, then the status and whether there are more.",
     body: Sent::Form,
     parameters: &[
         SEARCH,
@@ -79,7 +79,7 @@ pub(super) const METRIC_NAMES: Call = Call {
         parameter(
             "include_metadata",
             Kind::Flag,
-            "Whether results tell type, help and unit, where they are known.",
+            "Whether to include type, help text and unit, if known.",
             "true",
         ),
         LIMIT,
@@ -96,7 +96,7 @@ pub(super) const METRIC_NAMES: Call = Call {
 
 pub(super) const LABEL_NAMES: Call = Call {
     path: "/api/v1/search/label_names",
-    about: "Searches names of labels, as /api/v1/search/metric_names does those of metrics.",
+    about: "Searches label names, like /api/v1/search/metric_names.",
     parameters: &[
         SEARCH,
         FUZZ_THRESHOLD,
@@ -119,7 +119,7 @@ pub(super) const LABEL_NAMES: Call = Call {
 
 pub(super) const LABEL_VALUES: Call = Call {
     path: "/api/v1/search/label_values",
-    about: "Searches the values of a label, as /api/v1/search/metric_names does names of metrics.",
+    about: "Searches the values of a label, like /api/v1/search/metric_names.",
     parameters: &[
         required(parameter("label", Kind::Text, "Name of the label.", "instance")),
         SEARCH,

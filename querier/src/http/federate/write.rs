@@ -57,7 +57,7 @@ pub(super) fn text(newest: &[Newest], format: Format) -> Vec<u8> {
         family = name;
     }
     if left_out > 0 {
-        let text = format!("# {left_out} native histograms are left out: this format has none, protobuf has\n");
+        let text = format!("# {left_out} native histograms omitted: only the protobuf format supports them\n");
         out.extend_from_slice(text.as_bytes());
     }
     out

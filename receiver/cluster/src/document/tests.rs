@@ -179,7 +179,7 @@ fn what_does_not_fit_is_refused_with_the_reason() {
                 member: newcomer(9),
                 replication_factor: 1,
             },
-            "founded already",
+            "already exists",
         ),
         (&three, Command::Activate { id: id(9) }, "no member 9"),
         (
@@ -194,7 +194,7 @@ fn what_does_not_fit_is_refused_with_the_reason() {
                 force: false,
                 lost_ms: None,
             },
-            "let another join first",
+            "add a member first",
         ),
         (
             &three,
@@ -220,7 +220,7 @@ fn what_does_not_fit_is_refused_with_the_reason() {
             },
             "between 1 and 9",
         ),
-        (&three, Command::SetWeight { id: id(1), weight: 0 }, "drain a member"),
+        (&three, Command::SetWeight { id: id(1), weight: 0 }, "drain it"),
         (
             &three,
             Command::SetWeight {
@@ -370,14 +370,14 @@ fn json_that_contradicts_itself_is_no_document() {
     let good = document(&[member(1, "a:1"), member(2, "b:1")], 2);
     assert!(Document::from_json(good.as_bytes()).is_ok());
     for (text, reason) in [
-        (document(&[member(2, "a:1"), member(1, "b:1")], 2), "stands behind"),
-        (document(&[member(1, "a:1"), member(1, "b:1")], 2), "stands behind"),
+        (document(&[member(2, "a:1"), member(1, "b:1")], 2), "is listed after"),
+        (document(&[member(1, "a:1"), member(1, "b:1")], 2), "is listed after"),
         (
             document(&[member(1, "a:1"), member(2, "a:1")], 2),
             "two members at address",
         ),
-        (document(&[member(0, "a:1")], 1), "no member id"),
-        (document(&[member(1, "a")], 1), "no address"),
+        (document(&[member(0, "a:1")], 1), "invalid member id"),
+        (document(&[member(1, "a")], 1), "invalid member address"),
         (document(&[member(1, "a:1")], 0), "replication factor 0"),
         (good.replace("ACTIVE", "active"), "unknown variant"),
         ("[]".into(), "not a ring document"),

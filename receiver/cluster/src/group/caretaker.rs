@@ -70,14 +70,14 @@ async fn look(
     let metrics = inner.raft.metrics().borrow().clone();
     tell(&inner, &metrics, leader);
     if let Err(error) = &metrics.running_state {
-        tracing::error!(%error, "the cluster group stopped on this node: the ring stays as it is here until a restart");
+        tracing::error!(%error, "consensus stopped on this node: it receives no ring changes until it is restarted");
         return None;
     }
     let now = inner.network.clock.monotonic();
     if patience.is_over(now, metrics.current_leader.is_some(), inner.settings.election, rng)
         && let Err(error) = inner.raft.trigger().elect().await
     {
-        tracing::debug!(%error, "no election can be asked for");
+        tracing::debug!(%error, "cannot start an election");
     }
     if !inner.is_leader() {
         return Some(None);
@@ -87,11 +87,11 @@ async fn look(
     };
     match within(&*inner.network.clock, inner.settings.propose_limit, take(&inner, &step)).await {
         Some(Ok(())) => {
-            tracing::info!(?step, "changed the cluster group");
+            tracing::info!(?step, "changed the set of voters");
             Some(None)
         }
         Some(Err(error)) => {
-            tracing::debug!(?step, error, "the cluster group cannot be changed yet");
+            tracing::debug!(?step, error, "cannot change the set of voters yet");
             Some(Some(PAUSE))
         }
         None => Some(Some(PAUSE)),
@@ -178,13 +178,13 @@ fn tell(inner: &Inner, metrics: &GroupMetrics, leader: &mut Option<MemberId>) {
     ours.stopped.set(i64::from(metrics.running_state.is_err()));
     if is_alone {
         if leader.take().is_some() {
-            tracing::warn!("most members of the ring are out of reach: it cannot be changed until they come back");
+            tracing::warn!("a majority of the ring is unreachable: the ring cannot be changed until it returns");
         }
         return;
     }
     if metrics.current_leader.is_some() && metrics.current_leader != *leader {
         *leader = metrics.current_leader;
         ours.leader_changes.inc();
-        tracing::info!(leader = ?leader.map(MemberId::get), term = metrics.current_term, "the cluster group has a leader");
+        tracing::info!(leader = ?leader.map(MemberId::get), term = metrics.current_term, "the ring has a leader");
     }
 }

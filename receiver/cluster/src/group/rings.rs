@@ -59,7 +59,7 @@ impl Inner {
         let question = Request::Document { newer_than: 0 };
         match self.network.ask(to, question, ANSWER_LIMIT).await {
             Ok(Answer::Document(document)) => Ok(document.is_some()),
-            Ok(_) => Err(format!("{address} answered another question")),
+            Ok(_) => Err(format!("{address} sent an unexpected response")),
             Err(error) => Err(format!("{address}: {error}")),
         }
     }
@@ -74,9 +74,9 @@ impl Inner {
                 }
                 Some(format!("this is member {id}, not {to}"))
             }
-            None if *self.misplaced.borrow() => Some(
-                "this node has founded a ring in the place of a member of another one; its log says what to do".into(),
-            ),
+            None if *self.misplaced.borrow() => {
+                Some("this node bootstrapped a new ring at the address of another ring's member; see its log".into())
+            }
             None => other_ring,
         };
         reason.map_or(Ok(()), |reason| Err(PeerError::Refused(reason)))
@@ -87,7 +87,7 @@ impl Inner {
         let ours = self.document.borrow().founder;
         let (ours, theirs) = ours.zip(founder).filter(|(ours, theirs)| ours != theirs)?;
         Some(format!(
-            "this node belongs to another ring: member {ours} founded it, and member {theirs} that of the asker"
+            "this node belongs to another ring: member {ours} bootstrapped this one, and member {theirs} the caller's"
         ))
     }
 
@@ -99,10 +99,11 @@ impl Inner {
             return;
         }
         tracing::error!(
-            "another ring has a member at {address}, but this node is alone in a ring of its own. It takes nothing any more, since readers of \
-             that ring would not find it. If this node has lost its disk: stop it, delete {dir}, run `narthex tools ring remove {address}` \
-             on a member of that ring, and start this node with --cluster.join and the addresses of all; it keeps the samples that it has. If \
-             there are to be two rings: remove {address} there, and start this node again",
+            "another ring has a member at {address}, but this node bootstrapped a ring of its own. It now refuses \
+             writes, since readers of the other ring would miss them. If this node lost its disk: stop it, delete \
+             {dir}, run `narthex tools ring remove {address}` on a member of the other ring, and start this node \
+             with --cluster.join and the addresses of all members; it keeps its samples. If you want two rings: \
+             remove {address} from the other ring and restart this node",
             address = member.address,
             dir = self.settings.dir.display()
         );

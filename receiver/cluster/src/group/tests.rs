@@ -461,7 +461,7 @@ async fn messages_for_others_and_nonsense_are_refused() {
     })
     .unwrap();
     let refused = group.answer(&request).await.unwrap_err();
-    assert!(refused.to_string().contains("larger than any document"), "{refused}");
+    assert!(refused.to_string().contains("exceeds the size limit"), "{refused}");
     for nonsense in [&b""[..], b"{}", b"{\"to\":1}", b"\xff\x00", &[b'['; 100_000]] {
         assert!(matches!(group.answer(nonsense).await, Err(PeerError::Refused(_))));
     }

@@ -155,7 +155,7 @@ async fn only_a_member_of_a_ring_can_be_made_the_sole_voter() {
             .await
             .unwrap_err()
             .to_string()
-            .contains("never a member")
+            .contains("never belonged to a member")
     );
     drop(open(dir.path(), Arc::new(TestSpawn), &TestRng::new(1)).await.unwrap());
     assert!(

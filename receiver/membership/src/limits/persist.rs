@@ -23,7 +23,9 @@ pub(super) fn follow(book: &Arc<LimitBook>, data_dir: &Path, env: &Env, stop: Ca
             let mut fewest = book.fewest_nodes.lock();
             fewest.recall(&text, env.clock.monotonic(), env.clock.now());
         }
-        Err(error) => tracing::warn!("what is known of nodes that joined lately is lost: {error:#}"),
+        Err(error) => {
+            tracing::warn!("cannot read the recent node counts; series limits may be lower for a few hours: {error:#}")
+        }
     }
     let (book, world) = (Arc::clone(book), env.clone());
     let look = async move {
@@ -50,7 +52,7 @@ fn read(env: &Env, path: &Path) -> anyhow::Result<String> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
         size => ensure!(
             size.with_context(shown)? <= TEXT_BYTES_MAX,
-            "{} is no file of ours: it is too large",
+            "{} is too large to be a node count file",
             path.display()
         ),
     }
@@ -70,7 +72,7 @@ async fn save(book: &LimitBook, path: &Path, env: &Env, written: &mut Vec<(usize
     let (fs, path) = (Arc::clone(&env.fs), path.to_owned());
     let work = move || {
         if let Err(error) = file::replace(&*fs, &path, text.as_bytes()) {
-            tracing::warn!(%error, path = %path.display(), "cannot note how many nodes there are; tried again with the next change");
+            tracing::warn!(%error, path = %path.display(), "cannot save the node count; retrying at the next change");
         }
     };
     env.spawn.blocking("ring-nodes", Box::new(work)).await;

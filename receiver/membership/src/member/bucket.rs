@@ -78,7 +78,7 @@ impl OwnBucket {
             env: env.clone(),
             shown: match is_named {
                 true => "the bucket of its --objstore.config".to_owned(),
-                false => format!("its own folder {}", settings.data_dir.join("bucket").display()),
+                false => format!("its local directory {}", settings.data_dir.join("bucket").display()),
             },
             turn: Arc::default(),
         }
@@ -89,7 +89,7 @@ impl OwnBucket {
         let written = match serde_json::from_slice::<Question>(question).ok()? {
             Question::HoldsMark { member, mark } => match holds_mark(&*self.bucket, member, &mark).await {
                 Ok(holds) => serde_json::to_vec(&holds),
-                Err(error) => return Some(Err(format!("look into the bucket: {error}"))),
+                Err(error) => return Some(Err(format!("read the bucket: {error}"))),
             },
             Question::IsShared => serde_json::to_vec(&self.is_shared().await),
         };
@@ -120,7 +120,7 @@ impl OwnBucket {
         let object = object_of(id);
         let mark = format!("{:016x}", self.env.rng.next_u64());
         if let Err(error) = self.bucket.put(&object, mark.clone().into()).await {
-            return Shared::Unknown(format!("cannot write into {}: {error}", self.shown));
+            return Shared::Unknown(format!("cannot write to {}: {error}", self.shown));
         }
         let question = Question::HoldsMark { member: id, mark };
         let mut answers = FuturesUnordered::new();
@@ -136,7 +136,10 @@ impl OwnBucket {
                 }
                 Ok(false) => {}
                 Err(error) => {
-                    shared = Shared::Unknown(format!("no member says that it reads {} as well: {error}", self.shown));
+                    shared = Shared::Unknown(format!(
+                        "no other member confirms that it reads {}: {error}",
+                        self.shown
+                    ));
                 }
             }
         }
@@ -148,8 +151,9 @@ impl OwnBucket {
     fn advice(&self) -> String {
         let id = self.id;
         format!(
-            "the blocks of member {id} go to {}, which no other member reads, so they would be missing without it. Copy them into a bucket that \
-             the others use, and start it with that one (--objstore.config-file); or give them up with `narthex tools ring remove {id} --force`",
+            "member {id} uploads its blocks to {}, which no other member reads, so draining it would lose them. \
+             Copy them to the shared bucket and restart it with that bucket (--objstore.config-file), or discard \
+             them with `narthex tools ring remove {id} --force`",
             self.shown
         )
     }
@@ -162,7 +166,7 @@ impl OwnBucket {
         let question = serde_json::to_vec(question).map_err(|error| error.to_string())?;
         let answer = tokio::select! {
             answer = self.peers.send(to, question.into()) => answer.map_err(|error| format!("{address}: {error}"))?,
-            () = self.env.clock.sleep(limit) => return Err(format!("{address}: did not answer within {limit:?}")),
+            () = self.env.clock.sleep(limit) => return Err(format!("{address}: no response within {limit:?}")),
         };
         serde_json::from_slice(&answer).map_err(|error| format!("{address}: {error}"))
     }

@@ -177,7 +177,7 @@ impl Membership {
         // The second cut catches writes that had already passed the gate.
         for pause in [INTERVAL, sync_interval] {
             let blocks = self.ingester.cut_now().await.map_err(|error| error.to_string())?;
-            tracing::info!(blocks = blocks.len(), "shipped before leaving");
+            tracing::info!(blocks = blocks.len(), "uploaded blocks before leaving the ring");
             self.env.clock.sleep(pause).await;
         }
         Ok(())

@@ -38,7 +38,8 @@ impl Defaults {
         let name = &settings.ring_algorithm;
         let algorithm = name.parse().ok();
         Ok(Self {
-            algorithm: algorithm.with_context(|| format!("--ring.algorithm {name:?}: hashmod or ketama"))?,
+            algorithm: algorithm
+                .with_context(|| format!("invalid --ring.algorithm {name:?}: use hashmod or ketama"))?,
             copies: settings.cluster_replication_factor as usize,
         })
     }
@@ -124,7 +125,7 @@ fn place(membership: &Membership, text: &str, defaults: Defaults, note: &Path) -
     if own.is_none() {
         tracing::warn!(
             address = membership.address,
-            "the ring file does not name this node: it routes and stores nothing (--cluster.advertise says who it is)"
+            "the ring file does not list this node, so it only routes requests (check --cluster.advertise)"
         );
     }
     let ring = format!("{} {}", config_hash(text), defaults.copies);
@@ -182,7 +183,7 @@ fn thin_until(env: &Env, note: &Path, ring: &str) -> Timestamp {
     let ahead = if noted.is_empty() { 0 } else { AHEAD_MS };
     let until = env.clock.now().saturating_add(ahead);
     if let Err(error) = file::replace(&*env.fs, note, format!("{ring} {until}\n").as_bytes()) {
-        tracing::warn!(%error, path = %note.display(), "cannot note when the ring has changed; the next start will take it for new");
+        tracing::warn!(%error, path = %note.display(), "cannot record the time of the ring change; the next start will treat the ring as changed");
     }
     until
 }

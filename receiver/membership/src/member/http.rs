@@ -125,7 +125,7 @@ pub fn text(shown: &Value) -> String {
         other => other.to_string(),
     };
     let mut text = format!(
-        "epoch {}   copies {}   leader {}   source {}\n\n",
+        "epoch {}   replication factor {}   leader {}   source {}\n\n",
         plain(&shown["epoch"]),
         plain(&shown["replication_factor"]),
         plain(&shown["leader"]),
@@ -149,7 +149,8 @@ pub fn text(shown: &Value) -> String {
             jiff::Timestamp::from_millisecond(until).map_or_else(|_| until.to_string(), |until| until.to_string());
         let _ = writeln!(
             text,
-            "samples up to {until} have fewer copies: while more than {spare} members are away, answers may lack some of them\n"
+            "data before {until} is under-replicated: queries may be incomplete while more than {spare} members \
+             are down\n"
         );
     }
     for member in shown["members"].as_array().into_iter().flatten() {
@@ -292,8 +293,9 @@ async fn would_lose(membership: &Membership, group: &Group, command: &Command) -
                 && group.reaches(*id).await
             {
                 return Err(format!(
-                    "member {id} is {state} and answers at {address}, so it is not lost: let it ship what it has with `narthex tools ring drain \
-                     {id}`, which strikes it off as well; --force does it at once, and what only it has is missing from then on"
+                    "member {id} is {state} and responds at {address}: use `narthex tools ring drain {id}`, which \
+                     uploads its data and then removes it; --force removes it now and loses the samples that only \
+                     it holds"
                 ));
             }
         }
@@ -321,7 +323,10 @@ fn rejoin(document: &Document, named: &str) -> Option<Command> {
 
 fn command(change: &str, wish: Wish, document: &Document, now_ms: Timestamp) -> Result<Command, String> {
     let id = || {
-        let named = wish.member.as_deref().ok_or("name a member by its id or its address")?;
+        let named = wish
+            .member
+            .as_deref()
+            .ok_or("member is required: give its id or address")?;
         let member = document.find(named);
         Ok::<_, String>(member.ok_or_else(|| format!("no member {named:?} in the ring"))?.id)
     };
@@ -338,10 +343,10 @@ fn command(change: &str, wish: Wish, document: &Document, now_ms: Timestamp) -> 
         },
         "weight" => Command::SetWeight {
             id: id()?,
-            weight: wish.weight.ok_or("give a weight")?,
+            weight: wish.weight.ok_or("weight is required")?,
         },
         "replication-factor" => Command::SetReplicationFactor {
-            replication_factor: wish.replication_factor.ok_or("give a replication_factor")?,
+            replication_factor: wish.replication_factor.ok_or("replication_factor is required")?,
             at_ms: now_ms,
         },
         "limits" => match (wish.tenant, wish.limits) {
@@ -350,11 +355,12 @@ fn command(change: &str, wish: Wish, document: &Document, now_ms: Timestamp) -> 
                 limits: limits.unwrap_or_default(),
             },
             (None, Some(limits)) => Command::SetLimits { limits },
-            (None, None) => return Err("give limits".to_owned()),
+            (None, None) => return Err("limits is required".to_owned()),
         },
         other => {
             return Err(format!(
-                "{other:?} is no change of the ring: join, drain, remove, weight, replication-factor, limits, accept-loss"
+                "unknown ring change {other:?}: use join, drain, remove, weight, replication-factor, limits or \
+                 accept-loss"
             ));
         }
     })
@@ -396,7 +402,7 @@ mod tests {
         assert!(
             command("drain", Wish::default(), &document, 5)
                 .unwrap_err()
-                .contains("name a member")
+                .contains("member is required")
         );
         assert!(
             command("weight", wish("5"), &document, 5)
@@ -407,7 +413,7 @@ mod tests {
         assert!(
             command("burn", wish("5"), &document, 5)
                 .unwrap_err()
-                .contains("no change")
+                .contains("unknown ring change")
         );
     }
 
@@ -417,7 +423,7 @@ mod tests {
             {"id": 5, "address": "a:1", "zone": "z", "state": "ACTIVE", "weight": 100, "voter": true, "reachable": true},
         ]});
         let text = text(&shown);
-        assert!(text.starts_with("epoch 3   copies 2   leader 5"), "{text}");
+        assert!(text.starts_with("epoch 3   replication factor 2   leader 5"), "{text}");
         assert!(text.contains("5 (this)  a:1") && text.contains("ACTIVE"), "{text}");
     }
 }

@@ -112,15 +112,12 @@ impl Me {
                 // It is tried again every second, since somebody may be removing the lost member that is in the way.
                 Err(ProposeError::Refused(error)) if told.as_ref() == Some(&error) => {}
                 Err(ProposeError::Refused(error)) => {
-                    tracing::error!(%error, address, "the ring does not let this node in yet; what other members send to this address is kept, so leave its folder as it is");
+                    tracing::error!(%error, address, "cannot join the ring yet; keep this data directory, since it may already hold replicated \
+                         writes");
                     told = Some(error);
                 }
                 Err(ProposeError::NotAgreed { reason, .. }) => {
-                    tracing::warn!(
-                        reason,
-                        address,
-                        "cannot announce this node to the ring yet; it is tried again"
-                    );
+                    tracing::warn!(reason, address, "cannot announce this node to the ring; retrying");
                 }
             }
             self.pause().await;
@@ -137,8 +134,8 @@ impl Me {
                 Err(reason) => {
                     tracing::warn!(
                         reason,
-                        "this node comes first in --cluster.join, so it founds a ring as soon as all others there have answered that they \
-                         have none; it waits for them"
+                        "this node is first in --cluster.join and will bootstrap the ring once all other listed \
+                         nodes confirm that they have none"
                     );
                     told = reason;
                 }
@@ -152,9 +149,8 @@ impl Me {
     async fn watch_others(&self) {
         let mut is_misplaced = self.group.is_misplaced();
         if is_misplaced.wait_for(|is_misplaced| *is_misplaced).await.is_ok() {
-            self.membership.shut_out(
-                "this process has founded a ring in the place of a member of another one, and its log says what to do",
-            );
+            self.membership
+                .shut_out("this process bootstrapped a new ring at the address of another ring's member; see its log");
         }
     }
 
@@ -191,12 +187,13 @@ impl Me {
                 // Both would take samples as one member, and readers ask only one.
                 tracing::error!(
                     address,
-                    "another process has taken the place of this one in the ring; it runs on a copy of this data folder. Nothing is stored \
-                     here any more: stop one of them, and start new nodes on empty folders"
+                    "another process, running on a copy of this data directory, has replaced this one in the ring. \
+                     This one no longer stores samples: stop one of the two, and start new nodes on empty \
+                     directories"
                 );
                 return self
                     .membership
-                    .shut_out("another process has taken the place of this one in the ring");
+                    .shut_out("another process has replaced this one in the ring");
             }
             was_here |= here.is_some_and(|(is_here, _)| is_here);
             let again = match self.state(&current) {
@@ -234,7 +231,7 @@ impl Me {
                 return false;
             }
         }
-        self.propose(Command::Activate { id: self.group.id() }, "take its share of the ring")
+        self.propose(Command::Activate { id: self.group.id() }, "become active")
             .await
     }
 
@@ -244,7 +241,7 @@ impl Me {
             return true;
         };
         if told.as_ref() != Some(&reason) {
-            tracing::error!(reason, "this node cannot leave the ring yet, and stays readable");
+            tracing::error!(reason, "this node cannot leave the ring yet and keeps serving reads");
             *told = Some(reason);
         }
         let mut document = self.group.watch();
@@ -259,7 +256,7 @@ impl Me {
         if !self.is_spared(told).await {
             return true;
         }
-        tracing::info!("this node leaves the ring: it ships what it has and takes nothing new");
+        tracing::info!("draining: uploading all data and refusing new writes");
         let clock = &self.membership.env.clock;
         clock.sleep(NOTICE).await;
         if self.state(&self.current.document()) != Some(State::Leaving) {
@@ -267,7 +264,7 @@ impl Me {
         }
         self.membership.gate.shut.store(true, Ordering::Release);
         if let Err(error) = self.membership.upload_all(self.discovery).await {
-            tracing::error!(error, "cannot ship, so this node stays readable and tries again");
+            tracing::error!(error, "cannot upload; this node keeps serving reads and will retry");
             return true;
         }
         // Who read the same bucket may have gone meanwhile.
@@ -282,7 +279,7 @@ impl Me {
         };
         let again = self.propose(command, "leave the ring").await;
         if !again {
-            tracing::info!("this node has left the ring; all it had is in the bucket and it can be stopped");
+            tracing::info!("this node has left the ring; its data is in the bucket and it can be stopped");
         }
         again
     }

@@ -233,7 +233,7 @@ impl ThanosPeer {
             let Some(labels) = labels else { continue };
             let owners = tenant.owners(series_hash(batch.tenant.as_str(), labels));
             let copy = owners.iter().position(|owner| Some(usize::from(*owner)) == own);
-            let copy = copy.ok_or_else(|| self.unavailable("a series is not placed on it any more".to_owned()))?;
+            let copy = copy.ok_or_else(|| self.unavailable("it no longer owns one of the series".to_owned()))?;
             copies.entry(copy).or_default().push((index, labels));
         }
         Ok(copies)
@@ -260,7 +260,7 @@ impl ThanosPeer {
             .await
             {
                 Either::Left((answer, _)) => answer,
-                Either::Right(_) => Err(WriteRefusal::Unavailable("no answer in time".to_owned())),
+                Either::Right(_) => Err(WriteRefusal::Unavailable("timed out".to_owned())),
             };
             match answer {
                 Ok(()) => Ok(Vec::new()),

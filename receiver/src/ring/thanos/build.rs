@@ -41,7 +41,7 @@ pub(super) fn build(
         if let Some(before) = rings.iter().position(|ring: &OneRing| ring.tenants.everyone()) {
             let before = describe(before, &configs[before]);
             warnings.push(format!(
-                "{name} is never used: {before} in front of it serves every tenant"
+                "{name} is never used: the earlier {before} matches every tenant"
             ));
         }
         let built = build_ring(config, algorithm, replication_factor, &mut nodes);
@@ -219,13 +219,14 @@ fn ignored(config: &RingConfig) -> Vec<&'static str> {
         ignored.push("external_labels have no effect in a ring without tenants");
     }
     if !config.external_labels.is_empty() && config.tenant_matcher_type == "glob" {
-        ignored.push("external_labels go only to tenants that are named literally, not to those that a glob matches");
+        ignored
+            .push("external_labels apply only to tenants that are named literally, not to those that a glob matches");
     }
     if config.shuffle_sharding.shard_size <= 0 && !config.shuffle_sharding.overrides.is_empty() {
-        ignored.push("overrides of the shard size have no effect without a shard_size of the ring");
+        ignored.push("shard size overrides have no effect without the ring's shard_size");
     }
     if config.shuffle_sharding.shard_size < 0 {
-        ignored.push("a negative shard_size is taken for none");
+        ignored.push("a negative shard_size disables shuffle sharding");
     }
     ignored
 }

@@ -1,7 +1,7 @@
 //! The text of a ring file: Thanos Receive's hashring schema.
 //!
 //! It is read as Thanos reads it: keys in any letter case, keys that nobody knows passed over, `null` as absent, endpoints as strings or
-//! objects. What Thanos would read by accident is an error: a key that stands twice mixes the two values there. Whether the rings can
+//! objects. What Thanos would read by accident is an error: a key that duplicate key mixes the two values there. Whether the rings can
 //! work is not asked here but where they are built.
 
 use super::json::Json;
@@ -90,7 +90,7 @@ pub enum FileError {
         found: &'static str,
     },
     /// A key twice in one object.
-    #[error("{place}: the key {key:?} stands twice")]
+    #[error("{place}: duplicate key {key:?}")]
     Repeated {
         /// Where the object stands.
         place: String,
@@ -98,7 +98,7 @@ pub enum FileError {
         key: String,
     },
     /// An endpoint that cannot be reached.
-    #[error("{place}: {address:?} is no address")]
+    #[error("{place}: invalid address {address:?}")]
     Address {
         /// Where it stands.
         place: String,
@@ -114,7 +114,7 @@ pub enum FileError {
 pub fn parse(text: &str) -> Result<Vec<RingConfig>, FileError> {
     if text.len() > FILE_BYTES_MAX {
         return Err(FileError::Syntax(format!(
-            "{} bytes, at most {FILE_BYTES_MAX} are read",
+            "{} bytes exceed the limit of {FILE_BYTES_MAX}",
             text.len()
         )));
     }
@@ -249,7 +249,7 @@ impl<'a> Place<'a> {
         match self.json {
             Json::Null => Ok(0),
             Json::Integer(number) => Ok(*number),
-            _ => Err(self.wrong("a whole number")),
+            _ => Err(self.wrong("an integer")),
         }
     }
 
@@ -385,7 +385,7 @@ mod tests {
             ),
             (
                 r#"[{"endpoints": [1]}]"#,
-                "the file[0].endpoints[0]: expected a string or an object, found a whole number",
+                "the file[0].endpoints[0]: expected a string or an object, found an integer",
             ),
             (
                 r#"[{"endpoints": [{"az": "z"}]}]"#,
@@ -398,15 +398,15 @@ mod tests {
             (r#"[{"endpoints": [" "]}]"#, r#"" " is no address"#),
             (
                 r#"[{"shuffle_sharding_config": {"shard_size": 1.0}}]"#,
-                "found a number that is not whole",
+                "found a non-integer number",
             ),
             (
                 r#"[{"endpoints": ["a:1"], "Endpoints": ["b:1"]}]"#,
-                r#"the file[0]: the key "endpoints" stands twice"#,
+                r#"the file[0]: the key "endpoints" duplicate key"#,
             ),
             (
                 r#"[{"external_labels": {"a": "1", "a": "2"}}]"#,
-                r#"the key "a" stands twice"#,
+                r#"the key "a" duplicate key"#,
             ),
             (
                 r#"[{"external_labels": {"a": 1}}]"#,

@@ -23,8 +23,8 @@ impl Json {
         match self {
             Json::Null => "null",
             Json::Bool(_) => "a boolean",
-            Json::Integer(_) => "a whole number",
-            Json::Float => "a number that is not whole",
+            Json::Integer(_) => "an integer",
+            Json::Float => "a non-integer number",
             Json::Text(_) => "a string",
             Json::List(_) => "a list",
             Json::Object(_) => "an object",

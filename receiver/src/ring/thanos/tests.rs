@@ -133,7 +133,7 @@ fn rings_that_cannot_work_are_refused_with_the_reason() {
         (format!(r#"[{{{two}, "tenants": ["a"], "tenant_matcher_type": "regex"}}]"#), 1, "exact or glob"),
         (format!(r#"[{{{two}, "tenants": ["["], "tenant_matcher_type": "glob"}}]"#), 1, r#"malformed tenant pattern "[""#),
         (r#"[{"endpoints": ["a:1", {"address": "a:1", "az": "z"}]}]"#.to_owned(), 1, r#""a:1" stands twice"#),
-        (r#"[{"algorithm": "hashmod", "endpoints": [{"address": "a:1", "az": "z"}]}]"#.to_owned(), 1, "cannot heed zones"),
+        (r#"[{"algorithm": "hashmod", "endpoints": [{"address": "a:1", "az": "z"}]}]"#.to_owned(), 1, "does not support zones"),
         (format!(r#"[{{{two}, "algorithm": "hashmod", "shuffle_sharding_config": {{"shard_size": 1}}}}]"#), 1, "shuffle"),
         (format!(r#"[{{{two}, "shuffle_sharding_config": {{"shard_size": 3}}}}]"#), 1, "larger than the ring of 2"),
         (format!(r#"[{{{two}, "shuffle_sharding_config": {{"shard_size": 1}}}}]"#), 2, "1 endpoints cannot hold 2"),
@@ -148,7 +148,7 @@ fn rings_that_cannot_work_are_refused_with_the_reason() {
         (
             format!(r#"[{{{two}, "shuffle_sharding_config": {{"shard_size": 1, "overrides": [{{"shard_size": 1, "tenants": ["a"]}}]}}}}]"#),
             1,
-            "write exact or glob",
+            "set it to exact or glob",
         ),
         (
             format!(

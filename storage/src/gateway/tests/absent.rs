@@ -129,7 +129,7 @@ fn a_bucket_that_does_not_answer_is_waited_for_once() {
     let asked = || bucket.asked.load(Ordering::Relaxed);
     bucket.is_silent.store(true, Ordering::Relaxed);
     let told = read().unwrap_err().to_string();
-    assert!(told.contains("does not answer"), "{told}");
+    assert!(told.contains("does not respond"), "{told}");
     let before = asked();
     assert!(read().is_err());
     assert_eq!(asked(), before, "it was asked again");

@@ -84,7 +84,7 @@ impl Tenancy {
         let placeholders = [(thanos, DEFAULT_TENANT), (org, PLACEHOLDER_ORG_ID)];
         for name in self.headers.iter().chain(&known) {
             for value in headers.get_all(name) {
-                let id = value.to_str().unwrap_or("not readable");
+                let id = value.to_str().unwrap_or("not valid text");
                 if !(from_frontend && placeholders.contains(&(name, id))) {
                     note(format!("the header {name}"), id)?;
                 }
