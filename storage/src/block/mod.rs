@@ -29,7 +29,8 @@ pub use writer::{
     BlockWriteError, BlockWriter, SummedChunk, UnnamedBlock, name_blocks, remove_block, remove_leftovers, sync_folders,
 };
 
-pub(crate) use select::{label_list, select_error};
+pub(crate) use select::{label_list, outside, select_error};
+pub(crate) use tombstones::add_interval;
 
 /// Name of the index file in a block.
 pub const INDEX_FILE: &str = "index";

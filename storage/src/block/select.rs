@@ -309,7 +309,7 @@ impl Samples for BlockSamples {
 }
 
 /// The parts of `range` that no interval of the ascending `deleted` covers.
-fn outside(range: TimeRange, deleted: &[TimeRange]) -> Vec<TimeRange> {
+pub(crate) fn outside(range: TimeRange, deleted: &[TimeRange]) -> Vec<TimeRange> {
     let (mut parts, mut from) = (Vec::new(), range.min);
     for interval in deleted.iter().filter(|interval| interval.overlaps(range)) {
         if interval.min > from {

@@ -82,13 +82,7 @@ impl Tombstones {
         if interval.is_empty() {
             return;
         }
-        let intervals = self.intervals.entry(series).or_default();
-        let start = intervals.partition_point(|held| held.max.saturating_add(1) < interval.min);
-        let end = intervals.partition_point(|held| held.min <= interval.max.saturating_add(1));
-        let joined = intervals[start..end].iter().fold(interval, |joined, held| {
-            TimeRange::new(joined.min.min(held.min), joined.max.max(held.max))
-        });
-        intervals.splice(start..end, [joined]);
+        add_interval(self.intervals.entry(series).or_default(), interval);
     }
 
     /// The deleted intervals of a series, ascending.
@@ -111,6 +105,16 @@ impl Tombstones {
     pub fn is_empty(&self) -> bool {
         self.intervals.is_empty()
     }
+}
+
+/// Adds a non-empty interval to ascending, disjoint ones, and joins those that touch.
+pub(crate) fn add_interval(intervals: &mut Vec<TimeRange>, interval: TimeRange) {
+    let start = intervals.partition_point(|held| held.max.saturating_add(1) < interval.min);
+    let end = intervals.partition_point(|held| held.min <= interval.max.saturating_add(1));
+    let joined = intervals[start..end].iter().fold(interval, |joined, held| {
+        TimeRange::new(joined.min.min(held.min), joined.max.max(held.max))
+    });
+    intervals.splice(start..end, [joined]);
 }
 
 #[cfg(test)]

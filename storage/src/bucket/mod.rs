@@ -9,12 +9,14 @@
 //!     no-compact-mark.json     optional
 //!     no-downsample-mark.json  optional
 //!     no-query-mark.json       optional, ours: not to be read
+//! narthex-deletions/01J….json  optional: deletion requests
 //! narthex-manifest.json        optional: what a listing would say, in one object
 //! ```
 //!
 //! The ingester uploads through [`upload_block`], gateway and compactor list through [`list_blocks`].
 
 mod layout;
+mod deletion;
 mod listing;
 mod mark;
 mod manifest;
@@ -25,6 +27,10 @@ mod selector;
 mod upload;
 mod presence;
 
+pub use deletion::{
+    BlockDeletions, DELETIONS_DIR, DeletionRequest, list_deletions, record_deletions, remove_intervals, write_deletion,
+};
+pub(crate) use deletion::{list_deletion_ids, read_deletion};
 pub use folder::{FolderBucket, LocalFile, StoredBytes};
 pub use layout::{
     DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE, block_dir, block_object,

@@ -1,0 +1,93 @@
+//! Applies deletion requests to the series of one block. Readers and the compactor share this code, so that rewriting
+//! a block does not change a query result.
+
+use super::{DeletionRequest, object_of};
+use crate::{
+    block::{BlockMeta, add_interval, outside},
+    bucket::BucketError,
+    chunk::{ChunkError, decode, encode_samples},
+};
+use model::{
+    external::rewrite_selectors, label::Labels, matcher::Matcher, sample::SampleBuffer, select::Chunk, time::TimeRange,
+};
+use std::sync::Arc;
+
+/// The deletions that are pending for one block.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct BlockDeletions {
+    /// Selectors over the labels in the block's index, each with the interval it deletes.
+    selectors: Vec<(Vec<Matcher>, TimeRange)>,
+}
+
+impl BlockDeletions {
+    /// Collects the requests that are pending for the block. In a downsampled block, a deletion extends to the whole
+    /// of every window that it touches.
+    pub fn new(requests: &[Arc<DeletionRequest>], meta: &BlockMeta) -> Result<Self, BucketError> {
+        let mut selectors = Vec::new();
+        for request in requests.iter().filter(|request| request.is_pending_for(meta)) {
+            let Some(group) = request.group_of(meta) else { continue };
+            let invalid = |reason: String| BucketError::invalid(&object_of(request.id), reason);
+            let external = meta.thanos.iter().flat_map(|thanos| &thanos.labels);
+            let visible = Labels::new(external.filter(|(name, _)| group.visible_labels.contains(*name)));
+            let visible = visible.map_err(|error| invalid(error.to_string()))?;
+            let matchers = request.matchers().map_err(|error| invalid(error.to_string()))?;
+            let range = whole_windows(request.range(), meta.resolution());
+            selectors.extend(
+                rewrite_selectors(matchers, &visible)
+                    .into_iter()
+                    .map(|own| (own, range)),
+            );
+        }
+        Ok(Self { selectors })
+    }
+
+    /// Whether nothing is to be deleted from the block.
+    pub fn is_empty(&self) -> bool {
+        self.selectors.is_empty()
+    }
+
+    /// The selectors over the labels in the block's index, each with the interval it deletes.
+    pub fn selectors(&self) -> &[(Vec<Matcher>, TimeRange)] {
+        &self.selectors
+    }
+
+    /// The deleted intervals of a series, ascending and disjoint. `labels` are those of the index, without external
+    /// labels.
+    pub fn intervals(&self, labels: &Labels) -> Vec<TimeRange> {
+        let matches = |matcher: &Matcher| matcher.matches(labels.get(&matcher.name).unwrap_or(""));
+        let mut intervals = Vec::new();
+        for (matchers, range) in &self.selectors {
+            if matchers.iter().all(matches) {
+                add_interval(&mut intervals, *range);
+            }
+        }
+        intervals
+    }
+}
+
+fn whole_windows(range: TimeRange, resolution: i64) -> TimeRange {
+    if resolution <= 0 {
+        return range;
+    }
+    let min = range.min.saturating_sub(range.min.rem_euclid(resolution));
+    let max = range
+        .max
+        .saturating_add(resolution - 1 - range.max.rem_euclid(resolution));
+    TimeRange::new(min, max)
+}
+
+/// Appends to `out` what is left of `chunk` outside the ascending, disjoint `intervals`. An untouched chunk is passed
+/// through.
+pub fn remove_intervals(chunk: Chunk, intervals: &[TimeRange], out: &mut Vec<Chunk>) -> Result<(), ChunkError> {
+    let span = TimeRange::new(chunk.min_time, chunk.max_time);
+    if !intervals.iter().any(|interval| interval.overlaps(span)) {
+        out.push(chunk);
+        return Ok(());
+    }
+    let mut samples = SampleBuffer::default();
+    for kept in outside(span, intervals) {
+        decode(chunk.encoding, &chunk.data, kept, &mut samples)?;
+    }
+    out.extend(encode_samples(&samples));
+    Ok(())
+}

@@ -1,0 +1,76 @@
+use super::*;
+use crate::chunk::{decode, encode_floats};
+use futures::executor::block_on;
+use model::{label::Labels, sample::SampleBuffer};
+use object_store::memory::InMemory;
+
+fn block(number: u128, sources: &[u128]) -> BlockMeta {
+    let labels = [("zone", "a"), ("replica", "1")].map(|(name, value)| (name.into(), value.into()));
+    let mut meta = BlockMeta::new(Ulid(number), 0, 1_000_000).with_thanos(labels.into(), "receive");
+    meta.compaction.sources = sources.iter().copied().map(Ulid).collect();
+    meta
+}
+
+fn request(selector: &[(&str, &str)], range: TimeRange, covered: &BlockMeta) -> Arc<DeletionRequest> {
+    let matchers = selector.iter().map(|(name, value)| Matcher::equal(name, value));
+    let mut request = DeletionRequest::new(Ulid(99), &Tenant::default(), &[matchers.collect()], range);
+    request.cover(covered, BTreeSet::from(["zone".to_owned()]));
+    Arc::new(request)
+}
+
+#[test]
+fn a_request_follows_its_blocks_through_compaction_and_spares_later_ones() {
+    let requests = [request(&[("job", "x")], TimeRange::ALL, &block(3, &[1, 2]))];
+    assert!(requests[0].is_pending_for(&block(3, &[1, 2])));
+    assert!(!requests[0].is_pending_for(&block(4, &[4])));
+    let mut merged = block(5, &[1, 2, 4]);
+    assert!(requests[0].is_pending_for(&merged));
+    record_deletions(&mut merged, &requests);
+    let merged = BlockMeta::from_json(&merged.to_json()).unwrap();
+    assert!(!requests[0].is_pending_for(&merged));
+    assert!(BlockDeletions::new(&requests, &merged).unwrap().is_empty());
+}
+
+#[test]
+fn selectors_see_visible_external_labels_only() {
+    let meta = block(1, &[1]);
+    let series = Labels::new([("job", "x"), ("replica", "own")]).unwrap();
+    let deletes = |selector: &[(&str, &str)]| {
+        let deletions = BlockDeletions::new(&[request(selector, TimeRange::ALL, &meta)], &meta);
+        !deletions.unwrap().intervals(&series).is_empty()
+    };
+    assert!(deletes(&[("zone", "a")]) && deletes(&[("replica", "own")]));
+    assert!(!deletes(&[("zone", "b")]) && !deletes(&[("replica", "1")]) && !deletes(&[("job", "y")]));
+}
+
+#[test]
+fn downsampled_blocks_lose_whole_windows() {
+    let mut meta = block(1, &[1]);
+    meta.thanos.as_mut().unwrap().downsample.resolution = 300_000;
+    let requests = [request(&[], TimeRange::new(300_001, 600_000), &meta)];
+    let intervals = BlockDeletions::new(&requests, &meta)
+        .unwrap()
+        .intervals(&Labels::empty());
+    assert_eq!(intervals, [TimeRange::new(300_000, 899_999)]);
+}
+
+#[test]
+fn chunks_lose_exactly_the_deleted_samples() {
+    let chunk = encode_floats(&[1, 2, 3, 4, 5], &[1.0; 5]);
+    let (mut left, mut samples) = (Vec::new(), SampleBuffer::default());
+    remove_intervals(chunk, &[TimeRange::new(2, 3), TimeRange::new(5, 9)], &mut left).unwrap();
+    decode(left[0].encoding, &left[0].data, TimeRange::ALL, &mut samples).unwrap();
+    assert_eq!((left.len(), &samples.timestamps[..]), (1, &[1, 4][..]));
+}
+
+#[test]
+fn requests_round_trip_and_a_corrupt_one_fails_the_listing() {
+    let (store, meta) = (InMemory::new(), block(1, &[1]));
+    let written = request(&[("job", "a\"b")], TimeRange::new(-5, 7), &meta);
+    block_on(write_deletion(&store, &written)).unwrap();
+    let listed = block_on(list_deletions(&store)).unwrap();
+    assert_eq!(format!("{listed:?}"), format!("{:?}", [written]));
+    block_on(store.put(&object_of(Ulid(7)), PutPayload::from("{"))).unwrap();
+    let error = block_on(list_deletions(&store)).unwrap_err().to_string();
+    assert!(error.starts_with(object_of(Ulid(7)).as_ref()), "{error}");
+}
