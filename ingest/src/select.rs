@@ -25,20 +25,17 @@ use join::IdentityJoin;
 use model::{
     matcher::Matcher,
     metadata::Metadata,
-    sample::SampleBuffer,
     select::{
-        Chunk, ExemplarSeries, IdentifiedSet, LabelList, Listed, Samples, Select, SelectError, SelectRequest,
-        SelectTenants, SeriesSet,
+        ExemplarSeries, IdentifiedSet, LabelList, Listed, Select, SelectError, SelectRequest, SelectTenants, SeriesSet,
     },
     tenant::Tenant,
     time::TimeRange,
 };
-use ordered::OrderedSet;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
-use storage::{chunk::read_joined, hash_join::JOINED_SERIES_MAX};
+use storage::merge::hash_join::JOINED_SERIES_MAX;
 
 /// Series handed out in one go.
 const BATCH_SERIES: usize = 256;
@@ -90,7 +87,7 @@ impl TenantSelect {
         // Series of a block come sorted; to join them with those of the head, the head's must be sorted as well.
         let sorted = request.sorted || !blocks.is_empty();
         let head = HeadSeries::new(&self.core, &self.tenant, &request, &pin, sorted).await;
-        Ok(Box::new(OrderedSet::new(head, &blocks, &request).await))
+        Ok(ordered::merge(head, &blocks, &request).await)
     }
 
     /// Whether the head may have samples of that time that are in no block. Names and values are those of all series of a source that does.
@@ -258,34 +255,4 @@ impl Select for TenantSelect {
 /// What an answer says about a local block that could not be read: it goes on without the block (promises P6 and P7).
 fn damaged(error: &SelectError) -> String {
     format!("a local block could not be read, its samples are missing: {error}")
-}
-
-/// The samples of one series from several sources.
-struct Joined(Vec<Box<dyn Samples>>);
-
-impl Joined {
-    fn of(parts: Vec<Box<dyn Samples>>) -> Box<dyn Samples> {
-        Box::new(Self(parts))
-    }
-}
-
-impl Samples for Joined {
-    fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
-        read_joined(&self.0, range, buffer)
-    }
-
-    fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
-        let mut chunks = Vec::new();
-        for samples in &self.0 {
-            chunks.extend(samples.chunks()?);
-        }
-        chunks.sort_by_key(|chunk| (chunk.min_time, chunk.max_time));
-        // A chunk that was cut and not yet forgotten is in the block and in the head.
-        chunks.dedup();
-        Ok(chunks)
-    }
-
-    fn held_bytes(&self) -> usize {
-        self.0.iter().map(|part| part.held_bytes()).sum()
-    }
 }

@@ -5,18 +5,19 @@
 
 pub mod disk;
 pub mod file;
-mod cursor;
+pub mod cursor;
+pub mod merge;
 pub mod chunk;
 mod sink;
 pub mod index;
-pub mod hash_join;
-mod warnings;
 pub mod block;
 pub mod prometheus;
-pub mod external;
 pub mod bucket;
 pub mod gateway;
 
+use merge::warnings;
+
 // Released module paths.
 pub use disk::incremental_sync as paced;
-pub use hash_join as join;
+pub use merge::external_labels as external;
+pub use merge::hash_join as join;

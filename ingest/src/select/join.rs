@@ -3,14 +3,17 @@
 //! No labels are put together that the question does not look at, and nothing is sorted, so that a question costs about the same
 //! whether what it asks for was cut or not. Series of blocks are held until the head's have passed, then come those of blocks alone.
 
-use super::{BATCH_SERIES, Joined, damaged, head::HeadSeries};
+use super::{BATCH_SERIES, damaged, head::HeadSeries};
 use crate::state::local_blocks::LocalBlock;
 use futures::future::BoxFuture;
 use model::select::{
     Account, IdentifiedBatch, IdentifiedSet, Select as _, SelectError, SelectRequest, Series, SeriesSet,
 };
 use std::sync::Arc;
-use storage::hash_join::{JoinTable, hold};
+use storage::merge::{
+    MergedSamples,
+    hash_join::{JoinTable, hold},
+};
 use tokio::task::yield_now;
 use ulid::Ulid;
 
@@ -102,12 +105,12 @@ impl IdentityJoin {
         let mut batch: IdentifiedBatch = if self.table.is_empty() {
             head.collect()
         } else {
-            head.map(|(identity, series)| (identity, self.table.complete(identity, series, Joined::of)))
+            head.map(|(identity, series)| (identity, self.table.complete(identity, series, MergedSamples::join)))
                 .collect()
         };
         if batch.is_empty() {
             let left = std::iter::from_fn(|| self.table.take_left()).take(BATCH_SERIES);
-            batch.extend(left.map(|(identity, parted)| (identity, parted.into_series(Joined::of))));
+            batch.extend(left.map(|(identity, parted)| (identity, parted.into_series(MergedSamples::join))));
         }
         batch.truncate(self.left);
         self.left -= batch.len();

@@ -5,14 +5,17 @@
 //! others have nothing, which is often so: what is asked about is not in the bucket yet.
 
 use super::{Failures, TenantFanout, peeked::Peeked};
-use crate::merge::{MergedSet, OnFailure as _, union::UnionSamples};
+use crate::merge::{MergedSet, OnFailure as _};
 use futures::future::{BoxFuture, join_all};
 use model::select::{Account, IdentifiedBatch, IdentifiedSet, SelectError, SelectRequest, Series, SeriesSet};
 use std::{
     hash::{BuildHasher as _, RandomState},
     sync::Arc,
 };
-use storage::hash_join::{JOINED_SERIES_MAX, JoinTable, hold};
+use storage::merge::{
+    MergedSamples,
+    hash_join::{JOINED_SERIES_MAX, JoinTable, hold},
+};
 
 /// Series of the joined answer that are given out together when no source has them in a batch.
 const BATCH_SERIES: usize = 512;
@@ -270,7 +273,7 @@ impl JoinedSet {
                 Some(Ok(batch)) => {
                     let joined = batch
                         .into_iter()
-                        .map(|(identity, series)| self.table.complete(identity, series, UnionSamples::join));
+                        .map(|(identity, series)| self.table.complete(identity, series, MergedSamples::join));
                     return Ok(joined.collect());
                 }
                 Some(Err(error)) => self.failures.failed(*index, error)?,
@@ -281,7 +284,9 @@ impl JoinedSet {
             self.last = None;
         }
         let left = std::iter::from_fn(|| self.table.take_left()).take(BATCH_SERIES);
-        Ok(left.map(|(_, parted)| parted.into_series(UnionSamples::join)).collect())
+        Ok(left
+            .map(|(_, parted)| parted.into_series(MergedSamples::join))
+            .collect())
     }
 }
 

@@ -6,8 +6,6 @@
 mod bits;
 mod histogram_reader;
 mod histogram_writer;
-mod vote;
-mod overlap;
 mod samples;
 mod layout;
 mod start;
@@ -17,11 +15,10 @@ mod xor_writer;
 mod xor2;
 pub mod aggregate;
 
+pub use crate::merge::{distinct, elect, histogram_order, merge_samples, read_joined};
 pub(crate) use bits::{put_uvarint, put_varint};
 pub use histogram_writer::{HISTOGRAM_CHUNK_BYTES, HISTOGRAM_CHUNK_SAMPLES_MIN, HistogramChunk};
-pub use overlap::{decode_run, distinct, merge_samples, read_joined};
-pub use samples::{ChunkSamples, Chunks};
-pub use vote::{elect, histogram_order};
+pub use samples::{ChunkSamples, Chunks, decode_run};
 pub use xor_reader::XorReader;
 pub use xor_writer::{XOR_APPEND_ROOM, XOR_SAMPLES_MAX, XorAppender};
 

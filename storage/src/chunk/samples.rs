@@ -1,6 +1,7 @@
 //! Chunks at hand as the samples of a series.
 
-use super::{ChunkError, decode, decode_run, elect};
+use super::{ChunkError, decode};
+use crate::merge::{Conflict, Run, read_merged};
 use model::{
     cpu::prefetch::prefetch,
     sample::SampleBuffer,
@@ -32,25 +33,13 @@ impl ChunkSamples {
         chunks.sort_by_key(|chunk| chunk.min_time);
         Self { chunks, origin }
     }
-
-    fn decode(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), ChunkError> {
-        let wanted = |chunk: &&Chunk| range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time));
-        let wanted = || self.chunks.iter().filter(wanted);
-        let behind = (buffer.timestamps.len(), buffer.histograms.len());
-        if decode_run(wanted().map(|chunk| (chunk.encoding, &chunk.data[..])), range, buffer)? {
-            let decoded = wanted().map(|chunk| {
-                let mut samples = SampleBuffer::default();
-                decode(chunk.encoding, &chunk.data, range, &mut samples).map(|()| samples)
-            });
-            elect(&decoded.collect::<Result<Vec<_>, _>>()?, behind, buffer);
-        }
-        Ok(())
-    }
 }
 
 impl Samples for ChunkSamples {
     fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
-        self.decode(range, buffer)
+        let wanted = |chunk: &&Chunk| range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time));
+        let read = |chunk: &Chunk, out: &mut SampleBuffer| decode(chunk.encoding, &chunk.data, range, out);
+        read_merged(self.chunks.iter().filter(wanted), read, Conflict::Majority, buffer)
             .map_err(|error| SelectError::Corrupt(format!("{}: {error}", self.origin)))
     }
 
@@ -69,4 +58,18 @@ impl Samples for ChunkSamples {
         let bytes = |chunk: &Chunk| size_of::<Chunk>() + chunk.data.len();
         self.chunks.iter().map(bytes).sum()
     }
+}
+
+/// Decodes chunks, given as encoding and data, and appends their samples in `range` to `out`, with [`Conflict::First`].
+/// Returns whether chunks conflict.
+pub fn decode_run<'a>(
+    chunks: impl IntoIterator<Item = (u8, &'a [u8])>,
+    range: TimeRange,
+    out: &mut SampleBuffer,
+) -> Result<bool, ChunkError> {
+    let (mut run, mut differ) = (Run::after(out), false);
+    for (encoding, data) in chunks {
+        differ |= run.add(out, |out| decode(encoding, data, range, out))?;
+    }
+    Ok(differ)
 }

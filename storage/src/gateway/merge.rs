@@ -8,12 +8,13 @@ use super::{
     block_cursor::{Lane, Part},
     memory::Held,
 };
+use crate::merge::SeriesMerge;
 use futures::{TryStreamExt as _, stream::FuturesUnordered};
 use model::{
     label::Labels,
     select::{SelectError, SelectRequest},
 };
-use std::{cmp::Ordering, collections::BinaryHeap, sync::Arc};
+use std::sync::Arc;
 
 /// Bytes of entries that a query reads ahead.
 const AHEAD_BYTES: u64 = 4 << 20;
@@ -52,7 +53,7 @@ pub(super) struct Lanes {
     request: SelectRequest,
     lanes: Vec<Lane>,
     /// The first series of each lane that has one ready.
-    heads: BinaryHeap<Head>,
+    heads: SeriesMerge<()>,
     /// Lanes that may have more, and none ready.
     behind: Vec<usize>,
     limits: Limits,
@@ -65,23 +66,12 @@ pub(super) struct Lanes {
     turn: Option<Turn>,
 }
 
-/// The first series of a lane. The greatest is the one with the smallest labels, since the heap gives the greatest first.
-#[derive(PartialEq, Eq)]
-struct Head {
-    labels: Labels,
-    lane: usize,
-}
-
-impl Ord for Head {
-    fn cmp(&self, other: &Self) -> Ordering {
-        other.labels.cmp(&self.labels).then(other.lane.cmp(&self.lane))
+/// The labels of a lane's first ready series. A lane that has to read first is added to `behind`.
+fn head(lane: &Lane, number: usize, behind: &mut Vec<usize>) -> Option<Labels> {
+    if lane.ready.is_empty() && lane.is_behind() {
+        behind.push(number);
     }
-}
-
-impl PartialOrd for Head {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
+    lane.ready.front().map(|first| first.labels.clone())
 }
 
 /// How many series may match, each counted once for every block that has it.
@@ -110,7 +100,7 @@ impl Lanes {
         let used = ahead.min(candidates as u64 * 512) + candidates as u64 * 4;
         Self {
             behind: (0..lanes.len()).filter(|lane| lanes[*lane].is_behind()).collect(),
-            heads: BinaryHeap::with_capacity(lanes.len()),
+            heads: SeriesMerge::default(),
             limits: Limits::default(),
             window_bytes: ahead / count as u64,
             step: (READY_SERIES / count).clamp(4, 256),
@@ -152,42 +142,16 @@ impl Lanes {
         if !self.behind.is_empty() {
             return Ok(Next::Later);
         }
-        let Some(Head { labels, lane }) = self.heads.pop() else {
-            return Ok(Next::End);
-        };
         let mut parts = Vec::new();
-        self.take(lane, &mut parts)?;
-        while let Some(head) = self.heads.peek().filter(|head| head.labels == labels) {
-            let lane = head.lane;
-            self.heads.pop();
-            self.take(lane, &mut parts)?;
-        }
-        Ok(Next::Series(JoinedSeries { labels, parts }))
-    }
-
-    /// Takes the first series of a lane; the next one becomes its head.
-    fn take(&mut self, number: usize, parts: &mut Vec<Part>) -> Result<(), SelectError> {
-        let lane = &mut self.lanes[number];
-        parts.extend(lane.ready.pop_front());
-        if lane.ready.is_empty() {
-            let found = lane.look(self.step)?;
-            self.limits.spend(found, &self.shared.settings)?;
-        }
-        self.lead(number);
-        Ok(())
-    }
-
-    /// Puts the first series of a lane among the heads.
-    fn lead(&mut self, number: usize) {
-        let lane = &self.lanes[number];
-        match lane.ready.front() {
-            Some(first) => self.heads.push(Head {
-                labels: first.labels.clone(),
-                lane: number,
-            }),
-            None if lane.is_behind() => self.behind.push(number),
-            None => {}
-        }
+        let merged = self.heads.next(|number, _| {
+            let lane = &mut self.lanes[number];
+            parts.extend(lane.ready.pop_front());
+            if lane.ready.is_empty() {
+                self.limits.spend(lane.look(self.step)?, &self.shared.settings)?;
+            }
+            Ok::<_, SelectError>(head(lane, number, &mut self.behind).map(|labels| (labels, ())))
+        })?;
+        Ok(merged.map_or(Next::End, |(labels, _)| Next::Series(JoinedSeries { labels, parts })))
     }
 
     /// Reads entries until every lane that has more has a series ready. Lanes that will need some soon read along.
@@ -210,7 +174,9 @@ impl Lanes {
             }
             drop(reads);
             for number in std::mem::take(&mut self.behind) {
-                self.lead(number);
+                if let Some(labels) = head(&self.lanes[number], number, &mut self.behind) {
+                    self.heads.push(number, labels, ());
+                }
             }
         }
         Ok(())

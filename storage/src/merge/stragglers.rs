@@ -9,7 +9,7 @@ use std::{future::Future, pin::pin};
 /// What the futures of `asked` give, with their numbers. Whenever one has answered, `patience` is asked about all that are missing: silent
 /// still, or answered with a failure. When the future that it gives ends before the next answer, the silent ones are given up, and `None`
 /// stands for them.
-pub(crate) async fn answers<F: Future>(
+pub async fn answers<F: Future>(
     asked: impl IntoIterator<Item = (usize, F)>,
     is_failure: impl Fn(&F::Output) -> bool,
     patience: impl Fn(&[usize]) -> Option<BoxFuture<'static, ()>>,

@@ -3,18 +3,14 @@
 //! [`WithExternalLabels`] wraps any [`Select`], such as the head; the gateway does the same for the blocks of a bucket. An external
 //! label takes the place of a series' own label of that name, as in Thanos.
 
-use crate::chunk::elect;
+use super::{Conflict, MergedSamples};
 use futures::future::BoxFuture;
 use model::{
     external::rewrite_selectors,
     label::Labels,
     matcher::Matcher,
     metadata::Metadata,
-    sample::SampleBuffer,
-    select::{
-        Chunk, ExemplarSeries, LabelList, Listed, ReadySet, Regroup, Samples, Select, SelectError, SelectRequest,
-        SeriesSet,
-    },
+    select::{ExemplarSeries, LabelList, Listed, ReadySet, Regroup, Select, SelectError, SelectRequest, SeriesSet},
     time::TimeRange,
 };
 use std::sync::Arc;
@@ -64,7 +60,9 @@ impl WithExternalLabels {
             self.inner.select(unlimited).await?
         };
         let change = Regroup::overriding(self.external.clone(), self.external.pair(0).0);
-        Ok(change.joining(unite).apply(set, &request))
+        // Conflicts are resolved as in the bucket, so a cut changes no result.
+        let merge = |parts| MergedSamples::of(parts, Conflict::Majority);
+        Ok(change.joining(merge).apply(set, &request))
     }
 
     /// Whether a selected series may have its own label with the name of an external one.
@@ -176,45 +174,12 @@ impl Select for WithExternalLabels {
     }
 }
 
-fn unite(mut parts: Vec<Box<dyn Samples>>) -> Box<dyn Samples> {
-    match parts.len() {
-        1 => parts.remove(0),
-        _ => Box::new(United(parts)),
-    }
-}
-
-/// The samples of series that became one. Conflicts are resolved as in the bucket, so a cut changes no result.
-struct United(Vec<Box<dyn Samples>>);
-
-impl Samples for United {
-    fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
-        let mut parts = vec![SampleBuffer::default(); self.0.len()];
-        for (part, samples) in self.0.iter().zip(&mut parts) {
-            part.read(range, samples)?;
-        }
-        elect(&parts, (buffer.timestamps.len(), buffer.histograms.len()), buffer);
-        Ok(())
-    }
-
-    fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
-        let mut chunks = Vec::new();
-        for samples in &self.0 {
-            chunks.extend(samples.chunks()?);
-        }
-        chunks.sort_by_key(|chunk| chunk.min_time);
-        Ok(chunks)
-    }
-
-    fn held_bytes(&self) -> usize {
-        self.0.iter().map(|part| part.held_bytes()).sum()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::chunk::{ChunkSamples, encode_floats};
     use futures::executor::block_on;
+    use model::sample::SampleBuffer;
     use model::{matcher::MatchOp, select::Series};
     use proptest::prelude::*;
 

@@ -1,8 +1,8 @@
-//! Which value counts where replicas say different things of one moment: what most of them say.
+//! The majority vote among replicas that hold different samples at one timestamp.
 //!
-//! A member of a ring that was away may have taken a value that the quorum refused, because another was there. Who does not have the
-//! timestamp has no vote, and a stale marker counts only where there is no value. Between equally many the greater value counts, so the
-//! answer does not depend on the order of the replicas.
+//! A ring member that was down may have accepted a value that the quorum rejected as a duplicate. A replica without the
+//! timestamp has no vote, and a stale marker wins only if no replica has a value. A tie goes to the greater value, so
+//! the result does not depend on the order of the replicas.
 
 use model::{
     histogram::Histogram,

@@ -1,0 +1,20 @@
+//! Combines the series and samples of several sources. Querier, ingester, store gateway and compactor all use these
+//! merges, so moving data from one to another does not change a query result.
+
+mod vote;
+mod overlap;
+mod samples;
+mod series;
+pub mod stragglers;
+mod set;
+pub mod hash_join;
+pub mod external_labels;
+pub(crate) mod warnings;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use overlap::Run;
+pub use samples::{Conflict, MergedSamples, distinct, merge_samples, read_joined, read_merged};
+pub use series::SeriesMerge;
+pub use set::{FailAlways, MergedSet, OnFailure};
+pub use vote::{elect, histogram_order};

@@ -1,0 +1,374 @@
+//! The kernel of the sample merge: parts are appended to one buffer, and only the span where they overlap is reordered.
+//!
+//! At equal timestamps the earlier part wins, unless it has a stale marker and the later part has a value.
+
+use super::vote::histogram_order;
+use model::{
+    sample::{HistogramSample, SampleBuffer, is_stale},
+    time::Timestamp,
+};
+use std::{cell::RefCell, convert::Infallible};
+
+/// The samples of one series at the end of a buffer, in time order.
+pub(crate) struct Run {
+    begin: Mark,
+    newest: Option<Timestamp>,
+}
+
+impl Run {
+    /// An empty run after what `out` holds.
+    #[inline]
+    pub(crate) fn after(out: &SampleBuffer) -> Self {
+        let begin = Mark::end(out);
+        Self { begin, newest: None }
+    }
+
+    /// Merges `part` into all that `out` holds.
+    pub(super) fn merge_into(part: &SampleBuffer, out: &mut SampleBuffer) {
+        let begin = Mark::default();
+        let newest = begin.newest(out);
+        let Ok(_) = Self { begin, newest }.add(out, |out| {
+            Cursor::new(part).append_to(out);
+            Ok::<_, Infallible>(())
+        });
+    }
+
+    /// Merges in the samples that `append` adds to `out`. Returns whether one of them conflicts with the run.
+    #[inline]
+    pub(crate) fn add<E>(
+        &mut self,
+        out: &mut SampleBuffer,
+        append: impl FnOnce(&mut SampleBuffer) -> Result<(), E>,
+    ) -> Result<bool, E> {
+        let added = Mark::end(out);
+        append(out)?;
+        let mut differ = false;
+        if let Some(newest) = self.newest {
+            // A reset hint refers to the previous sample of the same part.
+            if let Some(first) = out.histograms.get_mut(added.histograms) {
+                first.forget_reset();
+            }
+            differ = added.oldest(out).is_some_and(|oldest| oldest <= newest) && reorder(out, self.begin, added);
+        }
+        self.newest = self.begin.newest(out);
+        Ok(differ)
+    }
+}
+
+/// A position in both columns of a buffer.
+#[derive(Clone, Copy, Default)]
+struct Mark {
+    floats: usize,
+    histograms: usize,
+}
+
+impl Mark {
+    #[inline]
+    fn end(buffer: &SampleBuffer) -> Self {
+        let (floats, histograms) = (buffer.timestamps.len(), buffer.histograms.len());
+        Self { floats, histograms }
+    }
+
+    /// The first timestamp from here on.
+    #[inline]
+    fn oldest(self, samples: &SampleBuffer) -> Option<Timestamp> {
+        let (float, histogram) = (self.floats, self.histograms);
+        Cursor {
+            samples,
+            float,
+            histogram,
+        }
+        .time()
+    }
+
+    /// The last timestamp from here on.
+    #[inline]
+    fn newest(self, buffer: &SampleBuffer) -> Option<Timestamp> {
+        let float = buffer.timestamps[self.floats..].last().copied();
+        float.max(buffer.histograms[self.histograms..].last().map(|sample| sample.at))
+    }
+}
+
+/// Merges the two sorted spans that begin at `begin` and `added`. Returns whether they conflict.
+fn reorder(buffer: &mut SampleBuffer, begin: Mark, added: Mark) -> bool {
+    // The span that starts later is moved out, so the samples before the overlap need no comparison.
+    let earlier = added.oldest(buffer) < oldest_between(buffer, begin, added);
+    let later = match earlier {
+        true => take_span(buffer, begin, added),
+        false => take_span(buffer, added, Mark::end(buffer)),
+    };
+    let from = Cursor::new(&later).time().unwrap_or(Timestamp::MAX);
+    let overlap = Mark {
+        floats: begin.floats + buffer.timestamps[begin.floats..].partition_point(|at| *at < from),
+        histograms: begin.histograms + buffer.histograms[begin.histograms..].partition_point(|sample| sample.at < from),
+    };
+    let differ = if !earlier && same_times(buffer, overlap, &later) {
+        fill_stale(buffer, overlap, &later)
+    } else {
+        let tail = take_span(buffer, overlap, Mark::end(buffer));
+        let differ = match earlier {
+            true => interleave(buffer, &later, &tail),
+            false => interleave(buffer, &tail, &later),
+        };
+        // A histogram that is back in its position keeps its reset hint.
+        if let (Some(old), Some(new)) = (tail.histograms.first(), buffer.histograms.get_mut(overlap.histograms))
+            && old.at == new.at
+            && histogram_order(&old.histogram, &new.histogram).is_eq()
+        {
+            new.histogram = old.histogram.clone();
+        }
+        give_scratch(tail);
+        differ
+    };
+    give_scratch(later);
+    differ
+}
+
+fn oldest_between(buffer: &SampleBuffer, from: Mark, to: Mark) -> Option<Timestamp> {
+    let float = buffer.timestamps[from.floats..to.floats].first().copied();
+    let histogram = buffer.histograms[from.histograms..to.histograms].first();
+    float.into_iter().chain(histogram.map(|sample| sample.at)).min()
+}
+
+/// Moves the samples between two marks to a scratch buffer.
+fn take_span(buffer: &mut SampleBuffer, from: Mark, to: Mark) -> SampleBuffer {
+    fn shift<T: Copy>(from: &mut Vec<T>, range: std::ops::Range<usize>, to: &mut Vec<T>) {
+        to.extend_from_slice(from.drain(range).as_slice());
+    }
+    let mut span = SCRATCH.with_borrow_mut(Vec::pop).unwrap_or_default();
+    shift(&mut buffer.timestamps, from.floats..to.floats, &mut span.timestamps);
+    shift(&mut buffer.values, from.floats..to.floats, &mut span.values);
+    if !buffer.starts.is_empty() {
+        shift(&mut buffer.starts, from.floats..to.floats, &mut span.starts);
+    }
+    span.histograms
+        .extend(buffer.histograms.drain(from.histograms..to.histograms));
+    span
+}
+
+/// Whether both hold samples of the same kinds at the same times, as healthy replicas do.
+fn same_times(buffer: &SampleBuffer, mark: Mark, theirs: &SampleBuffer) -> bool {
+    let histograms = &buffer.histograms[mark.histograms..];
+    buffer.timestamps[mark.floats..] == theirs.timestamps
+        && histograms.len() == theirs.histograms.len()
+        && histograms
+            .iter()
+            .zip(&theirs.histograms)
+            .all(|(our, their)| our.at == their.at)
+}
+
+/// Merges equal timestamps by replacing stale markers. Returns whether values conflict.
+fn fill_stale(buffer: &mut SampleBuffer, mark: Mark, theirs: &SampleBuffer) -> bool {
+    let mut differ = false;
+    let pairs = buffer.values[mark.floats..].iter().zip(&theirs.values);
+    // No early exit, so that the loop is vectorised.
+    if pairs.fold(0, |bits, (our, their)| bits | (our.to_bits() ^ their.to_bits())) != 0 {
+        differ = fill_stale_floats(buffer, mark, theirs);
+    }
+    for (our, their) in buffer.histograms[mark.histograms..].iter_mut().zip(&theirs.histograms) {
+        if is_stale(their.histogram.sum) {
+            continue;
+        }
+        if is_stale(our.histogram.sum) {
+            *our = their.clone();
+        } else {
+            differ |= histogram_order(&our.histogram, &their.histogram).is_ne();
+        }
+    }
+    differ
+}
+
+fn fill_stale_floats(buffer: &mut SampleBuffer, mark: Mark, theirs: &SampleBuffer) -> bool {
+    let mut differ = false;
+    for (index, &value) in theirs.values.iter().enumerate() {
+        let our_index = mark.floats + index;
+        if !is_stale(buffer.values[our_index]) {
+            differ |= are_different(buffer.values[our_index], value);
+        } else if !is_stale(value) {
+            buffer.values[our_index] = value;
+            let start = theirs.starts.get(index).copied().unwrap_or(0);
+            if start != 0 && buffer.starts.is_empty() {
+                buffer.starts.resize(buffer.timestamps.len(), 0);
+            }
+            if let Some(our_start) = buffer.starts.get_mut(our_index) {
+                *our_start = start;
+            }
+        }
+    }
+    differ
+}
+
+/// Whether these are two values; a stale marker is none.
+fn are_different(our: f64, their: f64) -> bool {
+    our.to_bits() != their.to_bits() && !is_stale(our) && !is_stale(their)
+}
+
+/// Appends the two in the order of time; `ours` is preferred. Whether values differ.
+fn interleave(buffer: &mut SampleBuffer, ours: &SampleBuffer, theirs: &SampleBuffer) -> bool {
+    let plain = |samples: &SampleBuffer| samples.histograms.is_empty() && samples.starts.is_empty();
+    if plain(ours) && plain(theirs) && buffer.starts.is_empty() {
+        interleave_floats(buffer, ours, theirs)
+    } else {
+        interleave_all(buffer, ours, theirs)
+    }
+}
+
+/// The usual case: floats without start timestamps.
+fn interleave_floats(buffer: &mut SampleBuffer, ours: &SampleBuffer, theirs: &SampleBuffer) -> bool {
+    let (mut ours, mut theirs, mut differ) = (Cursor::new(ours), Cursor::new(theirs), false);
+    let float = |of: &Cursor<'_>| Some((*of.samples.timestamps.get(of.float)?, *of.samples.values.get(of.float)?));
+    while let (Some((our_time, our_value)), Some((their_time, their_value))) = (float(&ours), float(&theirs)) {
+        let theirs_counts = their_time < our_time || (their_time == our_time && is_stale(our_value));
+        differ |= their_time == our_time && are_different(our_value, their_value);
+        buffer.timestamps.push(our_time.min(their_time));
+        buffer.values.push(if theirs_counts { their_value } else { our_value });
+        ours.float += usize::from(our_time <= their_time);
+        theirs.float += usize::from(their_time <= our_time);
+    }
+    ours.append_to(buffer);
+    theirs.append_to(buffer);
+    differ
+}
+
+/// Floats and histograms, with or without start timestamps.
+fn interleave_all(buffer: &mut SampleBuffer, ours: &SampleBuffer, theirs: &SampleBuffer) -> bool {
+    let mut differ = false;
+    let mut ours = Cursor::new(ours);
+    let mut theirs = Cursor::new(theirs);
+    while let (Some(our_time), Some(their_time)) = (ours.time(), theirs.time()) {
+        if our_time < their_time {
+            ours.take(buffer);
+        } else if their_time < our_time {
+            theirs.take(buffer);
+        } else if ours.is_stale() && !theirs.is_stale() {
+            ours.skip();
+            theirs.take(buffer);
+        } else {
+            differ |= ours.is_stale() == theirs.is_stale() && !ours.agrees(&theirs);
+            ours.take(buffer);
+            theirs.skip();
+        }
+    }
+    ours.append_to(buffer);
+    theirs.append_to(buffer);
+    differ
+}
+
+fn push_float(buffer: &mut SampleBuffer, samples: &SampleBuffer, index: usize) {
+    let start = samples.starts.get(index).copied().unwrap_or(0);
+    buffer.push_float_started(samples.timestamps[index], samples.values[index], start);
+}
+
+/// Walks the two columns of a buffer in the order of time.
+struct Cursor<'a> {
+    samples: &'a SampleBuffer,
+    float: usize,
+    histogram: usize,
+}
+
+impl<'a> Cursor<'a> {
+    fn new(samples: &'a SampleBuffer) -> Self {
+        Self {
+            samples,
+            float: 0,
+            histogram: 0,
+        }
+    }
+
+    #[inline]
+    fn head(&self) -> (Option<Timestamp>, Option<&'a HistogramSample>) {
+        (
+            self.samples.timestamps.get(self.float).copied(),
+            self.samples.histograms.get(self.histogram),
+        )
+    }
+
+    #[inline]
+    fn time(&self) -> Option<Timestamp> {
+        match self.head() {
+            (Some(float), Some(histogram)) => Some(float.min(histogram.at)),
+            (Some(float), None) => Some(float),
+            (None, histogram) => histogram.map(|h| h.at),
+        }
+    }
+
+    fn at_float(&self) -> bool {
+        match self.head() {
+            (Some(float), Some(histogram)) => float <= histogram.at,
+            (float, _) => float.is_some(),
+        }
+    }
+
+    fn is_stale(&self) -> bool {
+        if self.at_float() {
+            is_stale(self.samples.values[self.float])
+        } else {
+            self.samples
+                .histograms
+                .get(self.histogram)
+                .is_some_and(|h| is_stale(h.histogram.sum))
+        }
+    }
+
+    /// Whether both have the same value.
+    fn agrees(&self, other: &Self) -> bool {
+        let histogram = |of: &Self| of.head().1.filter(|_| !of.at_float());
+        match (histogram(self), histogram(other)) {
+            (Some(ours), Some(theirs)) => histogram_order(&ours.histogram, &theirs.histogram).is_eq(),
+            (None, None) => self.samples.values[self.float].to_bits() == other.samples.values[other.float].to_bits(),
+            _ => false,
+        }
+    }
+
+    fn skip(&mut self) {
+        if self.at_float() {
+            self.float += 1
+        } else {
+            self.histogram += 1
+        }
+    }
+
+    /// Appends all that is left.
+    fn append_to(self, buffer: &mut SampleBuffer) {
+        let Cursor {
+            samples,
+            float,
+            histogram,
+        } = self;
+        if buffer.starts.is_empty() && samples.starts.is_empty() {
+            buffer.timestamps.extend_from_slice(&samples.timestamps[float..]);
+            buffer.values.extend_from_slice(&samples.values[float..]);
+        } else {
+            for index in float..samples.timestamps.len() {
+                push_float(buffer, samples, index);
+            }
+        }
+        buffer.push_histogram_of(&samples.histograms, histogram);
+        let rest = samples.histograms.get(histogram + 1..).unwrap_or_default();
+        buffer.histograms.extend_from_slice(rest);
+    }
+
+    fn take(&mut self, buffer: &mut SampleBuffer) {
+        if self.at_float() {
+            push_float(buffer, self.samples, self.float);
+        } else {
+            buffer.push_histogram_of(&self.samples.histograms, self.histogram);
+        }
+        self.skip();
+    }
+}
+
+/// A scratch buffer that grew beyond so many samples is not kept (a month at 15 s has 172,800).
+const SCRATCH_SAMPLES_MAX: usize = 1 << 16;
+
+thread_local! {
+    /// At most two buffers, reused for all series that a thread reads.
+    static SCRATCH: RefCell<Vec<SampleBuffer>> = const { RefCell::new(Vec::new()) };
+}
+
+fn give_scratch(mut buffer: SampleBuffer) {
+    buffer.clear();
+    if buffer.timestamps.capacity() <= SCRATCH_SAMPLES_MAX {
+        SCRATCH.with_borrow_mut(|kept| kept.push(buffer));
+    }
+}
