@@ -138,7 +138,7 @@ impl Receiver {
             clock: env.clock.clone(),
         }));
         Arc::new(Self {
-            budget: Budget::new(settings.in_flight_bytes_max),
+            budget: Arc::new(Budget::new(settings.in_flight_bytes_max)),
             metrics: Metrics::new(registry),
             resolver: Resolver::new(&*env.rng, settings.spellings_max, settings.tenants_max),
             push,
@@ -224,7 +224,7 @@ impl Receiver {
         let allowance = self.limits.allowance(&tenant, &self.settings.labels);
         self.admit_request(&tenant, &allowance, request.body.len())?;
         let received = self.env.clock.now();
-        let mut reservation = self.budget.reservation();
+        let mut reservation = Reservation::new(&self.budget);
         let mut scratch = self.scratch();
         let Scratch {
             decompressor,

@@ -23,6 +23,7 @@ pub mod push;
 pub mod select;
 pub mod admin;
 pub mod slots;
+pub mod memory;
 pub mod cpu;
 pub mod env;
 

@@ -1,12 +1,12 @@
 //! What a query is, how it may end, and how it is stopped: the nouns of [`crate::engine`].
 
 use crate::{ast::ParserOptions, value::Value};
-use model::{cpu::give_way, select::SelectError, time::Timestamp};
+use model::{cpu::give_way, memory, select::SelectError, time::Timestamp};
 use std::{
     any::Any,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
 };
 
@@ -204,8 +204,7 @@ pub const SAMPLE_BYTES: usize = 16;
 #[derive(Debug)]
 pub struct Pool {
     name: String,
-    samples_max: usize,
-    bytes: AtomicUsize,
+    pub(crate) bytes: memory::Pool,
 }
 
 impl Pool {
@@ -213,29 +212,21 @@ impl Pool {
     pub fn new(name: impl Into<String>, samples_max: usize) -> Arc<Self> {
         Arc::new(Self {
             name: name.into(),
-            samples_max,
-            bytes: AtomicUsize::new(0),
+            bytes: memory::Pool::new(samples_max.saturating_mul(SAMPLE_BYTES)),
         })
     }
 
     /// Samples that are held now, or what takes as much memory.
     pub fn samples(&self) -> usize {
-        self.bytes.load(Ordering::Relaxed).div_ceil(SAMPLE_BYTES)
-    }
-
-    pub(crate) fn take(&self, bytes: usize) {
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
-    }
-
-    pub(crate) fn give_back(&self, bytes: usize) {
-        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.bytes.used().div_ceil(SAMPLE_BYTES)
     }
 
     pub(crate) fn check(&self) -> Result<(), QueryError> {
-        if self.samples() > self.samples_max {
+        if self.bytes.used() > self.bytes.max() {
             return Err(QueryError::PoolExhausted(format!(
                 "all queries of {} together would hold more than {} samples in memory; try again later",
-                self.name, self.samples_max
+                self.name,
+                self.bytes.max() / SAMPLE_BYTES
             )));
         }
         Ok(())
@@ -258,8 +249,8 @@ impl Claim {
     /// Takes `bytes` in all, more or fewer than before, or says why there is no room for them.
     pub fn set(&mut self, bytes: usize) -> Result<(), QueryError> {
         for pool in &self.pools {
-            pool.take(bytes);
-            pool.give_back(self.bytes);
+            pool.bytes.add(bytes);
+            pool.bytes.release(self.bytes);
         }
         self.bytes = bytes;
         self.pools.iter().try_for_each(|pool| pool.check())
@@ -268,7 +259,7 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.pools.iter().for_each(|pool| pool.give_back(self.bytes));
+        self.pools.iter().for_each(|pool| pool.bytes.release(self.bytes));
     }
 }
 

@@ -78,7 +78,7 @@ fn help() -> MethodRouter<Arc<Receiver>> {
 async fn answer(receiver: Arc<Receiver>, tenant: Option<String>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     // Held until the answer: the body stays in memory so long.
-    let mut reservation = receiver.budget.reservation();
+    let mut reservation = Reservation::new(&receiver.budget);
     let answer = match read(&receiver, &parts.headers, body, &mut reservation).await {
         Ok(body) => {
             receiver

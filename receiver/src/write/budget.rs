@@ -3,87 +3,32 @@
 //! A reservation that does not fit fails at once: a retry costs less than a buffered body. A share is kept for small
 //! requests, so that a few large, slow ones cannot block all others.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
-};
+use model::memory;
+use std::sync::Arc;
+
+pub(crate) use memory::Pool as Budget;
 
 /// Reservations up to this may have all of the budget, larger ones all but a quarter.
 const SMALL_BYTES: usize = 1 << 20;
 
-/// The bytes that may be in progress, and those that are.
+/// One request's part of the budget, returned when dropped.
 #[derive(Debug)]
-pub(crate) struct Budget {
-    used: AtomicUsize,
-    max: usize,
-}
-
-impl Budget {
-    pub(crate) fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self {
-            used: AtomicUsize::new(0),
-            max,
-        })
-    }
-
-    /// An empty reservation, to be grown.
-    pub(crate) fn reservation(self: &Arc<Self>) -> Reservation {
-        Reservation {
-            budget: Arc::clone(self),
-            bytes: 0,
-        }
-    }
-
-    pub(crate) fn used(&self) -> usize {
-        self.used.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn max(&self) -> usize {
-        self.max
-    }
-}
-
-/// A part of the budget; given back when dropped.
-#[derive(Debug)]
-pub(crate) struct Reservation {
-    budget: Arc<Budget>,
-    bytes: usize,
-}
+pub(crate) struct Reservation(memory::Reservation);
 
 impl Reservation {
-    /// Makes the reservation `bytes` large, smaller or larger than it was. When that does not fit it stays as it was.
+    pub(crate) fn new(budget: &Arc<Budget>) -> Self {
+        Self(budget.reserve(0))
+    }
+
+    /// Grows or shrinks to `bytes`. Fails without a change if they do not fit.
     pub(crate) fn resize(&mut self, bytes: usize) -> bool {
-        if bytes <= self.bytes {
-            self.budget.used.fetch_sub(self.bytes - bytes, Ordering::Relaxed);
-        } else {
-            let more = bytes - self.bytes;
-            let max = match bytes <= SMALL_BYTES {
-                true => self.budget.max,
-                false => self.budget.max - self.budget.max / 4,
-            };
-            let taken = self
-                .budget
-                .used
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
-                    used.checked_add(more).filter(|used| *used <= max)
-                });
-            if taken.is_err() {
-                return false;
-            }
-        }
-        self.bytes = bytes;
-        true
+        let ceiling = |max| if bytes <= SMALL_BYTES { max } else { max - max / 4 };
+        self.0.resize(bytes, ceiling)
     }
 
-    /// Adds `bytes` to the reservation.
     pub(crate) fn grow(&mut self, bytes: usize) -> bool {
-        self.bytes.checked_add(bytes).is_some_and(|bytes| self.resize(bytes))
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        self.budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
+        let total = self.0.amount().checked_add(bytes);
+        total.is_some_and(|total| self.resize(total))
     }
 }
 
@@ -93,9 +38,9 @@ mod tests {
 
     #[test]
     fn reservations_fit_or_fail_and_are_given_back() {
-        let budget = Budget::new(100);
-        let mut first = budget.reservation();
-        let mut second = budget.reservation();
+        let budget = Arc::new(Budget::new(100));
+        let mut first = Reservation::new(&budget);
+        let mut second = Reservation::new(&budget);
         assert!(first.grow(60) && second.grow(40));
         assert!(!first.grow(1) && !second.grow(usize::MAX));
         assert!(first.resize(10) && second.grow(50));
@@ -108,10 +53,10 @@ mod tests {
 
     #[test]
     fn large_requests_leave_room_for_small_ones() {
-        let budget = Budget::new(100 * SMALL_BYTES);
-        let mut large = budget.reservation();
+        let budget = Arc::new(Budget::new(100 * SMALL_BYTES));
+        let mut large = Reservation::new(&budget);
         assert!(large.grow(75 * SMALL_BYTES) && !large.grow(1));
-        let mut small = budget.reservation();
+        let mut small = Reservation::new(&budget);
         assert!(small.grow(SMALL_BYTES) && !small.grow(1));
     }
 }

@@ -1,62 +1,46 @@
-//! What all queries together hold between the bucket and whoever asked for it.
+//! The memory that all queries use for data read from the bucket.
 //!
-//! Nobody waits for memory: a query that waits while it holds some could wait for ever, together with others that do the same. Instead
-//! each step of a query takes a part of what is free, so that steps become smaller the more is held, and none is smaller than what
-//! makes a request worth its while.
+//! No query waits for memory, because queries that hold some and wait for more could deadlock. Instead each step takes
+//! most of what is free, so steps shrink as the pool fills.
 
+use model::memory::{Pool, Reservation};
 use prometheus_client::metrics::gauge::Gauge;
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
-};
+use std::sync::Arc;
 
-/// A step may take so much even when nothing is free, so that every query gets on.
+/// The smallest step, allowed even when nothing is free, so that every query makes progress.
 pub(super) const STEP_BYTES_MIN: u64 = 256 << 10;
 
-/// Memory that queries share. Clones share it.
+/// The pool and its gauge. Clones share both.
 #[derive(Clone)]
 pub(super) struct Memory {
-    held: Arc<AtomicU64>,
-    bytes_max: u64,
+    pool: Arc<Pool>,
     shown: Gauge,
 }
 
 impl Memory {
     pub(super) fn new(bytes_max: u64, shown: Gauge) -> Self {
-        Self {
-            held: Arc::default(),
-            bytes_max,
-            shown,
-        }
+        let pool = Arc::new(Pool::new(bytes_max as usize));
+        Self { pool, shown }
     }
 
-    /// How much the next step of a query may take, `most` at most: most of what is free, as others may come.
+    /// The size of a query's next step, up to `most`.
     pub(super) fn room(&self, most: u64) -> u64 {
-        let free = self.bytes_max.saturating_sub(self.held.load(Ordering::Relaxed));
+        let free = self.pool.max().saturating_sub(self.pool.used()) as u64;
         (free - free / 8).min(most).max(STEP_BYTES_MIN)
     }
 
-    /// Counts `bytes` as held.
     pub(super) fn hold(&self, bytes: u64) -> Held {
-        self.held.fetch_add(bytes, Ordering::Relaxed);
         self.shown.inc_by(bytes as i64);
-        Held {
-            memory: self.clone(),
-            bytes,
-        }
+        Held(self.pool.reserve(bytes as usize), self.shown.clone())
     }
 }
 
-/// Bytes that a query holds; free again when it is dropped.
-pub(super) struct Held {
-    memory: Memory,
-    bytes: u64,
-}
+/// Bytes that a query holds until this is dropped.
+pub(super) struct Held(Reservation, Gauge);
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.memory.held.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.memory.shown.dec_by(self.bytes as i64);
+        self.1.dec_by(self.0.amount() as i64);
     }
 }
 
@@ -71,7 +55,7 @@ mod tests {
         for _ in 0..20 {
             held.push(memory.hold(memory.room(8 << 20)));
         }
-        let taken = memory.held.load(Ordering::Relaxed);
+        let taken = memory.pool.used() as u64;
         assert!(taken <= (32 << 20) + 20 * STEP_BYTES_MIN, "{taken}");
         assert_eq!(memory.room(8 << 20), STEP_BYTES_MIN);
         drop(held);

@@ -5,7 +5,10 @@
 //! charged outlives the evaluation: an answer is [`Held`](crate::query::Held) until it is sent.
 
 use crate::query::{Pool, QueryError, SAMPLE_BYTES};
-use model::select::{Account, SelectError};
+use model::{
+    memory,
+    select::{Account, SelectError},
+};
 use std::sync::{
     Arc, OnceLock,
     atomic::{AtomicUsize, Ordering},
@@ -14,11 +17,9 @@ use std::sync::{
 /// The bounds of a query, shared by all its operators.
 #[derive(Debug)]
 pub(crate) struct Budget {
-    samples_max: usize,
-    samples: AtomicUsize,
+    samples: memory::Pool,
     samples_peak: AtomicUsize,
-    bytes_max: usize,
-    bytes: AtomicUsize,
+    bytes: memory::Pool,
     /// Bounds that other queries share.
     pools: Vec<Arc<Pool>>,
     /// Why a source was refused to hold more. It can only pass a text on.
@@ -28,11 +29,9 @@ pub(crate) struct Budget {
 impl Budget {
     pub(crate) fn new(samples_max: usize, bytes_max: usize, pools: Vec<Arc<Pool>>) -> Arc<Self> {
         Arc::new(Self {
-            samples_max,
-            samples: AtomicUsize::new(0),
+            samples: memory::Pool::new(samples_max),
             samples_peak: AtomicUsize::new(0),
-            bytes_max,
-            bytes: AtomicUsize::new(0),
+            bytes: memory::Pool::new(bytes_max),
             pools,
             refused: OnceLock::new(),
         })
@@ -57,11 +56,11 @@ impl Budget {
     /// Fails when `samples` more, held for a moment, would be too many.
     #[inline]
     pub(crate) fn check(&self, samples: usize) -> Result<(), QueryError> {
-        let would_hold = self.samples.load(Ordering::Relaxed).saturating_add(samples);
+        let would_hold = self.samples.used().saturating_add(samples);
         if would_hold > self.samples_peak.load(Ordering::Relaxed) {
             self.samples_peak.fetch_max(would_hold, Ordering::Relaxed);
         }
-        if would_hold > self.samples_max {
+        if would_hold > self.samples.max() {
             Err(QueryError::TooManySamples)
         } else {
             Ok(())
@@ -69,10 +68,10 @@ impl Budget {
     }
 
     fn hold_bytes(&self, bytes: usize) -> Result<(), QueryError> {
-        let held = self.bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes);
-        self.pools.iter().for_each(|pool| pool.take(bytes));
-        if held > self.bytes_max {
-            return Err(QueryError::TooManyBytes(self.bytes_max));
+        let held = self.bytes.add(bytes);
+        self.pools.iter().for_each(|pool| _ = pool.bytes.add(bytes));
+        if held > self.bytes.max() {
+            return Err(QueryError::TooManyBytes(self.bytes.max()));
         }
         self.pools.iter().try_for_each(|pool| pool.check())
     }
@@ -89,7 +88,7 @@ impl Budget {
 
     /// Most samples that may be held.
     pub(crate) fn max(&self) -> usize {
-        self.samples_max
+        self.samples.max()
     }
 }
 
@@ -107,16 +106,16 @@ impl Account for Budget {
     }
 
     fn release(&self, bytes: usize) {
-        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-        self.pools.iter().for_each(|pool| pool.give_back(bytes));
+        self.bytes.release(bytes);
+        self.pools.iter().for_each(|pool| pool.bytes.release(bytes));
     }
 }
 
 impl Drop for Budget {
     /// Sources that fail may not have released what they held, and pools live on.
     fn drop(&mut self) {
-        let left = *self.bytes.get_mut();
-        self.pools.iter().for_each(|pool| pool.give_back(left));
+        let left = self.bytes.used();
+        self.pools.iter().for_each(|pool| pool.bytes.release(left));
     }
 }
 
@@ -132,16 +131,13 @@ impl Charge {
     /// Holds `samples` more.
     pub(crate) fn grow(&mut self, samples: usize) -> Result<(), QueryError> {
         let Some(budget) = &self.budget else { return Ok(()) };
-        let held = budget
-            .samples
-            .fetch_add(samples, Ordering::Relaxed)
-            .saturating_add(samples);
+        let held = budget.samples.add(samples);
         self.samples += samples;
         for pool in &budget.pools {
-            pool.take(samples * SAMPLE_BYTES);
+            pool.bytes.add(samples * SAMPLE_BYTES);
         }
         budget.samples_peak.fetch_max(held, Ordering::Relaxed);
-        if held > budget.samples_max {
+        if held > budget.samples.max() {
             return Err(QueryError::TooManySamples);
         }
         budget.pools.iter().try_for_each(|pool| pool.check())
@@ -168,10 +164,10 @@ impl Charge {
 impl Drop for Charge {
     fn drop(&mut self) {
         let Some(budget) = &self.budget else { return };
-        budget.samples.fetch_sub(self.samples, Ordering::Relaxed);
-        budget.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        budget.samples.release(self.samples);
+        budget.bytes.release(self.bytes);
         for pool in &budget.pools {
-            pool.give_back(self.samples * SAMPLE_BYTES + self.bytes);
+            pool.bytes.release(self.samples * SAMPLE_BYTES + self.bytes);
         }
     }
 }

@@ -1,0 +1,92 @@
+//! Memory accounting: a shared counter with a limit, and reservations that are returned to it when dropped.
+//!
+//! Nothing here waits or allocates. The caller decides what happens at the limit: writes are rejected, queries fail, and
+//! the store gateway reads in smaller steps.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::Relaxed},
+};
+
+/// An amount in use, usually bytes, and its limit.
+#[derive(Debug)]
+pub struct Pool {
+    used: AtomicUsize,
+    max: usize,
+}
+
+impl Pool {
+    /// An empty pool with the limit `max`.
+    pub fn new(max: usize) -> Self {
+        let used = AtomicUsize::new(0);
+        Self { used, max }
+    }
+
+    /// The amount in use, which may exceed the limit.
+    #[inline]
+    pub fn used(&self) -> usize {
+        self.used.load(Relaxed)
+    }
+
+    /// The limit.
+    #[inline]
+    pub fn max(&self) -> usize {
+        self.max
+    }
+
+    /// Adds `amount` regardless of the limit, and returns the new total.
+    #[inline]
+    pub fn add(&self, amount: usize) -> usize {
+        self.used.fetch_add(amount, Relaxed).saturating_add(amount)
+    }
+
+    /// Returns an amount that was added.
+    #[inline]
+    pub fn release(&self, amount: usize) {
+        self.used.fetch_sub(amount, Relaxed);
+    }
+
+    /// Reserves `amount` regardless of the limit.
+    #[inline]
+    pub fn reserve(self: &Arc<Self>, amount: usize) -> Reservation {
+        self.add(amount);
+        let pool = Arc::clone(self);
+        Reservation { pool, amount }
+    }
+}
+
+/// A part of a [`Pool`], returned when dropped.
+#[derive(Debug)]
+pub struct Reservation {
+    pool: Arc<Pool>,
+    amount: usize,
+}
+
+impl Reservation {
+    /// The amount reserved.
+    #[inline]
+    pub fn amount(&self) -> usize {
+        self.amount
+    }
+
+    /// Changes the amount. Fails without a change if growing would take the pool above `ceiling(limit)`.
+    #[inline]
+    pub fn resize(&mut self, amount: usize, ceiling: impl Fn(usize) -> usize) -> bool {
+        let update = |used: usize| {
+            let used = (used - self.amount).checked_add(amount)?;
+            (amount <= self.amount || used <= ceiling(self.pool.max)).then_some(used)
+        };
+        let fits = self.pool.used.fetch_update(Relaxed, Relaxed, update).is_ok();
+        if fits {
+            self.amount = amount;
+        }
+        fits
+    }
+}
+
+impl Drop for Reservation {
+    #[inline]
+    fn drop(&mut self) {
+        self.pool.release(self.amount);
+    }
+}
