@@ -24,6 +24,7 @@ pub mod select;
 pub mod admin;
 pub mod slots;
 pub mod memory;
+pub mod admission;
 pub mod cpu;
 pub mod env;
 

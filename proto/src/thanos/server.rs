@@ -321,7 +321,7 @@ async fn answer_series(
     }
     let matchers = caller.series_matchers(convert::matchers_from_wire(&request.matchers)?);
     let blocks = block_hints(request.hints.as_ref())?;
-    let place = service.places.enter().await?;
+    let place = service.places.enter(&caller.tenant).await?;
     let shard = Shard::new(request.shard_info.as_ref())?;
     let own_limit = shard.is_none() && request.without_replica_labels.is_empty();
     let asked = SelectRequest {

@@ -256,7 +256,7 @@ async fn xor2_chunks_are_sent_only_on_request() {
             samples: Box::new(Xor2),
         };
         let set = Box::new(ReadySet::remade(vec![series], &NoSeries(Vec::new())));
-        let place = Places::new(1).enter().await.unwrap();
+        let place = Places::new(1).enter(&Tenant::default()).await.unwrap();
         let frames = Frames::new(set, &request, None, false, place, Some(|_| chunks(1)));
         let (frame, _) = step(frames).await.unwrap().unwrap();
         let expected = crate::thanos::series::encode(&Labels::empty(), &chunks(encoding));
