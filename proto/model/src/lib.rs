@@ -17,6 +17,7 @@ pub mod sample;
 pub mod metadata;
 pub mod matcher;
 pub mod glob;
+pub mod relabel;
 pub mod external;
 pub mod verdict;
 pub mod push;

@@ -1,15 +1,7 @@
-//! Relabelling with the rules and the words of Prometheus's `relabel_configs`.
-//!
-//! `shape` applies it to the label set of a series when the series is met for the first time, so that a steady series costs nothing.
+//! The file format of relabelling rules. [`model::relabel`] applies them, once per new series.
 
-use model::label::Labels;
-use model::matcher::anchored;
-use regex::Regex;
+use model::{label::Labels, relabel};
 use serde::Deserialize;
-use std::collections::BTreeMap;
-
-/// Most rules of one list.
-const RULES_MAX: usize = 1_000;
 
 /// One rule as a file writes it. What is left out has Prometheus's defaults.
 #[derive(Debug, Clone, Deserialize)]
@@ -45,46 +37,23 @@ impl Default for RelabelRule {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Action {
-    Replace,
-    Keep,
-    Drop,
-    KeepEqual,
-    DropEqual,
-    HashMod,
-    LabelMap,
-    LabelDrop,
-    LabelKeep,
-    Lowercase,
-    Uppercase,
-}
-
-#[derive(Debug)]
-struct Rule {
-    config: RelabelRule,
-    action: Action,
-    regex: Regex,
-}
-
-/// A list of rules, checked.
+/// A validated list of rules.
 #[derive(Debug, Default)]
-pub struct Relabel(Vec<Rule>);
-
-type Set = BTreeMap<String, String>;
+pub struct Relabel(relabel::Relabel);
 
 impl Relabel {
-    /// Checks the rules; the error names the one that is wrong, counted from 1.
+    /// Validates the rules. The error names the invalid one, counted from 1.
     pub fn new(rules: Vec<RelabelRule>) -> Result<Self, String> {
-        if rules.len() > RULES_MAX {
-            return Err(format!(
-                "{} rules are more than the {RULES_MAX} that are allowed",
-                rules.len()
-            ));
-        }
-        let numbered = rules.into_iter().enumerate();
-        let checked = numbered.map(|(index, rule)| Rule::new(rule).map_err(|why| format!("rule {}: {why}", index + 1)));
-        checked.collect::<Result<_, _>>().map(Relabel)
+        let config = |rule: RelabelRule| relabel::RuleConfig {
+            source_labels: rule.source_labels,
+            separator: rule.separator,
+            regex: rule.regex,
+            modulus: rule.modulus,
+            target_label: rule.target_label,
+            replacement: rule.replacement,
+            action: rule.action,
+        };
+        relabel::Relabel::new(rules.into_iter().map(config).collect()).map(Self)
     }
 
     /// Whether there is no rule.
@@ -92,151 +61,16 @@ impl Relabel {
         self.0.is_empty()
     }
 
-    /// Whether any rule can drop a series.
-    pub fn can_drop(&self) -> bool {
-        self.0.iter().any(|rule| {
-            matches!(
-                rule.action,
-                Action::Keep | Action::Drop | Action::KeepEqual | Action::DropEqual
-            )
-        })
-    }
-
-    /// The labels after all rules; `None` when one of them drops the series.
+    /// The labels after all rules; `None` if a rule drops the series.
     pub fn apply(&self, labels: Labels) -> Option<Labels> {
-        if self.0.is_empty() {
-            return Some(labels);
-        }
-        let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
-        let mut set: Set = labels.iter().map(owned).collect();
-        for rule in &self.0 {
-            if !rule.apply(&mut set) {
-                return None;
-            }
-        }
-        // Names are distinct, being keys, and no empty value is ever put in.
-        Labels::new(set).ok()
+        self.0.apply(labels)
     }
 }
 
-impl Rule {
-    fn new(config: RelabelRule) -> Result<Self, String> {
-        let action = match config.action.to_lowercase().as_str() {
-            "replace" => Action::Replace,
-            "keep" => Action::Keep,
-            "drop" => Action::Drop,
-            "keepequal" => Action::KeepEqual,
-            "dropequal" => Action::DropEqual,
-            "hashmod" => Action::HashMod,
-            "labelmap" => Action::LabelMap,
-            "labeldrop" => Action::LabelDrop,
-            "labelkeep" => Action::LabelKeep,
-            "lowercase" => Action::Lowercase,
-            "uppercase" => Action::Uppercase,
-            other => return Err(format!("unknown action {other:?}")),
-        };
-        let regex = anchored(&config.regex).map_err(|error| format!("regex {:?}: {error}", config.regex))?;
-        let wants_target = !matches!(
-            action,
-            Action::Keep | Action::Drop | Action::LabelMap | Action::LabelDrop | Action::LabelKeep
-        );
-        if wants_target && config.target_label.is_empty() {
-            return Err(format!("the action {} needs a target_label", config.action));
-        }
-        if action == Action::HashMod && config.modulus == 0 {
-            return Err("the action hashmod needs a modulus above 0".to_owned());
-        }
-        let only_regex = matches!(action, Action::LabelDrop | Action::LabelKeep);
-        if only_regex && !(config.source_labels.is_empty() && config.target_label.is_empty() && config.modulus == 0) {
-            return Err(format!("the action {} takes only a regex", config.action));
-        }
-        Ok(Self { config, action, regex })
+impl From<Relabel> for relabel::Relabel {
+    fn from(rules: Relabel) -> Self {
+        rules.0
     }
-
-    /// Changes the labels; false when the series is dropped.
-    fn apply(&self, set: &mut Set) -> bool {
-        let config = &self.config;
-        let value = || {
-            let values = config
-                .source_labels
-                .iter()
-                .map(|name| set.get(name).map_or("", String::as_str));
-            values.collect::<Vec<_>>().join(&config.separator)
-        };
-        let target = || set.get(&config.target_label).map_or("", String::as_str);
-        match self.action {
-            Action::Keep => return self.regex.is_match(&value()),
-            Action::Drop => return !self.regex.is_match(&value()),
-            Action::KeepEqual => return target() == value(),
-            Action::DropEqual => return target() != value(),
-            Action::Replace => {
-                let value = value();
-                self.replace(&value, set);
-            }
-            Action::HashMod => {
-                let number = hash(&value()) % config.modulus;
-                put(set, config.target_label.clone(), number.to_string());
-            }
-            Action::Lowercase => {
-                let value = value().to_lowercase();
-                put(set, config.target_label.clone(), value);
-            }
-            Action::Uppercase => {
-                let value = value().to_uppercase();
-                put(set, config.target_label.clone(), value);
-            }
-            Action::LabelMap => self.map(set),
-            Action::LabelDrop => set.retain(|name, _| !self.regex.is_match(name)),
-            Action::LabelKeep => set.retain(|name, _| self.regex.is_match(name)),
-        }
-        true
-    }
-
-    fn replace(&self, value: &str, set: &mut Set) {
-        let Some(captures) = self.regex.captures(value) else {
-            return;
-        };
-        let mut name = String::new();
-        captures.expand(&self.config.target_label, &mut name);
-        if name.is_empty() {
-            return;
-        }
-        let mut replaced = String::new();
-        captures.expand(&self.config.replacement, &mut replaced);
-        put(set, name, replaced);
-    }
-
-    fn map(&self, set: &mut Set) {
-        let mut mapped = Vec::new();
-        for (name, value) in set.iter() {
-            let Some(captures) = self.regex.captures(name) else {
-                continue;
-            };
-            let mut to = String::new();
-            captures.expand(&self.config.replacement, &mut to);
-            mapped.push((to, value.clone()));
-        }
-        for (name, value) in mapped {
-            if !name.is_empty() {
-                put(set, name, value);
-            }
-        }
-    }
-}
-
-/// A label with an empty value is a label that is not there.
-fn put(set: &mut Set, name: String, value: String) {
-    match value.is_empty() {
-        true => set.remove(&name),
-        false => set.insert(name, value),
-    };
-}
-
-/// As Prometheus shards: the second half of the MD5 sum.
-fn hash(text: &str) -> u64 {
-    use md5::{Digest, Md5};
-    let sum: [u8; 16] = Md5::digest(text.as_bytes()).into();
-    u64::from_be_bytes(std::array::from_fn(|index| sum[8 + index]))
 }
 
 #[cfg(test)]
@@ -337,8 +171,6 @@ mod tests {
 
     #[test]
     fn sharding_as_prometheus_does() {
-        let number = hash("foo");
-        assert_eq!(number, 0xedef_654f_ccc4_a4d8);
         let shard = r#"{"source_labels":["a"],"target_label":"shard","modulus":1000,"action":"hashmod"}"#;
         check(&[shard], "a=foo", "a=foo shard=696");
     }

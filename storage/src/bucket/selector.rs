@@ -1,16 +1,13 @@
-//! Which blocks a process minds, told by relabel rules over their external labels: how several share a bucket.
-//!
-//! The rules are Prometheus's, those of them that choose: `keep`, `drop`, `keepequal`, `dropequal`, and `hashmod` for what they
-//! choose by. As with Thanos, the label `__block_id` is the id of the block.
+//! Selects blocks by relabelling rules over their external labels and `__block_id`, so that processes can shard a bucket.
 
 use crate::block::BlockMeta;
-use md5::{Digest as _, Md5};
 use model::{
     label::Labels,
-    matcher::{MatchOp, Matcher},
+    relabel::{Relabel, RuleConfig},
+    select::BLOCK_ID,
 };
 use serde::Deserialize;
-use std::{collections::BTreeMap, fmt, panic::RefUnwindSafe, sync::Arc};
+use std::sync::Arc;
 
 /// A rule as it is written in YAML.
 #[derive(Debug, Clone, Deserialize)]
@@ -59,99 +56,46 @@ fn anything() -> String {
     ".*".to_owned()
 }
 
-/// Rules that were checked. Without any, every block is minded.
+/// Validated rules. Without any, every block is selected.
 #[derive(Debug, Clone, Default)]
-pub struct Selector {
-    rules: Vec<(SelectorRule, Matcher)>,
-    filter: Option<Filter>,
-}
+pub struct Selector(Arc<Relabel>);
 
-#[derive(Clone)]
-struct Filter(Arc<dyn Fn(Labels) -> bool + Send + Sync + RefUnwindSafe>);
-
-impl fmt::Debug for Filter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Filter")
+impl From<Relabel> for Selector {
+    fn from(rules: Relabel) -> Self {
+        Self(Arc::new(rules))
     }
 }
 
 impl Selector {
-    /// Selects the blocks whose external labels and `__block_id` pass `filter`.
-    pub fn from_filter(filter: impl Fn(Labels) -> bool + Send + Sync + RefUnwindSafe + 'static) -> Self {
-        Self {
-            rules: Vec::new(),
-            filter: Some(Filter(Arc::new(filter))),
-        }
-    }
-
-    /// Checks rules; says which one is wrong, and why.
+    /// Validates the rules. The error names the invalid one, counted from 1.
     pub fn new(rules: Vec<SelectorRule>) -> Result<Self, String> {
-        let check = |(number, rule): (usize, SelectorRule)| {
-            let wrong = |reason: String| format!("rule {} of the selector: {reason}", number + 1);
-            let needs_target = !matches!(rule.action, SelectorAction::Keep | SelectorAction::Drop);
-            if needs_target && rule.target_label.is_empty() {
-                return Err(wrong("this action needs a target_label".to_owned()));
-            }
-            if rule.action == SelectorAction::HashMod && rule.modulus == 0 {
-                return Err(wrong("hashmod needs a modulus above 0".to_owned()));
-            }
-            let matcher = Matcher::new(MatchOp::Regex, "joined", &rule.regex);
-            let matcher = matcher.map_err(|error| wrong(error.to_string()))?;
-            Ok((rule, matcher))
+        let config = |rule: SelectorRule| RuleConfig {
+            source_labels: rule.source_labels,
+            separator: rule.separator,
+            regex: rule.regex,
+            modulus: rule.modulus,
+            target_label: rule.target_label,
+            replacement: String::new(),
+            action: format!("{:?}", rule.action).to_lowercase(),
         };
-        let rules = rules.into_iter().enumerate().map(check).collect::<Result<_, _>>()?;
-        Ok(Self { rules, filter: None })
+        Relabel::new(rules.into_iter().map(config).collect()).map(Self::from)
     }
 
-    /// Whether the block is minded.
+    /// Whether the rules keep the block.
     pub fn selects(&self, meta: &BlockMeta) -> bool {
-        let mut labels: BTreeMap<String, String> = meta
-            .thanos
-            .as_ref()
-            .map(|thanos| thanos.labels.clone())
-            .unwrap_or_default();
-        labels.insert("__block_id".to_owned(), meta.ulid.to_string());
-        if let Some(Filter(filter)) = &self.filter {
-            labels.retain(|_, value| !value.is_empty());
-            // A block with invalid labels is selected, so that the gateway reports it.
-            return Labels::new(labels).ok().is_none_or(&**filter);
-        }
-        for (rule, matcher) in &self.rules {
-            let values: Vec<&str> = rule
-                .source_labels
-                .iter()
-                .map(|name| labels.get(name).map_or("", String::as_str))
-                .collect();
-            let joined = values.join(&rule.separator);
-            let equal = || labels.get(&rule.target_label).map_or("", String::as_str) == joined;
-            let passes = match rule.action {
-                SelectorAction::Keep => matcher.matches(&joined),
-                SelectorAction::Drop => !matcher.matches(&joined),
-                SelectorAction::KeepEqual => equal(),
-                SelectorAction::DropEqual => !equal(),
-                SelectorAction::HashMod => {
-                    let hashed = (hash(&joined) % rule.modulus).to_string();
-                    labels.insert(rule.target_label.clone(), hashed);
-                    true
-                }
-            };
-            if !passes {
-                return false;
-            }
-        }
-        true
+        let external = meta.thanos.iter().flat_map(|thanos| &thanos.labels);
+        // A block with invalid labels is selected, so that its reader reports it.
+        let Ok(labels) = Labels::new(external.filter(|(_, value)| !value.is_empty())) else {
+            return true;
+        };
+        self.0.apply(labels.with(BLOCK_ID, &meta.ulid.to_string())).is_some()
     }
-}
-
-/// The second half of the MD5 sum, as Prometheus takes it.
-fn hash(text: &str) -> u64 {
-    let sum = Md5::digest(text.as_bytes());
-    sum[8..].iter().fold(0, |hash, byte| hash << 8 | u64::from(*byte))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeMap;
     use ulid::Ulid;
 
     fn rules(json: &str) -> Result<Selector, String> {
@@ -212,8 +156,6 @@ mod tests {
             sizes[owners[0]] += 1;
         }
         assert!(sizes.iter().all(|size| *size > 60), "{sizes:?}");
-        // The MD5 sum of nothing is d41d8cd98f00b204e9800998ecf8427e.
-        assert_eq!(hash(""), 0xe980_0998_ecf8_427e);
     }
 
     #[test]

@@ -11,11 +11,11 @@ pub(crate) fn relabel_rules(text: &str) -> anyhow::Result<Relabel> {
 
 /// Selects the blocks that the rules do not drop.
 pub(crate) fn block_selector(text: &str) -> anyhow::Result<Selector> {
-    let rules = relabel_rules(text)?;
+    let rules = model::relabel::Relabel::from(relabel_rules(text)?);
     if !rules.is_empty() && !rules.can_drop() {
         tracing::warn!("the selector rules have no effect: none of them keeps or drops blocks");
     }
-    Ok(Selector::from_filter(move |labels| rules.apply(labels).is_some()))
+    Ok(rules.into())
 }
 
 #[cfg(test)]
