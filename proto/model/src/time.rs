@@ -1,5 +1,10 @@
 //! Points and spans of time: milliseconds since the Unix epoch, as Prometheus counts them. They may be negative.
 
+mod calendar;
+mod duration;
+
+pub use calendar::{Date, Moment};
+pub use duration::{DURATION_UNITS, DurationError, parse_duration, parse_duration_setting};
 use std::ops::Range;
 
 /// A point in time in milliseconds since the Unix epoch.

@@ -7,8 +7,9 @@ mod note;
 
 pub(crate) use note::{HistogramOperation, Kind, Note};
 
-use crate::{ast::Span, calendar::Moment};
+use crate::ast::Span;
 use hashbrown::HashMap;
+use model::time::Moment;
 use model::{histogram::text::Shortest, time::Timestamp};
 use std::fmt;
 

@@ -8,7 +8,6 @@ pub mod print;
 pub mod series;
 pub mod value;
 pub mod query;
-mod calendar;
 mod annotation;
 mod plan;
 mod function;

@@ -1,6 +1,6 @@
 //! Times and durations as clients write them in parameters.
 
-use model::time::Timestamp;
+use model::time::{self, Date, Timestamp};
 use promql::format::quote;
 
 /// The earliest time that Prometheus can express; clients send it to mean "from the beginning". It leaves room for arithmetic.
@@ -54,7 +54,7 @@ pub(crate) fn parse_nanoseconds(text: &str) -> Result<i64, String> {
         }
         return Ok((seconds * 1e9) as i64);
     }
-    let milliseconds = parse_units(text).ok_or_else(|| no_duration(text))?;
+    let milliseconds = time::parse_duration(text).map_err(|_| no_duration(text))?;
     Ok(milliseconds.saturating_mul(NANOSECONDS))
 }
 
@@ -72,36 +72,6 @@ fn millis_of(seconds: f64) -> Option<i64> {
     (whole as i64).checked_mul(1000)?.checked_add(fraction)
 }
 
-/// `1y2w3d4h5m6s7ms`: each unit at most once, largest first; nanoseconds must fit 64 bits, as in Go.
-fn parse_units(text: &str) -> Option<i64> {
-    const UNITS: [(&str, u64); 7] = [
-        ("y", 365 * 86_400_000),
-        ("w", 7 * 86_400_000),
-        ("d", 86_400_000),
-        ("h", 3_600_000),
-        ("m", 60_000),
-        ("s", 1000),
-        ("ms", 1),
-    ];
-    if text.is_empty() {
-        return None;
-    }
-    let mut rest = text;
-    let mut units = UNITS.as_slice();
-    let mut total: u64 = 0;
-    while !rest.is_empty() {
-        let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
-        let count: u64 = rest[..digits].parse().ok()?;
-        let letters = rest[digits..].bytes().take_while(u8::is_ascii_alphabetic).count();
-        let unit = &rest[digits..digits + letters];
-        let index = units.iter().position(|(name, _)| *name == unit)?;
-        total = total.checked_add(count.checked_mul(units[index].1)?)?;
-        units = &units[index + 1..];
-        rest = &rest[digits + letters..];
-    }
-    (total <= i64::MAX as u64 / 1_000_000).then_some(total as i64)
-}
-
 /// `2015-07-01T20:10:51.781Z`, with any number of fraction digits and an offset instead of the `Z`.
 fn parse_rfc3339(text: &[u8]) -> Option<Timestamp> {
     let number = |from: usize, to: usize| -> Option<i64> {
@@ -115,8 +85,8 @@ fn parse_rfc3339(text: &[u8]) -> Option<Timestamp> {
     let separated = is(4, b'-') && is(7, b'-') && is(10, b'T') && is(13, b':') && is(16, b':');
     let (year, month, day) = (number(0, 4)?, number(5, 7)?, number(8, 10)?);
     let (hour, minute, second) = (number(11, 13)?, number(14, 16)?, number(17, 19)?);
-    let in_range = (1..=12).contains(&month) && (1..=days_in(year, month)).contains(&day);
-    if !separated || !in_range || hour > 23 || minute > 59 || second > 59 {
+    let days = Date::days_since_epoch(year, month, day)?;
+    if !separated || hour > 23 || minute > 59 || second > 59 {
         return None;
     }
     let mut end = 19;
@@ -148,52 +118,25 @@ fn parse_rfc3339(text: &[u8]) -> Option<Timestamp> {
         }
         _ => return None,
     };
-    let seconds = days_before(year, month, day) * 86_400 + hour * 3600 + minute * 60 + second - offset_minutes * 60;
+    let seconds = days * 86_400 + hour * 3600 + minute * 60 + second - offset_minutes * 60;
     Some(seconds * 1000 + millis)
-}
-
-fn days_in(year: i64, month: i64) -> i64 {
-    let leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
-    match month {
-        2 if leap => 29,
-        2 => 28,
-        4 | 6 | 9 | 11 => 30,
-        _ => 31,
-    }
-}
-
-/// Days from 1970-01-01 to a date of the Gregorian calendar. Years begin in March here, so that the leap day is the last one.
-fn days_before(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let year_of_era = year.rem_euclid(400);
-    let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    let day_of_era = year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year;
-    era * 146_097 + day_of_era - 719_468
 }
 
 /// A time as RFC 3339 in UTC, with milliseconds only when there are some. Years outside 0 to 9999 are shown as the nearest of them.
 pub(crate) fn format_rfc3339(at: Timestamp) -> String {
     let at = at.clamp(-62_167_219_200_000, 253_402_300_799_999);
-    let days = at.div_euclid(86_400_000) + 719_468;
-    let millis = at.rem_euclid(86_400_000);
-    let era = days.div_euclid(146_097);
-    let day_of_era = days.rem_euclid(146_097);
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 {
-        month_from_march + 3
-    } else {
-        month_from_march - 9
-    };
-    let year = year_of_era + era * 400 + i64::from(month <= 2);
-    let (hour, minute, second) = (millis / 3_600_000, millis / 60_000 % 60, millis / 1000 % 60);
-    let fraction = if millis % 1000 == 0 {
-        String::new()
-    } else {
-        format!(".{:03}", millis % 1000)
+    let Date {
+        year,
+        month,
+        day,
+        hour,
+        minute,
+        second,
+        ..
+    } = Date::of(at.div_euclid(1000));
+    let fraction = match at.rem_euclid(1000) {
+        0 => String::new(),
+        millis => format!(".{millis:03}"),
     };
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}{fraction}Z")
 }

@@ -1,6 +1,7 @@
 //! Functions of one number, as Go's `math` package computes them where results could differ.
 
-use crate::{ast::Function, calendar::Date};
+use crate::ast::Function;
+use model::time::Date;
 
 /// The function of a lone float that `function` stands for.
 pub(crate) fn of_one(function: Function) -> Option<fn(f64) -> f64> {

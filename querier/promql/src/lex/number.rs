@@ -2,6 +2,7 @@
 
 use super::is_alphanumeric;
 use crate::format::quote;
+use model::time::{self, DurationError};
 
 /// How many bytes at the start of `text` are a number (`Some(false)`) or a duration (`Some(true)`), or, with `None`, how
 /// many belong to what is neither. In series descriptions an `x` may follow a number and nothing is hexadecimal.
@@ -104,16 +105,6 @@ impl Scan<'_> {
     }
 }
 
-const UNITS: [(&str, i64); 7] = [
-    ("y", 365 * 24 * 3_600_000),
-    ("w", 7 * 24 * 3_600_000),
-    ("d", 24 * 3_600_000),
-    ("h", 3_600_000),
-    ("m", 60_000),
-    ("s", 1000),
-    ("ms", 1),
-];
-
 /// The milliseconds of a duration such as `1h30m`: units descend and stand once each.
 pub(crate) fn parse_duration(text: &str) -> Result<i64, String> {
     if text == "0" {
@@ -122,33 +113,11 @@ pub(crate) fn parse_duration(text: &str) -> Result<i64, String> {
     if text.is_empty() {
         return Err("empty duration string".to_owned());
     }
-    let invalid = || format!("not a valid duration string: {}", quote(text));
-    let mut milliseconds: i64 = 0;
-    let mut rest = text;
-    let mut units = UNITS.as_slice();
-    while !rest.is_empty() {
-        let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
-        let (number, tail) = rest.split_at(digits);
-        let letters = tail.bytes().take_while(|byte| !byte.is_ascii_digit()).count();
-        let (unit, tail) = tail.split_at(letters);
-        if !number.is_empty() && !unit.is_empty() && UNITS.iter().all(|(name, _)| *name != unit) {
-            return Err(format!("unknown unit {} in duration {}", quote(unit), quote(text)));
-        }
-        let index = units.iter().position(|(name, _)| *name == unit).ok_or_else(invalid)?;
-        if number.is_empty() {
-            return Err(invalid());
-        }
-        let count: i64 = number.parse().map_err(|_| "duration out of range".to_owned())?;
-        let part = count.checked_mul(units[index].1);
-        // Prometheus counts nanoseconds in 64 bits.
-        milliseconds = part
-            .and_then(|part| milliseconds.checked_add(part))
-            .filter(|sum| *sum <= i64::MAX / 1_000_000)
-            .ok_or_else(|| "duration out of range".to_owned())?;
-        units = &units[index + 1..];
-        rest = tail;
-    }
-    Ok(milliseconds)
+    time::parse_duration(text).map_err(|error| match error {
+        DurationError::Syntax => format!("not a valid duration string: {}", quote(text)),
+        DurationError::UnknownUnit(unit) => format!("unknown unit {} in duration {}", quote(unit), quote(text)),
+        DurationError::Range => "duration out of range".to_owned(),
+    })
 }
 
 /// The value of a number as [`scan_number_or_duration`] finds it, with or without a sign: decimal, hexadecimal, octal with

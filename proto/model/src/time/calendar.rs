@@ -1,27 +1,28 @@
-//! Calendar dates in UTC, for the functions that take a time apart and for messages. Leap seconds do not exist.
+//! Calendar dates in UTC over the whole range of timestamps, without leap seconds. Date crates stop at the year 9999,
+//! and PromQL's date functions do not.
 
-use model::time::Timestamp;
+use super::Timestamp;
 use std::fmt;
 
 /// A day of the Gregorian calendar and a time of day.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Date {
+pub struct Date {
     /// The year; 0 is 1 BC.
-    pub(crate) year: i64,
+    pub year: i64,
     /// 1 to 12.
-    pub(crate) month: u8,
+    pub month: u8,
     /// 1 to 31.
-    pub(crate) day: u8,
+    pub day: u8,
     /// 1 to 366.
-    pub(crate) day_of_year: u16,
+    pub day_of_year: u16,
     /// 0 is Sunday.
-    pub(crate) weekday: u8,
+    pub weekday: u8,
     /// 0 to 23.
-    pub(crate) hour: u8,
+    pub hour: u8,
     /// 0 to 59.
-    pub(crate) minute: u8,
+    pub minute: u8,
     /// 0 to 59.
-    pub(crate) second: u8,
+    pub second: u8,
 }
 
 const DAY_SECONDS: i64 = 86_400;
@@ -31,7 +32,8 @@ const DAYS_BEFORE: [u16; 12] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304
 
 impl Date {
     /// The date `seconds` after the Unix epoch.
-    pub(crate) fn of(seconds: i64) -> Self {
+    #[inline]
+    pub fn of(seconds: i64) -> Self {
         let days = seconds.div_euclid(DAY_SECONDS);
         let second_of_day = seconds.rem_euclid(DAY_SECONDS);
         // Counted from 1 March of the year 0, years end with the day that leap years add, and 400 of them have always as many days.
@@ -57,8 +59,18 @@ impl Date {
         }
     }
 
+    /// Days from 1970-01-01 to a date, or `None` if there is no such date.
+    pub fn days_since_epoch(year: i64, month: i64, day: i64) -> Option<i64> {
+        // Years begin in March here, so that the leap day is the last one.
+        let shifted = year - i64::from(month <= 2);
+        let leap_days = shifted.div_euclid(4) - shifted.div_euclid(100) + shifted.div_euclid(400);
+        let days = shifted * 365 + leap_days + (153 * ((month + 9) % 12) + 2) / 5 + day - 719_469;
+        let date = Self::of(days * DAY_SECONDS);
+        ((date.year, date.month.into(), date.day.into()) == (year, month, day)).then_some(days)
+    }
+
     /// Number of days of the month.
-    pub(crate) fn days_in_month(&self) -> u8 {
+    pub fn days_in_month(&self) -> u8 {
         match self.month {
             2 => 28 + u8::from(is_leap(self.year)),
             4 | 6 | 9 | 11 => 30,
@@ -72,7 +84,7 @@ fn is_leap(year: i64) -> bool {
 }
 
 /// A point in time as RFC 3339 writes it: `1970-01-01T00:00:01.5Z`.
-pub(crate) struct Moment(pub(crate) Timestamp);
+pub struct Moment(pub Timestamp);
 
 impl fmt::Display for Moment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -97,6 +109,8 @@ mod tests {
         let check = |seconds: i64, text: &str, day_of_year: u16, weekday: u8, days_in_month: u8| {
             let date = Date::of(seconds);
             assert_eq!(Moment(seconds * 1000).to_string(), text);
+            let days = Date::days_since_epoch(date.year, date.month.into(), date.day.into());
+            assert_eq!(days, Some(seconds.div_euclid(DAY_SECONDS)));
             assert_eq!(
                 (date.day_of_year, date.weekday, date.days_in_month()),
                 (day_of_year, weekday, days_in_month)
