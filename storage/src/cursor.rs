@@ -1,16 +1,39 @@
-//! Taking bytes apart, front to back, with every length checked.
+//! Varints and a bounds-checked byte cursor, for block files, the WAL and the head checkpoint.
 //!
-//! Index, tombstones and chunk segments are read through it. `None` says that the bytes end too early or a number is too
-//! wide; the caller knows what it was reading and says so.
+//! `None` means that the bytes end too early or a number is too wide. The caller knows what it was reading and reports it.
+
+/// Appends an unsigned LEB128 number.
+#[inline]
+pub fn put_uvarint(out: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        out.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push(number as u8);
+}
+
+/// Appends a signed number: [`zigzag`], then LEB128.
+#[inline]
+pub fn put_varint(out: &mut Vec<u8>, number: i64) {
+    put_uvarint(out, zigzag(number));
+}
+
+/// Maps signed numbers to unsigned ones so that small magnitudes stay small.
+#[inline]
+pub fn zigzag(number: i64) -> u64 {
+    ((number << 1) ^ (number >> 63)) as u64
+}
 
 /// What is left to read.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Cursor<'a> {
+pub struct Cursor<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> Cursor<'a> {
-    pub(crate) fn new(bytes: &'a [u8]) -> Self {
+    /// A cursor at the start of `bytes`.
+    #[inline]
+    pub fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes }
     }
 
@@ -22,37 +45,44 @@ impl<'a> Cursor<'a> {
     }
 
     /// How many bytes are left.
-    pub(crate) fn remaining(&self) -> usize {
+    #[inline]
+    pub fn remaining(&self) -> usize {
         self.rest.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Whether no byte is left.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
     /// The next `len` bytes.
     #[inline]
-    pub(crate) fn take(&mut self, len: usize) -> Option<&'a [u8]> {
+    pub fn take(&mut self, len: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.rest.split_at_checked(len)?;
         self.rest = rest;
         Some(taken)
     }
 
-    pub(crate) fn be32(&mut self) -> Option<u32> {
-        let (word, rest) = self.rest.split_first_chunk::<4>()?;
+    /// The next `N` bytes.
+    #[inline]
+    pub fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        let (bytes, rest) = self.rest.split_first_chunk()?;
         self.rest = rest;
-        Some(u32::from_be_bytes(*word))
+        Some(*bytes)
+    }
+
+    pub(crate) fn be32(&mut self) -> Option<u32> {
+        self.array().map(u32::from_be_bytes)
     }
 
     pub(crate) fn be64(&mut self) -> Option<u64> {
-        let (word, rest) = self.rest.split_first_chunk::<8>()?;
-        self.rest = rest;
-        Some(u64::from_be_bytes(*word))
+        self.array().map(u64::from_be_bytes)
     }
 
     /// An unsigned LEB128 number of at most 64 bits.
     #[inline]
-    pub(crate) fn uvarint(&mut self) -> Option<u64> {
+    pub fn uvarint(&mut self) -> Option<u64> {
         let (&first, rest) = self.rest.split_first()?;
         if first < 0x80 {
             self.rest = rest;
@@ -61,6 +91,7 @@ impl<'a> Cursor<'a> {
         self.long_uvarint()
     }
 
+    #[inline]
     fn long_uvarint(&mut self) -> Option<u64> {
         let mut value = 0u64;
         for (index, &byte) in self.rest.iter().enumerate().take(10) {
@@ -77,14 +108,15 @@ impl<'a> Cursor<'a> {
     }
 
     /// A signed number: zig-zag over [`Self::uvarint`].
-    pub(crate) fn varint(&mut self) -> Option<i64> {
+    #[inline]
+    pub fn varint(&mut self) -> Option<i64> {
         let zigzag = self.uvarint()?;
         Some((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64))
     }
 
     /// Bytes with their length in front as a uvarint.
     #[inline]
-    pub(crate) fn counted(&mut self) -> Option<&'a [u8]> {
+    pub fn counted(&mut self) -> Option<&'a [u8]> {
         let len = usize::try_from(self.uvarint()?).ok()?;
         self.take(len)
     }

@@ -3,6 +3,7 @@
 //! Chunk codecs are the only callers. A reader never reads beyond its bytes: what is missing is an error, not a zero.
 
 use super::ChunkError;
+pub(crate) use crate::cursor::{put_uvarint, put_varint, zigzag};
 
 /// Reads bits through a window of 64, filled eight bytes at a time.
 #[derive(Debug, Clone, Copy)]
@@ -259,25 +260,6 @@ impl BitWriter {
         }
         self.write(payload, WIDTHS[ones]);
     }
-}
-
-/// Appends an unsigned number in whole bytes (LEB128) to `out`.
-pub(crate) fn put_uvarint(out: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
-}
-
-/// Appends a signed number in whole bytes (zig-zag) to `out`.
-pub(crate) fn put_varint(out: &mut Vec<u8>, number: i64) {
-    put_uvarint(out, zigzag(number));
-}
-
-/// Signed to unsigned so that small magnitudes stay small.
-pub(super) fn zigzag(number: i64) -> u64 {
-    ((number << 1) ^ (number >> 63)) as u64
 }
 
 #[cfg(test)]
