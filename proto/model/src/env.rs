@@ -1,6 +1,7 @@
 //! Time, chance, files and tasks, injected: all that differs between production, tests and simulation.
 
 pub mod memory;
+pub mod testing;
 
 use crate::time::Timestamp;
 use futures::future::BoxFuture;
