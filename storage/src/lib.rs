@@ -13,6 +13,7 @@ pub mod index;
 pub mod block;
 pub mod prometheus;
 pub mod bucket;
+pub mod downsample;
 pub mod gateway;
 
 use merge::warnings;

@@ -1,0 +1,177 @@
+//! Aggregates float samples into windows.
+
+use super::window::{Column, MISALIGNED, MISSING, ends_chunk, read_column, window_end};
+use crate::chunk::{
+    ChunkError, ENCODING_XOR,
+    aggregate::{self, Aggregate},
+};
+use model::{
+    sample::SampleBuffer,
+    select::Chunk,
+    time::{TimeRange, Timestamp},
+};
+
+/// The aggregate chunk that is being written.
+pub(super) struct FloatWindows {
+    resolution: i64,
+    /// In the order of [`Aggregate::ALL`].
+    columns: [Column; 5],
+    /// Timestamp of the first complete window.
+    min_time: Timestamp,
+    /// `None` between chunks.
+    open: Option<Window>,
+}
+
+/// The open window, and the counter since the start of the chunk.
+#[derive(Clone, Copy)]
+struct Window {
+    end: Timestamp,
+    last_at: Timestamp,
+    count: f64,
+    sum: f64,
+    min: f64,
+    max: f64,
+    /// The last raw value.
+    last: f64,
+    /// What counter resets have removed.
+    lost: f64,
+}
+
+impl Window {
+    fn empty(end: Timestamp, last: f64, lost: f64) -> Self {
+        Self {
+            end,
+            last_at: end,
+            count: 0.0,
+            sum: 0.0,
+            min: f64::INFINITY,
+            max: f64::NEG_INFINITY,
+            last,
+            lost,
+        }
+    }
+
+    #[inline]
+    fn add(&mut self, at: Timestamp, [count, sum, min, max]: [f64; 4]) {
+        self.last_at = at;
+        self.count += count;
+        self.sum += sum;
+        self.min = if min < self.min { min } else { self.min };
+        self.max = if max > self.max { max } else { self.max };
+    }
+
+    #[inline]
+    fn add_to_counter(&mut self, value: f64) {
+        self.lost += if value < self.last { self.last } else { 0.0 };
+        self.last = value;
+    }
+}
+
+impl FloatWindows {
+    pub(super) fn new(resolution: i64) -> Self {
+        Self {
+            resolution,
+            columns: Default::default(),
+            min_time: 0,
+            open: None,
+        }
+    }
+
+    /// Adds raw samples.
+    pub(super) fn add_samples(&mut self, timestamps: &[Timestamp], values: &[f64], out: &mut Vec<Chunk>) {
+        let samples = timestamps.iter().zip(values).filter(|(_, value)| !value.is_nan());
+        let mut samples = samples.map(|(at, value)| (*at, *value));
+        let mut next = samples.next();
+        while let Some(first) = next {
+            self.end_full_chunk(first.0, out);
+            let mut window = self.window_for(first.0, first);
+            while let Some((at, value)) = next.filter(|(at, _)| *at <= window.end) {
+                window.add(at, [1.0, value, value, value]);
+                window.add_to_counter(value);
+                next = samples.next();
+            }
+            self.open = Some(window);
+        }
+    }
+
+    /// Adds the windows of a finer aggregate chunk. It is never split: raw counter values are known only at its ends.
+    pub(super) fn add_aggregates(&mut self, chunk: &Chunk, out: &mut Vec<Chunk>) -> Result<(), ChunkError> {
+        let column = |aggregate| read_column(chunk, aggregate);
+        let (count, sum) = (column(Aggregate::Count)?, column(Aggregate::Sum)?);
+        let (min, max) = (column(Aggregate::Min)?, column(Aggregate::Max)?);
+        if [&sum, &min, &max]
+            .iter()
+            .any(|other| other.timestamps != count.timestamps)
+        {
+            return Err(MISALIGNED);
+        }
+        let Some(&first_window) = count.timestamps.first() else {
+            return Ok(());
+        };
+        let Some((ENCODING_XOR, data)) = aggregate::find(&chunk.data, Aggregate::Counter)? else {
+            return Err(MISSING);
+        };
+        let mut counter = SampleBuffer::default();
+        let last_raw = aggregate::decode_counter(data, &mut counter)?.ok_or(MISSING)?;
+        let first_raw = (counter.timestamps[0].min(first_window), counter.values[0]);
+        let mut totals = counter.timestamps.iter().zip(&counter.values).peekable();
+        self.end_full_chunk(first_window, out);
+        for (index, &at) in count.timestamps.iter().enumerate() {
+            let mut window = self.window_for(at, first_raw);
+            window.add(at, [&count, &sum, &min, &max].map(|column| column.values[index]));
+            while let Some((_, total)) = totals.next_if(|(time, _)| **time <= at) {
+                window.add_to_counter(*total);
+            }
+            self.open = Some(window);
+        }
+        if let Some(window) = &mut self.open {
+            window.lost += window.last - last_raw;
+            window.last = last_raw;
+        }
+        Ok(())
+    }
+
+    fn end_full_chunk(&mut self, next: Timestamp, out: &mut Vec<Chunk>) {
+        let windows = self.columns[0].count();
+        if self.open.is_some_and(|open| ends_chunk(windows, open.last_at, next)) {
+            self.finish_chunk(out);
+        }
+    }
+
+    /// The window that contains `at`; completes the previous one. A new chunk starts its counter with `first_raw`.
+    fn window_for(&mut self, at: Timestamp, first_raw: (Timestamp, f64)) -> Window {
+        let (last, lost) = match self.open {
+            Some(open) if at <= open.end => return open,
+            Some(open) => {
+                self.write(open.end, &open);
+                (open.last, open.lost)
+            }
+            None => {
+                self.columns[Aggregate::Counter as usize].push(first_raw.0, first_raw.1);
+                (first_raw.1, 0.0)
+            }
+        };
+        Window::empty(window_end(at, self.resolution), last, lost)
+    }
+
+    fn write(&mut self, at: Timestamp, window: &Window) {
+        if self.columns[0].count() == 0 {
+            self.min_time = at;
+        }
+        let total = window.last + window.lost;
+        let values = [window.count, window.sum, window.min, window.max, total];
+        for (column, value) in self.columns.iter_mut().zip(values) {
+            column.push(at, value);
+        }
+    }
+
+    /// Completes the open chunk, if there is one.
+    pub(super) fn finish_chunk(&mut self, out: &mut Vec<Chunk>) {
+        let Some(open) = self.open.take() else { return };
+        self.write(open.last_at, &open);
+        self.columns[Aggregate::Counter as usize].push(open.last_at, open.last);
+        let parts = self.columns.each_ref().map(|column| Some(column.part()));
+        out.push(aggregate::encode(TimeRange::new(self.min_time, open.last_at), parts));
+        self.columns.iter_mut().for_each(Column::clear);
+    }
+}

@@ -1,0 +1,53 @@
+//! Downsampling: turns the chunks of one series into aggregate chunks of a coarser resolution.
+//!
+//! Windows are aligned to the resolution. A window's timestamp is its last millisecond, except at the end of a chunk,
+//! where it is that of the last sample. Stale markers and float NaNs are skipped, as in Thanos.
+
+mod window;
+mod floats;
+mod histograms;
+
+use crate::chunk::{
+    ChunkError,
+    aggregate::{self, Aggregate, ENCODING_AGGREGATE},
+    decode, is_histogram,
+};
+use floats::FloatWindows;
+use histograms::HistogramWindows;
+use model::{sample::SampleBuffer, select::Chunk, time::TimeRange};
+
+/// Downsamples the raw or aggregate chunks of one series, which must be sorted and must not overlap.
+pub fn downsample(chunks: &[Chunk], resolution: i64) -> Result<Vec<Chunk>, ChunkError> {
+    let mut out = Vec::new();
+    let (mut floats, mut histograms) = (FloatWindows::new(resolution), HistogramWindows::new(resolution));
+    let mut samples = SampleBuffer::default();
+    for chunk in chunks {
+        if chunk.encoding == ENCODING_AGGREGATE {
+            let sum = aggregate::find(&chunk.data, Aggregate::Sum)?;
+            if sum.is_some_and(|(encoding, _)| is_histogram(encoding)) {
+                floats.finish_chunk(&mut out);
+                histograms.add_aggregates(chunk, &mut out)?;
+            } else {
+                histograms.finish_chunk(&mut out)?;
+                floats.add_aggregates(chunk, &mut out)?;
+            }
+            continue;
+        }
+        samples.clear();
+        decode(chunk.encoding, &chunk.data, TimeRange::ALL, &mut samples)?;
+        if samples.values.iter().any(|value| !value.is_nan()) {
+            histograms.finish_chunk(&mut out)?;
+            floats.add_samples(&samples.timestamps, &samples.values, &mut out);
+        }
+        for sample in samples.histograms.iter().filter(|sample| !sample.histogram.is_stale()) {
+            floats.finish_chunk(&mut out);
+            histograms.add(sample.at, 1.0, &sample.histogram, &sample.histogram, &mut out)?;
+        }
+    }
+    floats.finish_chunk(&mut out);
+    histograms.finish_chunk(&mut out)?;
+    Ok(out)
+}
+
+#[cfg(test)]
+mod tests;
