@@ -88,15 +88,6 @@ fn written(value: f64, write: fn(&mut Vec<u8>, f64)) -> String {
 
 /// A duration as Prometheus writes it: `1h30m`, `90d`, `-5m`; years and weeks only when nothing is left over.
 pub fn duration(milliseconds: i64) -> String {
-    const UNITS: [(&str, u64, bool); 7] = [
-        ("y", 365 * 24 * 3_600_000, true),
-        ("w", 7 * 24 * 3_600_000, true),
-        ("d", 24 * 3_600_000, false),
-        ("h", 3_600_000, false),
-        ("m", 60_000, false),
-        ("s", 1000, false),
-        ("ms", 1, false),
-    ];
     if milliseconds == 0 {
         return "0s".to_owned();
     }
@@ -106,7 +97,8 @@ pub fn duration(milliseconds: i64) -> String {
         String::new()
     };
     let mut rest = milliseconds.unsigned_abs();
-    for (unit, length, exact) in UNITS {
+    for (unit, length) in model::time::DURATION_UNITS {
+        let (length, exact) = (length.unsigned_abs(), matches!(unit, "y" | "w"));
         if rest < length || (exact && !rest.is_multiple_of(length)) {
             continue;
         }

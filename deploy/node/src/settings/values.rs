@@ -88,40 +88,12 @@ pub(super) fn some_time(text: &str) -> Result<Duration, String> {
 
 /// Parses a Prometheus duration such as `1m`, `1h30m`, `500ms`; plain numbers are seconds.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    const UNITS: [(&str, u64); 7] = [
-        ("y", 31_536_000_000),
-        ("w", 604_800_000),
-        ("d", 86_400_000),
-        ("h", 3_600_000),
-        ("ms", 1),
-        ("m", 60_000),
-        ("s", 1000),
-    ];
     let wrong = || format!("invalid duration {text:?}; examples: 30s, 5m, 1h30m");
     if let Ok(seconds) = text.parse::<f64>() {
         return Duration::try_from_secs_f64(seconds).map_err(|_| wrong());
     }
-    let mut rest = text;
-    let mut total: u64 = 0;
-    while !rest.is_empty() {
-        let digits = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-        let number: u64 = rest[..digits].parse().map_err(|_| wrong())?;
-        rest = &rest[digits..];
-        let (unit, ms) = UNITS
-            .iter()
-            .find(|(unit, _)| rest.starts_with(unit))
-            .ok_or_else(wrong)?;
-        rest = &rest[unit.len()..];
-        total = number
-            .checked_mul(*ms)
-            .and_then(|part| total.checked_add(part))
-            .ok_or_else(wrong)?;
-    }
-    if text.is_empty() {
-        Err(wrong())
-    } else {
-        Ok(Duration::from_millis(total))
-    }
+    let ms = model::time::parse_duration_setting(text).map_err(|_| wrong())?;
+    Ok(Duration::from_millis(ms.unsigned_abs()))
 }
 
 #[cfg(test)]
