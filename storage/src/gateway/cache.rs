@@ -4,6 +4,10 @@
 //! push out others, so that one large query does not (S3-FIFO); on disk the oldest go. What comes from here is checked like what comes
 //! from the bucket, by the checksum that every entry and chunk carries, so a damaged file costs a read and never a wrong answer. Nothing
 //! outlives the process.
+//!
+//! The memory tier is hand-written because it keeps its limit when part sizes change. With a 64 MiB limit, a million
+//! 40-byte parts followed by 8 KiB parts left 64 MiB allocated here, and 101 MiB in `quick_cache` 0.6.24, which keeps its
+//! empty slots. An operation took 0.40 µs here and 0.34 µs there.
 
 use bytes::Bytes;
 use hashbrown::HashMap;
