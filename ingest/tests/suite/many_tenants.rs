@@ -134,7 +134,7 @@ async fn a_folder_gets_the_same_as_from_uploads_one_by_one_and_none_holds_back_a
     let (data, folder) = (dir.path().join("data"), dir.path().join("bucket"));
     Disk.create_dir(&folder).unwrap();
     let mut world = World::on_disk(&data);
-    world.bucket = Arc::new(FolderBucket::open(&folder, Some(&data), Arc::new(TestSpawn)).unwrap());
+    world.bucket = Arc::new(FolderBucket::open(&folder, Some(&data), Arc::new(TestSpawn::Tokio)).unwrap());
     let (ingester, mut taken) = (world.open().await, BTreeMap::new());
     write(&ingester, &mut taken).await;
     // The folder is gone, and a file in its place.

@@ -1,10 +1,10 @@
 //! What the tests of the ingester share: a world with a clock that they set, and words to push and read samples.
 #![allow(dead_code, reason = "each test file uses a part of it")]
 
-use futures::future::BoxFuture;
 use ingest::{IngestSettings, Ingester};
+pub(crate) use model::env::testing::{TestClock, TestSpawn};
 use model::{
-    env::{Clock, Env, Fs, Rng, Spawn, memory::MemoryFs},
+    env::{Env, Fs, Rng, memory::MemoryFs},
     label::Labels,
     matcher::Matcher,
     push::{Push, PushError, SeriesId, WriteBatch, WriteOutcome},
@@ -17,11 +17,10 @@ use object_store::{ObjectStore, memory::InMemory};
 use prometheus_client::registry::Registry;
 use std::{
     collections::BTreeMap,
-    io,
     path::Path,
     sync::{
         Arc,
-        atomic::{AtomicI64, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -29,39 +28,6 @@ use storage::disk::Disk;
 
 /// An hour after the beginning of a two-hour window in 2023.
 pub(crate) const NOW: Timestamp = block_start(1_700_000_000_000) + BLOCK_RANGE_MS / 2;
-
-/// A wall clock that stands still until a test moves it, with real sleeps.
-pub(crate) struct TestClock {
-    now: AtomicI64,
-    begin: tokio::time::Instant,
-}
-
-impl TestClock {
-    pub(crate) fn new(now: Timestamp) -> Arc<Self> {
-        Arc::new(Self {
-            now: AtomicI64::new(now),
-            begin: tokio::time::Instant::now(),
-        })
-    }
-
-    pub(crate) fn set(&self, now: Timestamp) {
-        self.now.store(now, Ordering::SeqCst);
-    }
-}
-
-impl Clock for TestClock {
-    fn now(&self) -> Timestamp {
-        self.now.load(Ordering::SeqCst)
-    }
-
-    fn monotonic(&self) -> Duration {
-        self.begin.elapsed()
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(tokio::time::sleep(duration))
-    }
-}
 
 /// Random numbers that are the same in every run.
 pub(crate) struct TestRng(AtomicU64);
@@ -71,44 +37,6 @@ impl Rng for TestRng {
         let state = self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::SeqCst);
         let mixed = (state ^ state >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb)
-    }
-}
-
-/// Runs work on tokio.
-pub(crate) struct TestSpawn;
-
-impl Spawn for TestSpawn {
-    #[expect(clippy::disallowed_methods, reason = "the test's own implementation of the seam")]
-    fn task(&self, _: &str, task: BoxFuture<'static, ()>) {
-        tokio::spawn(task);
-    }
-
-    #[expect(clippy::disallowed_methods, reason = "the test's own implementation of the seam")]
-    fn blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
-        let handle = tokio::task::spawn_blocking(work);
-        Box::pin(async move { handle.await.expect("blocking work does not panic") })
-    }
-
-    fn thread(&self, _: &str, _: Box<dyn FnOnce() + Send>) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-}
-
-/// Runs work on tokio, blocking work in place: with one thread and paused time a run can be repeated step by step.
-pub(crate) struct InlineSpawn;
-
-impl Spawn for InlineSpawn {
-    #[expect(clippy::disallowed_methods, reason = "the test's own implementation of the seam")]
-    fn task(&self, _: &str, task: BoxFuture<'static, ()>) {
-        tokio::spawn(task);
-    }
-
-    fn blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
-        Box::pin(async move { work() })
-    }
-
-    fn thread(&self, _: &str, _: Box<dyn FnOnce() + Send>) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
     }
 }
 
@@ -132,7 +60,7 @@ impl World {
             clock: clock.clone(),
             rng: Arc::new(TestRng(AtomicU64::new(1))),
             fs,
-            spawn: Arc::new(TestSpawn),
+            spawn: Arc::new(TestSpawn::Tokio),
         };
         let mut settings = IngestSettings::new(dir);
         settings.replica = Some("narthex-0".into());
@@ -149,7 +77,7 @@ impl World {
     /// A world in memory that runs step by step.
     pub(crate) fn in_memory(fs: &MemoryFs) -> Self {
         let mut world = Self::new(Arc::new(fs.clone()), Path::new("/data"));
-        world.env.spawn = Arc::new(InlineSpawn);
+        world.env.spawn = Arc::new(TestSpawn::Deterministic);
         world
     }
 

@@ -2,8 +2,9 @@
 #![expect(clippy::disallowed_methods, reason = "tests live in real time and on real sockets")]
 
 use futures::future::BoxFuture;
+use model::env::testing::{TestClock, TestSpawn};
 use model::{
-    env::{Clock, Env, Rng, Spawn, memory::MemoryFs},
+    env::{Clock, Env, Rng, memory::MemoryFs},
     label::Labels,
     push::{Push, PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome, conformance, memory::MemoryTaker},
     sample::FloatSample,
@@ -17,7 +18,6 @@ use proto::grpc::{
     serve,
 };
 use std::{
-    io,
     net::SocketAddr,
     sync::{
         Arc,
@@ -32,46 +32,20 @@ use tokio::{
 
 const NOW: Timestamp = 1_790_000_000_000;
 
-struct World(Instant);
+struct FixedRng;
 
-impl Clock for World {
-    fn now(&self) -> Timestamp {
-        NOW
-    }
-    fn monotonic(&self) -> Duration {
-        self.0.elapsed()
-    }
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(tokio::time::sleep(duration))
-    }
-}
-
-impl Rng for World {
+impl Rng for FixedRng {
     fn next_u64(&self) -> u64 {
         7
     }
 }
 
-impl Spawn for World {
-    fn task(&self, _name: &str, task: BoxFuture<'static, ()>) {
-        tokio::spawn(task);
-    }
-    fn blocking(&self, _name: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
-        Box::pin(async { drop(tokio::task::spawn_blocking(work).await) })
-    }
-    fn thread(&self, _name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {
-        std::thread::spawn(work);
-        Ok(())
-    }
-}
-
 fn env() -> Env {
-    let world = Arc::new(World(Instant::now()));
     Env {
-        clock: world.clone(),
-        rng: world.clone(),
+        clock: TestClock::new(NOW),
+        rng: Arc::new(FixedRng),
         fs: Arc::new(MemoryFs::new()),
-        spawn: world,
+        spawn: Arc::new(TestSpawn::Tokio),
     }
 }
 

@@ -4,7 +4,7 @@ use crate::{
     common::{Held, Memory, collect},
     fanout::{Bits, bits_of, histogram},
 };
-use futures::future::BoxFuture;
+use model::env::testing::{Sleep, TestClock};
 use model::{
     env::Clock,
     matcher::Matcher,
@@ -15,14 +15,7 @@ use model::{
 };
 use proptest::prelude::*;
 use querier::{Fanout, Policy, Source, union::UnionSamples};
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 /// What a process has: 0 stands for a stale marker, small numbers for floats, others for histograms.
 type Holds = BTreeMap<Timestamp, u8>;
@@ -125,28 +118,9 @@ async fn a_value_that_the_quorum_refused_is_not_answered() {
     }
 }
 
-/// A clock on which time passes only while somebody sleeps, which takes no time.
-#[derive(Default)]
-struct Sleeping(AtomicU64);
-
-impl Clock for Sleeping {
-    fn now(&self) -> Timestamp {
-        0
-    }
-
-    fn monotonic(&self) -> Duration {
-        Duration::from_millis(self.0.load(Ordering::Relaxed))
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        self.0.fetch_add(duration.as_millis() as u64, Ordering::Relaxed);
-        Box::pin(async {})
-    }
-}
-
 #[tokio::test]
 async fn a_replica_that_hangs_is_given_up_and_comes_back() {
-    let clock = Arc::new(Sleeping::default());
+    let clock = TestClock::with(0, Sleep::Advance);
     let fanout = Fanout::new(vec![]).with_patience(clock.clone());
     let members = |third: Memory| {
         let others = [("a", holding(1.0)), ("b", holding(1.0)), ("c", third)];
@@ -182,7 +156,7 @@ async fn a_replica_that_hangs_is_given_up_and_comes_back() {
 
 #[tokio::test]
 async fn who_is_needed_is_waited_for() {
-    let fanout = Fanout::new(vec![]).with_patience(Arc::new(Sleeping::default()));
+    let fanout = Fanout::new(vec![]).with_patience(TestClock::with(0, Sleep::Advance));
     let slow = || Memory {
         delay: Duration::from_millis(20),
         ..holding(1.0)

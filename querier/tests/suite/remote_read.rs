@@ -1,10 +1,11 @@
 //! Remote read: both forms of answers, what is negotiated, what goes wrong.
 
-use crate::common::{Memory, NOW, Tenants, TestClock, api::Api};
+use crate::common::{Memory, NOW, Tenants, api::Api};
 use axum::body::Body;
 use futures::future::{Either, select};
 use http::{Request, StatusCode};
 use http_body_util::BodyExt;
+use model::env::testing::TestClock;
 use model::{
     env::Clock,
     histogram::{Histogram, Span},
@@ -409,20 +410,21 @@ async fn reads_take_turns_and_a_reader_who_leaves_or_sleeps_loses_the_turn() {
     };
     // The first one does not read, so it keeps the only turn until its time for sending is over.
     let sleeping = big().await.unwrap();
-    let started = TestClock.monotonic();
+    let clock = TestClock::new(NOW);
+    let started = clock.monotonic();
     let next = ask(&[0]).await.unwrap();
     assert_eq!(next.status(), StatusCode::OK);
     assert!(
-        TestClock.monotonic() - started >= Duration::from_millis(1000),
+        clock.monotonic() - started >= Duration::from_millis(1000),
         "two reads ran at once"
     );
     assert!(sleeping.into_body().collect().await.is_err(), "a torn answer was whole");
     // This one leaves; the next need not wait for its time to be over.
     let leaving = big().await.unwrap();
     drop(leaving);
-    let started = TestClock.monotonic();
+    let started = clock.monotonic();
     assert_eq!(ask(&[0]).await.unwrap().status(), StatusCode::OK);
-    let waited = TestClock.monotonic() - started;
+    let waited = clock.monotonic() - started;
     assert!(waited < Duration::from_millis(1200), "{waited:?}");
 }
 

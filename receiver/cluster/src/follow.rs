@@ -265,8 +265,13 @@ mod tests {
             .unwrap();
 
         let members = Arc::new(Members::default());
-        let clock = Arc::new(TestClock::new());
-        let follower = Follower::start(vec!["seed:1".into()], Arc::clone(&members) as _, clock, &TestSpawn);
+        let clock = TestClock::new(0);
+        let follower = Follower::start(
+            vec!["seed:1".into()],
+            Arc::clone(&members) as _,
+            clock,
+            &TestSpawn::Tokio,
+        );
         assert_eq!(follower.document().epoch, 0);
         members.0.lock().insert("seed:1".into(), one.clone());
         assert_eq!(*reaches(&follower, 1).await, one);
@@ -319,8 +324,8 @@ mod tests {
         let seeds = ["a:1", "b:1"].map(str::to_owned);
         members.0.lock().insert(seeds[0].clone(), small);
         members.0.lock().insert(seeds[1].clone(), large.clone());
-        let clock = Arc::new(TestClock::new());
-        let follower = Follower::start(seeds.to_vec(), Arc::clone(&members) as _, clock, &TestSpawn);
+        let clock = TestClock::new(0);
+        let follower = Follower::start(seeds.to_vec(), Arc::clone(&members) as _, clock, &TestSpawn::Tokio);
         assert_eq!(*reaches(&follower, large.epoch).await, large);
 
         // The other one grows past it.

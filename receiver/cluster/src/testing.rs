@@ -1,33 +1,11 @@
-//! Time, chance and tasks for the tests of this crate.
-#![expect(clippy::disallowed_methods, reason = "the tests' own clock and tasks")]
+//! Time, randomness and tasks for the tests of this crate.
 
-use futures::future::BoxFuture;
-use model::{
-    env::{Clock, Rng, Spawn},
-    time::Timestamp,
-};
+use model::env::Rng;
+pub(crate) use model::env::testing::{TestClock, TestSpawn};
 use std::{
-    io,
     sync::atomic::{AtomicU64, Ordering},
-    time::{Duration, Instant, SystemTime},
+    time::Instant,
 };
-
-pub(crate) struct TestSpawn;
-
-impl Spawn for TestSpawn {
-    fn task(&self, _name: &str, task: BoxFuture<'static, ()>) {
-        tokio::spawn(task);
-    }
-
-    fn blocking(&self, _name: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
-        Box::pin(async { drop(tokio::task::spawn_blocking(work).await) })
-    }
-
-    fn thread(&self, _name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {
-        std::thread::spawn(work);
-        Ok(())
-    }
-}
 
 /// Numbers that look random and are the same in each run.
 pub(crate) struct TestRng(AtomicU64);
@@ -48,30 +26,7 @@ impl Rng for TestRng {
 }
 
 /// The real time, for deadlines of tests.
+#[expect(clippy::disallowed_methods, reason = "the tests' own deadlines")]
 pub(crate) fn now() -> Instant {
     Instant::now()
-}
-
-pub(crate) struct TestClock(Instant);
-
-impl TestClock {
-    pub(crate) fn new() -> Self {
-        Self(now())
-    }
-}
-
-impl Clock for TestClock {
-    fn now(&self) -> Timestamp {
-        SystemTime::now()
-            .duration_since(SystemTime::UNIX_EPOCH)
-            .map_or(0, |since| since.as_millis() as i64)
-    }
-
-    fn monotonic(&self) -> Duration {
-        self.0.elapsed()
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(tokio::time::sleep(duration))
-    }
 }

@@ -37,8 +37,8 @@ impl Peers for Nobody {
 
 async fn open(dir: &Path) -> Group {
     let env = GroupEnv {
-        spawn: Arc::new(TestSpawn),
-        clock: Arc::new(TestClock::new()),
+        spawn: Arc::new(TestSpawn::Tokio),
+        clock: TestClock::new(0),
         rng: Arc::new(TestRng::new(1)),
         peers: Arc::new(Nobody),
     };

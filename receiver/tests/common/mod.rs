@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use futures::{executor::block_on, future::BoxFuture};
 use http::{HeaderMap, HeaderName, HeaderValue};
+use model::env::testing::TestClock;
 use model::env::{Clock, Entry, Env, File, Fs, Mapped, Rng, Spawn};
 use model::label::Labels;
 use model::push::memory::MemoryTaker;
@@ -30,30 +31,16 @@ pub(crate) fn env() -> Env {
         random: AtomicU64::new(0x1234_5678_9abc_def1),
     });
     Env {
-        clock: world.clone(),
+        clock: TestClock::new(NOW),
         rng: world.clone(),
         fs: world.clone(),
         spawn: world,
     }
 }
 
-/// A clock that stands still, seeded random numbers, and neither files nor tasks, which the receiver does not need.
+/// Seeded random numbers, and neither files nor tasks, which the receiver does not need.
 struct World {
     random: AtomicU64,
-}
-
-impl Clock for World {
-    fn now(&self) -> Timestamp {
-        NOW
-    }
-
-    fn monotonic(&self) -> Duration {
-        Duration::from_secs(1)
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(tokio::time::sleep(duration))
-    }
 }
 
 impl Rng for World {

@@ -6,9 +6,9 @@
 mod wire;
 
 use crate::common::{NOW, Stand};
-use futures::future::BoxFuture;
+use model::env::testing::{TestClock, TestSpawn};
 use model::{
-    env::{Clock, Env, Spawn},
+    env::{Clock, Env},
     label::Labels,
     push::{Push, PushError, SeriesId, WriteBatch, memory::MemoryTaker},
     sample::FloatSample,
@@ -27,7 +27,7 @@ use receiver::{
         thanos::{Algorithm, Rings},
     },
 };
-use std::{collections::HashMap, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::HashMap, net::SocketAddr, sync::Arc, time::Duration};
 use tonic::Code;
 use wire::{TenantSeries, Thanos, WriteRequest, send, send_snappy, series};
 
@@ -137,35 +137,6 @@ async fn refusals_are_told_in_the_codes_of_thanos() {
     send(ours.address, later).await.unwrap();
 }
 
-/// A world with real time and tasks.
-struct Live(std::time::Instant);
-
-impl Clock for Live {
-    fn now(&self) -> Timestamp {
-        NOW
-    }
-    fn monotonic(&self) -> Duration {
-        self.0.elapsed()
-    }
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(tokio::time::sleep(duration))
-    }
-}
-
-impl Spawn for Live {
-    fn task(&self, _: &str, task: BoxFuture<'static, ()>) {
-        tokio::spawn(task);
-    }
-    fn blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
-        work();
-        Box::pin(std::future::ready(()))
-    }
-    fn thread(&self, _: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {
-        std::thread::spawn(work);
-        Ok(())
-    }
-}
-
 fn batch(ids: impl Iterator<Item = SeriesId>, at: Timestamp) -> WriteBatch {
     let mut batch = WriteBatch {
         tenant: Tenant::new("one").unwrap(),
@@ -207,10 +178,9 @@ async fn fleet(copies: usize, with_us: bool) -> Fleet {
     let rings = Rings::from_json(&file.to_string(), Algorithm::Ketama, copies).unwrap();
     let placement = Arc::new(Placement::File(rings));
     let own = placement.nodes().iter().position(|node| node.address == "here:1");
-    let world = Arc::new(Live(std::time::Instant::now()));
     let env = Env {
-        clock: world.clone(),
-        spawn: world,
+        clock: TestClock::new(NOW),
+        spawn: Arc::new(TestSpawn::Tokio),
         ..crate::common::env()
     };
     let mut registry = Registry::default();

@@ -192,25 +192,9 @@ impl MultipartUpload for LinkedUpload {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures::future::BoxFuture;
+    use model::env::testing::TestSpawn;
+
     use std::os::unix::fs::MetadataExt as _;
-
-    /// Does everything at once.
-    struct Inline;
-
-    impl Spawn for Inline {
-        fn task(&self, _: &str, task: BoxFuture<'static, ()>) {
-            futures::executor::block_on(task);
-        }
-
-        fn blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
-            Box::pin(async { work() })
-        }
-
-        fn thread(&self, _: &str, _: Box<dyn FnOnce() + Send>) -> io::Result<()> {
-            Err(io::ErrorKind::Unsupported.into())
-        }
-    }
 
     /// A data folder with a file, and a bucket beside it.
     struct World {
@@ -226,7 +210,8 @@ mod tests {
             std::fs::create_dir_all(own.join("block")).unwrap();
             std::fs::create_dir_all(dir.path().join("foreign")).unwrap();
             std::fs::create_dir_all(dir.path().join(bucket_in)).unwrap();
-            let bucket = FolderBucket::open(&dir.path().join(bucket_in), Some(&own), Arc::new(Inline)).unwrap();
+            let bucket =
+                FolderBucket::open(&dir.path().join(bucket_in), Some(&own), Arc::new(TestSpawn::Inline)).unwrap();
             let file = own.join("block/index");
             write(&file, b"written once");
             Self { dir, bucket, file }

@@ -266,25 +266,9 @@ impl fmt::Display for MeteredBucket {
 mod tests {
     use super::*;
     use futures::TryStreamExt as _;
-    use futures::future::BoxFuture;
-    use model::time::Timestamp;
+    use model::env::testing::{Sleep, TestClock};
+
     use object_store::{ObjectStoreExt as _, memory::InMemory};
-
-    struct Still;
-
-    impl Clock for Still {
-        fn now(&self) -> Timestamp {
-            5_000
-        }
-
-        fn monotonic(&self) -> Duration {
-            Duration::ZERO
-        }
-
-        fn sleep(&self, _duration: Duration) -> BoxFuture<'static, ()> {
-            Box::pin(std::future::pending())
-        }
-    }
 
     fn shown(registry: &Registry) -> String {
         let mut text = String::new();
@@ -295,7 +279,11 @@ mod tests {
     #[tokio::test]
     async fn operations_bytes_and_failures_are_counted() {
         let mut registry = Registry::default();
-        let bucket = MeteredBucket::wrap(Arc::new(InMemory::new()), Arc::new(Still), &mut registry);
+        let bucket = MeteredBucket::wrap(
+            Arc::new(InMemory::new()),
+            TestClock::with(5_000, Sleep::Forever),
+            &mut registry,
+        );
         let (path, missing) = (Path::from("a/b"), Path::from("no"));
         bucket.put(&path, PutPayload::from_static(b"0123456789")).await.unwrap();
         let mut upload = bucket.put_multipart(&Path::from("a/c")).await.unwrap();

@@ -140,44 +140,12 @@ impl Drop for Turn {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures::{FutureExt as _, future::BoxFuture};
-    use model::time::Timestamp;
-    use std::sync::atomic::{AtomicU64, Ordering};
-
-    /// A clock that stands until it is put forward.
-    #[derive(Default)]
-    struct Hand(AtomicU64);
-
-    impl Hand {
-        fn forward(&self, time: Duration) {
-            self.0.fetch_add(time.as_millis() as u64, Ordering::Relaxed);
-        }
-    }
-
-    impl Clock for Hand {
-        fn now(&self) -> Timestamp {
-            0
-        }
-
-        fn monotonic(&self) -> Duration {
-            Duration::from_millis(self.0.load(Ordering::Relaxed))
-        }
-
-        /// Whoever sleeps is asked again at each poll.
-        fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
-            let mut is_over = false;
-            Box::pin(futures::future::poll_fn(move |_| {
-                match std::mem::replace(&mut is_over, true) {
-                    true => std::task::Poll::Ready(()),
-                    false => std::task::Poll::Pending,
-                }
-            }))
-        }
-    }
+    use futures::FutureExt as _;
+    use model::env::testing::{Sleep, TestClock};
 
     #[test]
     fn large_questions_are_answered_one_after_the_other_in_their_order() {
-        let turns = Turns::new(Arc::new(Hand::default()), 150 * BLOCK_BYTES);
+        let turns = Turns::new(TestClock::with(0, Sleep::Yield), 150 * BLOCK_BYTES);
         let first = turns.enter(100).now_or_never().unwrap();
         let mut second = Box::pin(turns.enter(100));
         let mut third = Box::pin(turns.enter(100));
@@ -196,7 +164,7 @@ mod tests {
 
     #[test]
     fn who_goes_away_while_waiting_is_not_waited_for() {
-        let turns = Turns::new(Arc::new(Hand::default()), 150 * BLOCK_BYTES);
+        let turns = Turns::new(TestClock::with(0, Sleep::Yield), 150 * BLOCK_BYTES);
         let first = turns.enter(100).now_or_never().unwrap();
         let (mut second, mut third) = (Box::pin(turns.enter(100)), Box::pin(turns.enter(100)));
         assert!(second.as_mut().now_or_never().is_none() && third.as_mut().now_or_never().is_none());
@@ -206,13 +174,13 @@ mod tests {
 
     #[test]
     fn a_turn_lapses_while_its_answer_is_not_asked_for_more() {
-        let clock = Arc::new(Hand::default());
+        let clock = TestClock::with(0, Sleep::Yield);
         let turns = Turns::new(clock.clone(), 150 * BLOCK_BYTES);
         let first = turns.enter(100).now_or_never().unwrap();
         first.rests();
         let mut second = Box::pin(turns.enter(100));
         assert!(second.as_mut().now_or_never().is_none());
-        clock.forward(REST_MAX);
+        clock.advance(REST_MAX);
         let second = second.now_or_never().expect("the first rests for too long");
         // The first goes on when it is asked again, and the second is not stopped.
         first.works();
@@ -225,17 +193,17 @@ mod tests {
 
     #[test]
     fn a_turn_that_gets_nowhere_lets_in_one_more_and_not_all() {
-        let clock = Arc::new(Hand::default());
+        let clock = TestClock::with(0, Sleep::Yield);
         let turns = Turns::new(clock.clone(), 0);
         let _stuck = turns.enter(100).now_or_never().unwrap();
         let (mut second, mut third) = (Box::pin(turns.enter(100)), Box::pin(turns.enter(100)));
         assert!(second.as_mut().now_or_never().is_none());
-        clock.forward(WORK_MAX);
+        clock.advance(WORK_MAX);
         let second = second.now_or_never().expect("the first got nowhere");
         assert!(third.as_mut().now_or_never().is_none());
         // However long it takes as a whole, the second gets on.
         for _ in 0..10 {
-            clock.forward(WORK_MAX / 2);
+            clock.advance(WORK_MAX / 2);
             second.works();
             assert!(third.as_mut().now_or_never().is_none());
         }
@@ -245,7 +213,7 @@ mod tests {
 
     #[test]
     fn as_many_work_as_have_few_enough_blocks_together() {
-        let turns = Turns::new(Arc::new(Hand::default()), 1000 * BLOCK_BYTES);
+        let turns = Turns::new(TestClock::with(0, Sleep::Yield), 1000 * BLOCK_BYTES);
         let enter = |blocks| turns.enter(blocks).now_or_never();
         let working: Vec<Turn> = [300, 300, 400].into_iter().filter_map(enter).collect();
         assert_eq!(working.len(), 3);

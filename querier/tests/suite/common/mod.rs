@@ -4,8 +4,9 @@
 pub mod api;
 
 use futures::future::BoxFuture;
+use model::env::testing::{TestClock, TestSpawn};
 use model::{
-    env::{Clock, Entry, Env, File, Fs, Mapped, Rng, Spawn},
+    env::{Entry, Env, File, Fs, Mapped, Rng},
     identity::Identity,
     label::Labels,
     matcher::Matcher,
@@ -471,28 +472,10 @@ pub fn ready(series: Vec<(Labels, SampleBuffer)>) -> Box<dyn SeriesSet> {
 /// An environment whose wall clock stands at [`NOW`]; durations are real, files do not exist.
 pub fn env() -> Env {
     Env {
-        clock: Arc::new(TestClock),
+        clock: TestClock::new(NOW),
         rng: Arc::new(NoRng),
         fs: Arc::new(NoFs),
-        spawn: Arc::new(TokioSpawn),
-    }
-}
-
-pub struct TestClock;
-
-impl Clock for TestClock {
-    fn now(&self) -> Timestamp {
-        NOW
-    }
-
-    #[expect(clippy::disallowed_methods, reason = "this is the clock of the tests")]
-    fn monotonic(&self) -> Duration {
-        static START: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
-        START.get_or_init(std::time::Instant::now).elapsed()
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(tokio::time::sleep(duration))
+        spawn: Arc::new(TestSpawn::Tokio),
     }
 }
 
@@ -501,25 +484,6 @@ struct NoRng;
 impl Rng for NoRng {
     fn next_u64(&self) -> u64 {
         4
-    }
-}
-
-struct TokioSpawn;
-
-#[expect(clippy::disallowed_methods, reason = "this is how the tests spawn")]
-impl Spawn for TokioSpawn {
-    fn task(&self, _name: &str, task: BoxFuture<'static, ()>) {
-        tokio::spawn(task);
-    }
-
-    fn blocking(&self, _name: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
-        let work = tokio::task::spawn_blocking(work);
-        Box::pin(async move { drop(work.await) })
-    }
-
-    fn thread(&self, _name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {
-        std::thread::spawn(work);
-        Ok(())
     }
 }
 

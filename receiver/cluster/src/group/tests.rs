@@ -77,8 +77,8 @@ impl Node {
                 address: self.address.clone(),
             };
             let env = GroupEnv {
-                spawn: Arc::new(TestSpawn),
-                clock: Arc::new(TestClock::new()),
+                spawn: Arc::new(TestSpawn::Tokio),
+                clock: TestClock::new(0),
                 rng: Arc::new(TestRng::new(self.seed)),
                 peers: Arc::new(end),
             };
@@ -352,7 +352,7 @@ async fn one_member_can_be_told_to_go_on_without_the_lost_ones() {
         nodes[index].stop().await;
     }
     let deadline = now() + PATIENCE;
-    while let Err(error) = Group::recover(nodes[kept[0]].dir.path(), &TestSpawn).await {
+    while let Err(error) = Group::recover(nodes[kept[0]].dir.path(), &TestSpawn::Tokio).await {
         assert!(now() < deadline, "{error}");
         tokio::time::sleep(PAUSE_FIRST).await;
     }

@@ -12,7 +12,9 @@ struct Builder;
 impl StoreBuilder<TypeConfig, LogStore, DocumentStore, tempfile::TempDir> for Builder {
     async fn build(&self) -> Result<(tempfile::TempDir, LogStore, DocumentStore), StorageError<MemberId>> {
         let dir = tempfile::tempdir().unwrap();
-        let opened = open(dir.path(), Arc::new(TestSpawn), &TestRng::new(1)).await.unwrap();
+        let opened = open(dir.path(), Arc::new(TestSpawn::Tokio), &TestRng::new(1))
+            .await
+            .unwrap();
         Ok((dir, opened.log, opened.documents))
     }
 }
@@ -47,7 +49,9 @@ fn found() -> Entry<TypeConfig> {
 #[tokio::test]
 async fn identity_document_and_snapshot_survive_opening_again() {
     let dir = tempfile::tempdir().unwrap();
-    let mut opened = open(dir.path(), Arc::new(TestSpawn), &TestRng::new(1)).await.unwrap();
+    let mut opened = open(dir.path(), Arc::new(TestSpawn::Tokio), &TestRng::new(1))
+        .await
+        .unwrap();
     let id = opened.id;
     assert_eq!(opened.documents.apply([found()]).await.unwrap(), [Ok(1)]);
     let snapshot = opened
@@ -60,7 +64,9 @@ async fn identity_document_and_snapshot_survive_opening_again() {
     opened.log.purge(log_id(1)).await.unwrap();
     drop(opened);
 
-    let mut opened = open(dir.path(), Arc::new(TestSpawn), &TestRng::new(2)).await.unwrap();
+    let mut opened = open(dir.path(), Arc::new(TestSpawn::Tokio), &TestRng::new(2))
+        .await
+        .unwrap();
     assert_eq!(opened.id, id, "the id is drawn once");
     assert_eq!(opened.published.borrow().replication_factor, 3);
     assert_eq!(opened.documents.applied_state().await.unwrap().0, Some(log_id(1)));
@@ -74,7 +80,9 @@ async fn identity_document_and_snapshot_survive_opening_again() {
 #[tokio::test]
 async fn a_command_that_does_not_fit_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let mut opened = open(dir.path(), Arc::new(TestSpawn), &TestRng::new(1)).await.unwrap();
+    let mut opened = open(dir.path(), Arc::new(TestSpawn::Tokio), &TestRng::new(1))
+        .await
+        .unwrap();
     let again = Entry {
         log_id: log_id(2),
         ..found()
@@ -88,7 +96,9 @@ async fn a_command_that_does_not_fit_changes_nothing() {
 #[tokio::test]
 async fn a_large_document_is_stored_in_pieces() {
     let dir = tempfile::tempdir().unwrap();
-    let mut opened = open(dir.path(), Arc::new(TestSpawn), &TestRng::new(1)).await.unwrap();
+    let mut opened = open(dir.path(), Arc::new(TestSpawn::Tokio), &TestRng::new(1))
+        .await
+        .unwrap();
     let mut entries = vec![found()];
     for index in 2..3000 {
         let limits = crate::limits::Limits {
@@ -108,7 +118,9 @@ async fn a_large_document_is_stored_in_pieces() {
     let document = Arc::clone(&opened.published.borrow());
     assert!(document.to_json().len() > 3 * VALUE_BYTES_MAX);
     drop(opened);
-    let mut opened = open(dir.path(), Arc::new(TestSpawn), &TestRng::new(1)).await.unwrap();
+    let mut opened = open(dir.path(), Arc::new(TestSpawn::Tokio), &TestRng::new(1))
+        .await
+        .unwrap();
     assert_eq!(*opened.published.borrow(), document);
     // A smaller document leaves nothing of the larger one behind.
     let small = Document {
@@ -125,14 +137,18 @@ async fn a_large_document_is_stored_in_pieces() {
         .await
         .unwrap();
     drop(opened);
-    let opened = open(dir.path(), Arc::new(TestSpawn), &TestRng::new(1)).await.unwrap();
+    let opened = open(dir.path(), Arc::new(TestSpawn::Tokio), &TestRng::new(1))
+        .await
+        .unwrap();
     assert_eq!(**opened.published.borrow(), small);
 }
 
 #[tokio::test]
 async fn a_snapshot_that_is_no_document_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let mut opened = open(dir.path(), Arc::new(TestSpawn), &TestRng::new(1)).await.unwrap();
+    let mut opened = open(dir.path(), Arc::new(TestSpawn::Tokio), &TestRng::new(1))
+        .await
+        .unwrap();
     opened.documents.apply([found()]).await.unwrap();
     let meta = SnapshotMeta {
         last_log_id: Some(log_id(9)),
@@ -151,15 +167,19 @@ async fn a_snapshot_that_is_no_document_is_refused() {
 async fn only_a_member_of_a_ring_can_be_made_the_sole_voter() {
     let dir = tempfile::tempdir().unwrap();
     assert!(
-        make_sole_voter(dir.path(), &TestSpawn)
+        make_sole_voter(dir.path(), &TestSpawn::Tokio)
             .await
             .unwrap_err()
             .to_string()
             .contains("never belonged to a member")
     );
-    drop(open(dir.path(), Arc::new(TestSpawn), &TestRng::new(1)).await.unwrap());
+    drop(
+        open(dir.path(), Arc::new(TestSpawn::Tokio), &TestRng::new(1))
+            .await
+            .unwrap(),
+    );
     assert!(
-        make_sole_voter(dir.path(), &TestSpawn)
+        make_sole_voter(dir.path(), &TestSpawn::Tokio)
             .await
             .unwrap_err()
             .to_string()

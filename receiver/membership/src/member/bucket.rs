@@ -191,50 +191,26 @@ mod tests {
     use super::*;
     use cluster::peers::PeerError;
     use futures::future::BoxFuture;
+    use model::env::testing::{Sleep, TestClock, TestSpawn};
     use object_store::memory::InMemory;
     use parking_lot::Mutex;
     use std::collections::HashMap;
 
-    /// Time stands still, no task runs, and each random number is new.
+    /// Each random number is new.
     #[derive(Default)]
-    struct Still(std::sync::atomic::AtomicU64);
+    struct Counting(std::sync::atomic::AtomicU64);
 
-    impl model::env::Clock for Still {
-        fn now(&self) -> i64 {
-            0
-        }
-        fn monotonic(&self) -> Duration {
-            Duration::ZERO
-        }
-        fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
-            Box::pin(std::future::pending())
-        }
-    }
-
-    impl model::env::Rng for Still {
+    impl model::env::Rng for Counting {
         fn next_u64(&self) -> u64 {
             self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed)
         }
     }
 
-    impl model::env::Spawn for Still {
-        fn task(&self, _: &str, _: BoxFuture<'static, ()>) {
-            unreachable!()
-        }
-        fn blocking(&self, _: &str, _: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
-            unreachable!()
-        }
-        fn thread(&self, _: &str, _: Box<dyn FnOnce() + Send>) -> std::io::Result<()> {
-            unreachable!()
-        }
-    }
-
     fn env() -> Env {
-        let still = Arc::<Still>::default();
         Env {
-            clock: still.clone(),
-            rng: still.clone(),
-            spawn: still,
+            clock: TestClock::with(0, Sleep::Forever),
+            rng: Arc::<Counting>::default(),
+            spawn: Arc::new(TestSpawn::Tokio),
             fs: Arc::new(model::env::memory::MemoryFs::new()),
         }
     }

@@ -3,6 +3,7 @@
 use super::*;
 use crate::bucket::delete_block;
 use futures::stream::BoxStream;
+use model::env::testing::{Sleep, TestClock};
 use object_store::{
     CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, PutMultipartOptions, PutOptions,
     PutResult, Result, path::Path as ObjectPath,
@@ -10,7 +11,7 @@ use object_store::{
 use parking_lot::Mutex;
 use std::{
     fmt,
-    sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering},
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
 };
 
 /// A bucket that may stop to answer.
@@ -67,24 +68,9 @@ impl ObjectStore for Moody {
 }
 
 /// A clock that is put forward, on which sleeping takes no time, and tasks that wait until they are run.
-#[derive(Default)]
 struct Hand {
-    now: AtomicI64,
+    clock: Arc<TestClock>,
     tasks: Mutex<Vec<BoxFuture<'static, ()>>>,
-}
-
-impl Clock for Hand {
-    fn now(&self) -> Timestamp {
-        self.now.load(Ordering::Relaxed)
-    }
-
-    fn monotonic(&self) -> Duration {
-        Duration::ZERO
-    }
-
-    fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(async {})
-    }
 }
 
 impl Spawn for Hand {
@@ -102,9 +88,10 @@ impl Spawn for Hand {
 }
 
 fn world() -> (World, Arc<Moody>, Arc<Hand>) {
-    let (bucket, hand) = (Arc::new(Moody::default()), Arc::new(Hand::default()));
+    let (clock, tasks) = (TestClock::with(0, Sleep::Skip), Mutex::default());
+    let (bucket, hand) = (Arc::new(Moody::default()), Arc::new(Hand { clock, tasks }));
     let env = Env {
-        clock: hand.clone(),
+        clock: hand.clock.clone(),
         rng: Arc::new(Still),
         fs: Arc::new(Disk),
         spawn: hand.clone(),
@@ -163,7 +150,7 @@ fn a_bucket_that_is_empty_all_at_once_is_doubted_for_a_day() {
     assert_eq!(read(0), right);
     empty();
     world.sync();
-    hand.now.fetch_add(24 * HOUR, Ordering::Relaxed);
+    hand.clock.set(24 * HOUR);
     assert_eq!(world.sync().blocks, 0);
     assert_eq!(read(0), (vec![], vec![]));
 }
