@@ -74,7 +74,8 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
         // It goes on where it was before the start.
         state.hear(now);
     }
-    let acceptable = state.acceptable(now, &core.settings);
+    let acceptable = state.advance(now, &core.settings);
+    let open_windows = state.windows.len();
     let mut step = Step {
         core,
         batch,
@@ -85,7 +86,7 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
     if state.has_nothing() && core.settings.age_max.is_none() {
         step.admit_history();
     }
-    let mut late = LateStep::new(core, &batch.tenant, step.acceptable, None);
+    let mut late = LateStep::new(core, &batch.tenant, step.acceptable, None, open_windows);
     // New series first: in the WAL they stand before their samples.
     step.resolve(&mut committer, &mut log, &mut committed);
     step.floats(&mut committer, &mut log, &mut committed, &mut late);
@@ -113,7 +114,7 @@ pub(crate) fn commit_late(core: &Core, batch: &WriteBatch, committed: &mut Commi
     let mut log = wal.log();
     log.prepare();
     let tenant = core.ensure_tenant(&mut committer, &batch.tenant, now);
-    let acceptable = committer.tenants[tenant as usize].acceptable(now, &core.settings);
+    let acceptable = committer.tenants[tenant as usize].advance(now, &core.settings);
     let step = Step {
         core,
         batch,
@@ -121,7 +122,7 @@ pub(crate) fn commit_late(core: &Core, batch: &WriteBatch, committed: &mut Commi
         acceptable,
         durable,
     };
-    let mut late = LateStep::new(core, &batch.tenant, acceptable, Some(read_until));
+    let mut late = LateStep::new(core, &batch.tenant, acceptable, Some(read_until), 0);
     for doubt in std::mem::take(&mut committed.doubtful) {
         let exception = &mut committed.outcome.exceptions[doubt.exception as usize];
         match step.open_sample(&committer, exception, doubt, &mut late) {
@@ -166,6 +167,7 @@ impl Step<'_> {
             Some(newest) if newest < SECONDS.start => 0,
             _ => return,
         };
+        let min = min.max(self.core.expired_before(&self.batch.tenant, self.acceptable.now));
         let is_old = |at: &Timestamp| (min..self.acceptable.min).contains(at);
         let first = series().flatten().find(|at| *at >= min);
         if first.as_ref().is_some_and(is_old) || series().any(|times| times.filter(is_old).count() > 1) {

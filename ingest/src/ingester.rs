@@ -151,6 +151,7 @@ impl Ingester {
             blocks,
             replica,
             tenant_labels: Mutex::new(tenant_labels),
+            retention: Mutex::new(None),
             settings,
             env,
         });
@@ -173,6 +174,12 @@ impl Ingester {
     /// Replaces the external labels of individual tenants. Blocks that are already in the bucket keep theirs.
     pub fn set_tenant_labels(&self, labels: TenantLabels) {
         *self.core.tenant_labels.lock() = labels;
+    }
+
+    /// Sets how long the bucket keeps any of a tenant's samples, at any resolution; `None` is for ever. Older backfill is
+    /// rejected, and older local data is neither queried nor uploaded a second time.
+    pub fn set_retention(&self, of_tenant: impl Fn(&Tenant) -> Option<Duration> + Send + Sync + 'static) {
+        *self.core.retention.lock() = Some(Arc::new(of_tenant));
     }
 
     /// The external labels that queries show on the series of `tenant`.
@@ -206,17 +213,13 @@ impl Ingester {
             .max()
     }
 
-    /// A time before which every sample is in the bucket and no new series is accepted; `None` while there is no tenant.
+    /// A time before which every sample is in the bucket; only backfill lowers it. `None` while there is no tenant.
     pub fn uploaded_until(&self) -> Option<Timestamp> {
         let (core, now) = (&self.core, self.core.env.clock.now());
         let committer = core.committer.lock();
         let open = committer.tenants.iter().map(|tenant| {
             let accepted = tenant.acceptable(now, &core.settings).min;
-            tenant
-                .windows
-                .keys()
-                .next()
-                .map_or(accepted, |window| accepted.min(*window))
+            tenant.oldest_window().map_or(accepted, |window| accepted.min(window))
         });
         let open = open.min()?;
         drop(committer);
@@ -302,8 +305,8 @@ impl Ingester {
         self.settle_doubts(batch, &mut committed, received, wal).await?;
         if committed.refused {
             return Err(self.unavailable(
-                "some out-of-order samples were not stored: their buffer is full, or their series or blocks just \
-                 changed; the other samples are stored",
+                "some samples that are old or out of order were not stored: their buffer or block limit is reached, \
+                 or their series just changed; the other samples are stored",
             ));
         }
         self.count(&committed);

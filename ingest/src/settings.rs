@@ -22,10 +22,11 @@ pub enum SyncPolicy {
 pub struct OutOfOrderWindows {
     default: Duration,
     of_tenant: Option<Arc<TenantWindow>>,
+    backfill: bool,
 }
 
-/// The window of a tenant that has one of its own.
-type TenantWindow = dyn Fn(&Tenant) -> Option<Duration> + Send + Sync;
+/// A duration that a tenant may have: its own window, or its retention.
+pub(crate) type TenantWindow = dyn Fn(&Tenant) -> Option<Duration> + Send + Sync;
 
 impl OutOfOrderWindows {
     /// The same window for all tenants; zero refuses every sample that is older than the newest of its series.
@@ -33,6 +34,7 @@ impl OutOfOrderWindows {
         Self {
             default: window,
             of_tenant: None,
+            backfill: false,
         }
     }
 
@@ -44,10 +46,21 @@ impl OutOfOrderWindows {
         }
     }
 
+    /// Also accepts samples of any age within retention, except from tenants with a window of their own. The window
+    /// then only says how long local blocks are kept to detect duplicates.
+    pub fn with_backfill(self) -> Self {
+        Self { backfill: true, ..self }
+    }
+
+    /// The window of a tenant, and whether it may write older samples too.
+    pub(crate) fn policy(&self, tenant: &Tenant) -> (Duration, bool) {
+        let own = self.of_tenant.as_ref().and_then(|of_tenant| of_tenant(tenant));
+        own.map_or((self.default, self.backfill), |window| (window, false))
+    }
+
     /// The window of a tenant.
     pub fn of(&self, tenant: &Tenant) -> Duration {
-        let own = self.of_tenant.as_ref().and_then(|of_tenant| of_tenant(tenant));
-        own.unwrap_or(self.default)
+        self.policy(tenant).0
     }
 }
 
@@ -55,6 +68,7 @@ impl fmt::Debug for OutOfOrderWindows {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("OutOfOrderWindows")
             .field("default", &self.default)
+            .field("backfill", &self.backfill)
             .field("per tenant", &self.of_tenant.is_some())
             .finish()
     }

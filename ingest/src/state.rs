@@ -14,7 +14,7 @@ use crate::{
     },
     lock::Mutex,
     metrics::Metrics,
-    settings::{IngestSettings, TenantLabels},
+    settings::{IngestSettings, TenantLabels, TenantWindow},
     wal::Wal,
 };
 use ended_series::Ends;
@@ -25,7 +25,7 @@ use model::{
     label::Labels,
     push::SeriesRef,
     tenant::Tenant,
-    time::{BLOCK_RANGE_MS, TimeRange, Timestamp, block_start},
+    time::{BLOCK_RANGE_MS, SECONDS, TimeRange, Timestamp, block_start},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -54,6 +54,8 @@ pub(crate) struct Core {
     /// What the blocks of this node are told apart by.
     pub(crate) replica: String,
     pub(crate) tenant_labels: Mutex<TenantLabels>,
+    /// How long the bucket keeps a tenant's samples; unset or `None` means for ever.
+    pub(crate) retention: Mutex<Option<Arc<TenantWindow>>>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) head: Head,
     pub(crate) extras: Mutex<Extras>,
@@ -97,6 +99,8 @@ pub(crate) struct TenantState {
     pub(crate) tenant: Tenant,
     /// Two-hour windows with chunks that are in no block, by their start.
     pub(crate) windows: BTreeMap<Timestamp, Window>,
+    /// Windows that are being cut: no longer in `windows`, and not yet in a block.
+    pub(crate) cutting: BTreeSet<Timestamp>,
     /// Everything before was cut once. New series that begin much earlier are not taken any more. `None` before the first cut.
     pub(crate) cut_until: Option<Timestamp>,
     /// The window in which the tenant came; stands for `cut_until` before the first cut.
@@ -110,6 +114,8 @@ pub(crate) struct TenantState {
     pub(crate) ends: Ends,
     /// How far behind our clock the tenant lives; see [`TenantState::hear`]. `None` until it was heard in this run.
     behind: Option<i64>,
+    /// The highest [`Acceptable::min`] so far. See [`TenantState::advance`].
+    backfill_before: Timestamp,
 }
 
 /// A window with samples that are in no block.
@@ -127,16 +133,24 @@ pub(crate) struct Window {
 /// Timestamps that a tenant's samples may have at the moment, both ends included.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Acceptable {
-    /// For the first sample of a series.
+    /// For the first sample of a series. With backfill, for every sample that is appended in order.
     pub(crate) min: Timestamp,
     pub(crate) max: Timestamp,
     /// How far behind the newest of its series a sample may be.
     pub(crate) late_ms: i64,
     /// When that is.
     pub(crate) now: Timestamp,
+    /// Samples from here on that the limits above reject are stored as backfill; `i64::MAX` if it is disabled.
+    pub(crate) backfill_from: Timestamp,
 }
 
 impl Acceptable {
+    /// Whether a sample is too old to be appended in order, and goes to the out-of-order buffers instead.
+    #[inline(always)]
+    pub(crate) fn is_backfill(&self, at: Timestamp) -> bool {
+        at < self.min && at >= self.backfill_from
+    }
+
     /// The oldest sample that a series takes whose newest is `newest`. One from behind our future was taken while a clock was wrong, and
     /// would shut out everything until that time has come.
     pub(crate) fn oldest_late(&self, newest: Timestamp) -> Timestamp {
@@ -152,6 +166,7 @@ impl TenantState {
         Self {
             tenant,
             windows: BTreeMap::new(),
+            cutting: BTreeSet::new(),
             cut_until: None,
             since,
             partly_cut: BTreeSet::new(),
@@ -159,6 +174,7 @@ impl TenantState {
             oldest: i64::MAX,
             ends: Ends::default(),
             behind: None,
+            backfill_before: i64::MIN,
         }
     }
 
@@ -190,12 +206,28 @@ impl TenantState {
         self.windows.entry(block_start(at)).or_default().chunks += 1;
     }
 
-    /// When the samples are that are in the head and in no block, a window more rather than less: one that is being cut is still here, and
-    /// not in `windows` any more.
+    /// The time span of the samples that are in the head and in no block, rounded outwards.
     pub(crate) fn in_head(&self) -> TimeRange {
         let cut = self.cut_until.unwrap_or(self.oldest).saturating_sub(BLOCK_RANGE_MS);
-        let oldest = self.windows.keys().next().map_or(cut, |window| cut.min(*window));
-        TimeRange::new(oldest, self.newest)
+        TimeRange::new(self.oldest_window().map_or(cut, |window| cut.min(window)), self.newest)
+    }
+
+    /// The start of the oldest window with samples that are in no block.
+    pub(crate) fn oldest_window(&self) -> Option<Timestamp> {
+        let firsts = [self.windows.keys().next(), self.cutting.first()];
+        firsts.into_iter().flatten().min().copied()
+    }
+
+    /// [`Self::acceptable`] for a caller that stores backfill or forgets series on the strength of it.
+    ///
+    /// Replay skips an in-order sample that is not newer than every sample of its series in the WAL and in local blocks.
+    /// The head forgets series whose samples are all older than `min`, so `min` must never decrease afterwards.
+    pub(crate) fn advance(&mut self, now: Timestamp, settings: &IngestSettings) -> Acceptable {
+        let acceptable = self.acceptable(now, settings);
+        if !self.has_nothing() {
+            self.backfill_before = self.backfill_before.max(acceptable.min);
+        }
+        acceptable
     }
 
     /// What is taken at `now`. It depends on this tenant and on our own clock only: nobody's fast clock shuts out another.
@@ -213,12 +245,20 @@ impl TenantState {
                 oldest_uncut - BLOCK_RANGE_MS
             }
         };
-        let late_ms = millis(settings.out_of_order.of(&self.tenant));
+        let (window, backfill) = settings.out_of_order.policy(&self.tenant);
+        let late_ms = millis(window);
+        let min = min.min(time - late_ms);
+        // Timestamps in seconds and zero are mistakes, not history.
+        let (min, backfill_from) = match backfill && settings.age_max.is_none() {
+            true => (min.max(self.backfill_before), SECONDS.end),
+            false => (min, i64::MAX),
+        };
         Acceptable {
-            min: min.min(time - late_ms),
+            min,
             max,
             late_ms,
             now,
+            backfill_from,
         }
     }
 }
@@ -263,6 +303,21 @@ impl Core {
         labels.insert(COPY_LABEL.into(), self.replica.clone());
         labels.insert(TENANT_LABEL.into(), tenant.as_str().to_owned());
         labels
+    }
+
+    /// The time before which a tenant's samples are past retention at `now`; `i64::MIN` without a retention.
+    pub(crate) fn expired_before(&self, tenant: &Tenant, now: Timestamp) -> Timestamp {
+        let of_tenant = self.retention.lock().clone();
+        let retention = of_tenant.and_then(|of_tenant| of_tenant(tenant));
+        retention.map_or(i64::MIN, |retention| believed(now) - millis(retention))
+    }
+
+    /// The part of `range` that queries may see. Like blocks in the bucket, windows expire as a whole.
+    pub(crate) fn retained(&self, tenant: &Tenant, range: TimeRange) -> TimeRange {
+        match self.expired_before(tenant, self.env.clock.now()) {
+            i64::MIN => range,
+            before => TimeRange::new(range.min.max(block_start(before)), range.max),
+        }
     }
 
     /// The number of a tenant, who is added when new.

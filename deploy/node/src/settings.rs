@@ -151,8 +151,8 @@ pub struct Settings {
     #[arg(long = "write.future-max", env = "NARTHEX_WRITE_FUTURE_MAX", value_name = "DURATION", default_value = "10m", value_parser = duration, help_heading = "Writing")]
     pub write_future_max: Duration,
 
-    /// Accept samples up to this much older than the newest of their series; 0s disables out-of-order writes. Above 2h
-    /// it also sets the maximum age of a new series' first sample. Local blocks are kept this long
+    /// If set, reject samples that are more than this older than the newest of their series; 0s disables out-of-order
+    /// writes. If not set, samples of any age within retention are accepted. Local blocks are kept this long
     #[arg(long = "write.out-of-order-window", env = "NARTHEX_WRITE_OUT_OF_ORDER_WINDOW", value_name = "DURATION", default_value = "2h", value_parser = duration, help_heading = "Writing")]
     pub write_out_of_order_window: Duration,
 

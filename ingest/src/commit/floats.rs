@@ -200,9 +200,14 @@ impl Step<'_> {
         if at > self.acceptable.max {
             return Judged::Verdict(Verdict::Rejected(Reason::TooFarInFuture));
         }
-        // Only the first sample of a series can be too old: each later one is newer than one that was taken.
-        if at < self.acceptable.min && hot.last_at == NEVER {
-            return open(Verdict::Rejected(Reason::TooOld));
+        if at < self.acceptable.min {
+            if self.acceptable.is_backfill(at) {
+                return old_float(shard, place, at, bits, late);
+            }
+            // Only the first sample of a series can be too old: each later one is newer than one that was taken.
+            if hot.last_at == NEVER {
+                return open(Verdict::Rejected(Reason::TooOld));
+            }
         }
         let base = if hot.epoch == epoch { hot.last_bits } else { 0 };
         let number = hot.number;
@@ -244,7 +249,7 @@ impl Step<'_> {
     }
 }
 
-/// A float that is not newer than the newest sample of its series.
+/// A float that is out of order or backfill.
 #[cold]
 fn old_float(shard: &mut Shard, place: usize, at: Timestamp, bits: u64, late: &mut LateStep<'_>) -> Judged {
     late.sample(shard, place, at, LateValue::Float(bits))

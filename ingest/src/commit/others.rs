@@ -64,7 +64,7 @@ impl Step<'_> {
                     Some(_) if histogram.validate().is_err() => {
                         Judged::Verdict(Verdict::Rejected(Reason::InvalidHistogram))
                     }
-                    Some(shard) if *at <= shard.hot[place(slot)].last_at => {
+                    Some(shard) if *at <= shard.hot[place(slot)].last_at || self.acceptable.is_backfill(*at) => {
                         late.sample(shard, place(slot), *at, LateValue::Histogram(Arc::clone(histogram)))
                     }
                     Some(shard) => {

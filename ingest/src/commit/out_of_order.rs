@@ -1,7 +1,10 @@
-//! Commits samples that are not newer than the newest of their series.
+//! Commits samples that are not newer than the newest of their series, and backfill.
 //!
 //! A timestamp that the head has is a duplicate or a conflict. Any other may be in a local block. Blocks are not read
 //! under the commit lock, so the caller checks them and commits the remaining samples in a second pass.
+//!
+//! Backfill takes this path even when it is in order. The head has forgotten what a series held that long ago, and only
+//! this path compares with blocks, replays without relying on order, and counts its memory.
 
 use crate::{
     head::{
@@ -24,6 +27,10 @@ use model::{
 };
 use std::sync::Arc;
 
+/// Backfill waits while a tenant has this many uncut windows and local blocks: two years' worth. Each block takes two
+/// memory mappings, of which Linux allows a process 65,530 by default.
+const BACKFILL_WINDOWS_MAX: usize = 8760;
+
 /// What became of a sample that is not newer than the newest of its series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Judged {
@@ -40,8 +47,13 @@ pub(crate) struct LateStep<'a> {
     acceptable: Acceptable,
     /// In the second round: blocks up to this mark were read and do not have what is judged, which lies inside the bounds.
     read_until: Option<u32>,
-    /// Blocks of the tenant that were not read; looked up when the first sample needs it.
-    unread: Option<Vec<Arc<LocalBlock>>>,
+    /// The tenant's blocks that were not read, looked up when the first sample needs them: the start of each, ascending,
+    /// and the latest end so far.
+    unread: Option<Vec<TimeRange>>,
+    /// The tenant's uncut windows before this commit.
+    open_windows: usize,
+    /// Where the tenant's retention begins; looked up when the first sample needs it.
+    expired_before: Option<Timestamp>,
     pub(crate) encoder: LateEncoder,
     /// When the samples are that were taken; their windows want a cut.
     pub(crate) taken: Vec<Timestamp>,
@@ -50,13 +62,21 @@ pub(crate) struct LateStep<'a> {
 }
 
 impl<'a> LateStep<'a> {
-    pub(crate) fn new(core: &'a Core, tenant: &'a Tenant, acceptable: Acceptable, read_until: Option<u32>) -> Self {
+    pub(crate) fn new(
+        core: &'a Core,
+        tenant: &'a Tenant,
+        acceptable: Acceptable,
+        read_until: Option<u32>,
+        open_windows: usize,
+    ) -> Self {
         Self {
             core,
             tenant,
             acceptable,
             read_until,
             unread: None,
+            open_windows,
+            expired_before: None,
             encoder: LateEncoder::default(),
             taken: Vec::new(),
             refused: false,
@@ -76,7 +96,8 @@ impl<'a> LateStep<'a> {
         let newest = shard.hot[place].last_at;
         // The bound hangs on the series alone: a fast clock elsewhere shuts out nobody. In the second round newer samples of the same
         // batch are stored already, and must not shut out what came in front of them.
-        if self.read_until.is_none() && at < self.acceptable.oldest_late(newest) {
+        let is_outside_window = at > newest || at < self.acceptable.oldest_late(newest);
+        if self.read_until.is_none() && is_outside_window && at < self.oldest_backfill() {
             let reason = match late_ms {
                 0 if at >= min => Reason::OutOfOrder,
                 _ => Reason::TooOld,
@@ -95,14 +116,32 @@ impl<'a> LateStep<'a> {
                 storable: true,
             };
         }
-        if self.core.head.late_bytes() >= self.core.settings.out_of_order_bytes_max {
+        if !self.has_room(at) {
             self.refused = true;
             return Judged::Verdict(Verdict::Rejected(Reason::OutOfOrder));
         }
         self.encoder.push(shard.hot[place].number, at, &value);
+        // No out-of-order sample may be newer than the newest of its series.
+        shard.catch_up(place, at, None);
         shard.insert_late(place, at, value);
         self.taken.push(at);
         Judged::Verdict(Verdict::Written)
+    }
+
+    fn oldest_backfill(&mut self) -> Timestamp {
+        let expired_before = || self.core.expired_before(self.tenant, self.acceptable.now);
+        let expired_before = *self.expired_before.get_or_insert_with(expired_before);
+        self.acceptable.backfill_from.max(expired_before)
+    }
+
+    /// Whether a sample fits now. Backfill leaves a quarter of the memory to the late samples of live senders.
+    fn has_room(&self, at: Timestamp) -> bool {
+        let (used, max) = (self.core.head.late_bytes(), self.core.settings.out_of_order_bytes_max);
+        if !self.acceptable.is_backfill(at) {
+            return used < max;
+        }
+        let windows = self.open_windows + self.unread.as_ref().map_or(0, Vec::len);
+        used < max - max / 4 && windows < BACKFILL_WINDOWS_MAX
     }
 
     /// Whether a block of that time was not read. Under the commit lock no block can come and have its samples forgotten, so what
@@ -111,10 +150,15 @@ impl<'a> LateStep<'a> {
         let unread = self.unread.get_or_insert_with(|| {
             let all = self.core.blocks.all().into_iter();
             let is_unread = |local: &Arc<LocalBlock>| self.read_until.is_none_or(|read| local.mark > read);
-            all.filter(|local| local.tenant == *self.tenant && is_unread(local))
-                .collect()
+            let unread = all.filter(|local| local.tenant == *self.tenant && is_unread(local));
+            let extend = |max: &mut Timestamp, local: Arc<LocalBlock>| {
+                *max = local.range().max.max(*max);
+                Some(TimeRange::new(local.range().min, *max))
+            };
+            unread.scan(Timestamp::MIN, extend).collect()
         });
-        unread.iter().any(|local| local.range().contains(at))
+        let started = &unread[..unread.partition_point(|span| span.min <= at)];
+        started.last().is_some_and(|span| span.contains(at))
     }
 }
 

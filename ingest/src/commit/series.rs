@@ -163,9 +163,14 @@ impl Step<'_> {
         });
     }
 
+    #[cold]
+    fn may_backfill(&self, at: Timestamp) -> bool {
+        self.acceptable.is_backfill(at) && at >= self.core.expired_before(&self.batch.tenant, self.acceptable.now)
+    }
+
     /// Whether a series of the batch has a sample that a new series can begin with.
     fn has_acceptable(&self, position: usize) -> bool {
-        let fits = |at: Timestamp| at >= self.acceptable.min && at <= self.acceptable.max;
+        let fits = |at: Timestamp| at <= self.acceptable.max && (at >= self.acceptable.min || self.may_backfill(at));
         let Columns { floats, histograms, .. } = self.columns(position);
         self.batch.floats[floats].iter().any(|sample| fits(sample.at))
             || self.batch.histograms[histograms].iter().any(|sample| fits(sample.at))

@@ -1,8 +1,8 @@
-//! Late samples: older than the newest of their series, inside its out-of-order window.
+//! Out-of-order samples and backfill.
 //!
 //! They stay away from the hot state of their series, so that in-order appends pay nothing for them. Of each series that has some, the
 //! latest few wait in a small sorted buffer; a full buffer is packed into chunks, which may overlap one another and those of the
-//! samples that came in order. Readers merge them, and so does the cut. A late sample is always older than the newest of its series,
+//! samples that came in order. Readers merge them, and so does the cut. A late sample is never newer than the newest of its series,
 //! and never has a timestamp that the series knew before.
 
 use super::{
@@ -16,6 +16,7 @@ use model::{
     time::{TimeRange, Timestamp, block_start},
 };
 use std::{
+    cell::Cell,
     collections::{HashMap, HashSet},
     sync::{
         Arc,
@@ -67,9 +68,37 @@ struct LateSeries {
     open: Vec<LateSample>,
     /// Packed ones, in the order in which they were packed; each within one two-hour window.
     sealed: Vec<Sealed>,
+    /// An open interval that no packed chunk reaches into. It spares a long backfill a scan of all chunks per sample.
+    gap: Cell<(Timestamp, Timestamp)>,
 }
 
 impl LateSeries {
+    fn add_sealed(&mut self, sealed: Sealed) {
+        let (after, before) = self.gap.get();
+        if sealed.min_time < before {
+            self.gap.set((after.max(sealed.max_time()), before));
+        }
+        self.sealed.push(sealed);
+    }
+
+    /// Whether `at` lies between the first and the last sample of a packed chunk.
+    fn is_packed(&self, at: Timestamp) -> bool {
+        let (after, before) = self.gap.get();
+        if after < at && at < before {
+            return false;
+        }
+        let (mut after, mut before) = (Timestamp::MIN, Timestamp::MAX);
+        for sealed in &self.sealed {
+            match (sealed.max_time() < at, at < sealed.min_time) {
+                (true, _) => after = after.max(sealed.max_time()),
+                (_, true) => before = before.min(sealed.min_time),
+                _ => return true,
+            }
+        }
+        self.gap.set((after, before));
+        false
+    }
+
     /// About how much memory it takes.
     fn bytes(&self) -> usize {
         let open: usize = self.open.iter().map(LateSample::bytes).sum();
@@ -111,7 +140,7 @@ impl LateSamples {
     pub(crate) fn add_packed(&mut self, place: usize, info: ChunkInfo, data: &[u8], chunks: &mut SealedChunks) {
         let sealed = chunks.add(info, |out| out.extend_from_slice(data));
         self.total.fetch_add(packed_bytes(&sealed), Ordering::Relaxed);
-        self.series.entry(place).or_default().sealed.push(sealed);
+        self.series.entry(place).or_default().add_sealed(sealed);
     }
 
     /// The value of a series at a point in time.
@@ -119,6 +148,9 @@ impl LateSamples {
         let series = self.series.get(&place)?;
         if let Ok(position) = series.open.binary_search_by_key(&at, |sample| sample.at) {
             return Some(series.open[position].value.clone());
+        }
+        if !series.is_packed(at) {
+            return None;
         }
         let reaches = |sealed: &&Sealed| sealed.min_time <= at && at <= sealed.max_time();
         series
@@ -316,7 +348,7 @@ fn pack(series: &mut LateSeries, samples: &[LateSample], chunks: &mut SealedChun
             };
             let sealed = chunks.add(info, |out| out.extend_from_slice(&packed.data));
             total.fetch_add(packed_bytes(&sealed), Ordering::Relaxed);
-            series.sealed.push(sealed);
+            series.add_sealed(sealed);
         }
     }
     total.fetch_sub(samples.iter().map(LateSample::bytes).sum(), Ordering::Relaxed);

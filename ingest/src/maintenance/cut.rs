@@ -28,6 +28,9 @@ use ulid::Ulid;
 /// However busy a window is, it is cut at the latest so long after it was due.
 const BUSY_MAX: Duration = Duration::from_secs(30 * 60);
 
+/// A tenant with this many uncut windows is backfilling; they are cut without waiting for more samples.
+const WINDOWS_MAX: usize = 1024;
+
 /// A block that was cut.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CutBlock {
@@ -110,6 +113,7 @@ pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
         } = &*tenant;
         let (newest, cut_until, partly_cut) = (*newest, *cut_until, partly_cut.clone());
         let time = tenant.time(now);
+        let pressed = pressed || tenant.windows.len() >= WINDOWS_MAX;
         for (&window, state) in &mut tenant.windows {
             let end = window.saturating_add(BLOCK_RANGE_MS);
             let late = time.saturating_sub(end.saturating_add(delay));
@@ -260,6 +264,7 @@ fn conclude(
                     .observe((core.env.clock.monotonic() - marking.begin).as_secs_f64());
             }
             let tenant = &mut core.committer.lock().tenants[job.tenant_id as usize];
+            tenant.cutting.remove(&job.window);
             if job.over {
                 tenant.cut_until = tenant.cut_until.max(Some(job.window + BLOCK_RANGE_MS));
                 tenant.partly_cut.remove(&job.window);
@@ -275,15 +280,15 @@ fn conclude(
 /// Takes the window off the list. Chunks that begin from now on put it there again.
 fn take_window(core: &Core, job: &Job) -> Window {
     let mut committer = core.committer.lock();
-    committer.tenants[job.tenant_id as usize]
-        .windows
-        .remove(&job.window)
-        .unwrap_or_default()
+    let tenant = &mut committer.tenants[job.tenant_id as usize];
+    tenant.cutting.insert(job.window);
+    tenant.windows.remove(&job.window).unwrap_or_default()
 }
 
 fn give_window_back(core: &Core, job: &Job, taken: Window) {
     let mut committer = core.committer.lock();
     let tenant = &mut committer.tenants[job.tenant_id as usize];
+    tenant.cutting.remove(&job.window);
     let window = tenant.windows.entry(job.window).or_default();
     window.chunks += taken.chunks.max(1);
     // It has waited since then, however often it is copied.

@@ -35,7 +35,7 @@ pub(crate) fn drop_idle_series(core: &Core, after_cut: bool) {
     let now = core.env.clock.now();
     let mut all_bounds = Vec::new();
     for tenant in &mut core.committer.lock().tenants {
-        let oldest = tenant.acceptable(now, &core.settings).min;
+        let oldest = tenant.advance(now, &core.settings).min;
         if tenant.ends.newest().is_some_and(|newest| newest < oldest) {
             tenant.ends = Ends::default();
         }

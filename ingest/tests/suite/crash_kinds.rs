@@ -19,10 +19,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 /// Series with even numbers hold floats, the others histograms.
 const SERIES: usize = 6;
 
-struct Luck(u64);
+pub(crate) struct Luck(pub(crate) u64);
 
 impl Luck {
-    fn below(&mut self, bound: u64) -> u64 {
+    pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -47,11 +47,11 @@ struct Sender {
     now: Timestamp,
 }
 
-fn value(at: Timestamp) -> f64 {
+pub(crate) fn value(at: Timestamp) -> f64 {
     (at % 100_003) as f64
 }
 
-fn histogram(at: Timestamp) -> Arc<Histogram> {
+pub(crate) fn histogram(at: Timestamp) -> Arc<Histogram> {
     Arc::new(Histogram {
         integer: true,
         count: value(at),
@@ -142,7 +142,7 @@ impl Sender {
 }
 
 /// Each float, and the count of each histogram, by series and time.
-async fn read(ingester: &Ingester) -> BTreeMap<(usize, Timestamp), f64> {
+pub(crate) async fn read(ingester: &Ingester) -> BTreeMap<(usize, Timestamp), f64> {
     let select = ingester.tenant(&Tenant::default());
     let matchers = vec![Matcher::not_equal("__name__", "")];
     let mut set = select
@@ -166,7 +166,7 @@ async fn read(ingester: &Ingester) -> BTreeMap<(usize, Timestamp), f64> {
     found
 }
 
-fn small_world(fs: &MemoryFs) -> World {
+pub(crate) fn small_world(fs: &MemoryFs) -> World {
     let mut world = World::in_memory(fs);
     world.settings.segment_bytes_max = 3000;
     world.settings.cut_quiet = Duration::ZERO;

@@ -31,7 +31,7 @@ pub(crate) fn minutes(begin: Timestamp, end: Timestamp) -> Vec<(Timestamp, f64)>
 }
 
 /// Fetches the complete blocks of the bucket and opens them.
-async fn bucket_blocks(world: &World, dir: &Path) -> BTreeMap<Ulid, Block> {
+pub(crate) async fn bucket_blocks(world: &World, dir: &Path) -> BTreeMap<Ulid, Block> {
     let mut blocks = BTreeMap::new();
     for (ulid, listing) in list_blocks(&*world.bucket).await.unwrap() {
         assert!(listing.is_complete(), "{ulid} is half a block");
@@ -53,7 +53,7 @@ async fn bucket_blocks(world: &World, dir: &Path) -> BTreeMap<Ulid, Block> {
     blocks
 }
 
-async fn block_content(block: &Block) -> Content {
+pub(crate) async fn block_content(block: &Block) -> Content {
     let mut set = block.select(SelectRequest::new(vec![], TimeRange::ALL)).await.unwrap();
     let mut content = Content::new();
     while let Some(batch) = set.next().await {

@@ -1,6 +1,7 @@
 //! The ingester from outside, an idea in each module. They are one program, since each program is linked with everything that it uses.
 //! What seeds are for, lives and crashes, is apart: it also runs for long.
 
+mod backfill;
 mod basics;
 mod crash_kinds;
 mod cut;

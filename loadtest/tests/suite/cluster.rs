@@ -17,4 +17,5 @@ mod partition;
 mod resend;
 mod recover;
 mod gaps;
+mod backfill;
 mod cost;

@@ -109,7 +109,7 @@ fn advice(reason: Reason, at: Option<Timestamp>) -> &'static str {
         Reason::TooOld if at.is_some_and(|at| SECONDS.contains(&at)) => {
             ": its timestamp seems to be in seconds, not milliseconds"
         }
-        Reason::TooOld => ": --write.out-of-order-window sets how old a sample may be",
+        Reason::TooOld => ": the retention and --write.out-of-order-window set how old a sample may be",
         _ => "",
     }
 }

@@ -1,6 +1,6 @@
 //! The settings of the process in the words of each part.
 
-use crate::settings::{QUERY_SAMPLES_MAX_DEFAULT, Settings, bucket, memory::Shares};
+use crate::settings::{QUERY_SAMPLES_MAX_DEFAULT, ServerSettings, Settings, bucket, memory::Shares};
 use ingest::{IngestSettings, OutOfOrderWindows, SeriesLimits, SyncPolicy};
 use membership::limits::LimitBook;
 use model::{env::Env, external::COPY_LABEL};
@@ -8,6 +8,9 @@ use querier::{Dedup, QuerierSettings, SAMPLE_BYTES};
 use receiver::ReceiverSettings;
 use std::{sync::Arc, time::Duration};
 use storage::gateway::GatewaySettings;
+
+/// The default of `--write.out-of-order-window`.
+const WINDOW_DEFAULT: Duration = Duration::from_secs(2 * 60 * 60);
 
 /// What a power loss may take under `--wal.sync interval`.
 const SYNC_INTERVAL: Duration = Duration::from_millis(100);
@@ -32,9 +35,14 @@ pub(super) fn gateway(settings: &Settings, env: &Env) -> anyhow::Result<GatewayS
     })
 }
 
-pub(super) fn ingest(settings: &Settings, book: &Arc<LimitBook>) -> IngestSettings {
+pub(super) fn ingest(settings: &ServerSettings, book: &Arc<LimitBook>) -> IngestSettings {
     let (windows, series, all) = (book.clone(), book.clone(), book.clone());
-    let window = OutOfOrderWindows::all(settings.write_out_of_order_window);
+    let mut window = OutOfOrderWindows::all(settings.write_out_of_order_window);
+    let is_given = settings.given.iter().any(|flag| flag == "write.out-of-order-window");
+    // Settings that were built in code have no list of given flags.
+    if !is_given && settings.write_out_of_order_window == WINDOW_DEFAULT {
+        window = window.with_backfill();
+    }
     let (replica, labels): (Vec<_>, Vec<_>) = settings
         .labels
         .iter()

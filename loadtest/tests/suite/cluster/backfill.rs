@@ -1,0 +1,65 @@
+//! A ring accepts history of any age beside live writes, unless a window is set.
+
+use crate::cluster::ring::{Cluster, PATIENCE};
+use anyhow::{Result, ensure};
+use loadtest::{
+    clock::now_ms,
+    process::{Launch, Server},
+    wire::AnySeries,
+};
+use std::time::{Duration, Instant};
+
+const HOUR: i64 = 3_600_000;
+
+/// Writes one sample of each of 20 series, retrying on 503. Returns the status.
+fn write(server: &Server, name: &str, at: i64) -> Result<u16> {
+    let series = |i: usize| AnySeries::new(&[("__name__", name), ("i", &i.to_string())], &[(at, 1.0)]);
+    let started = Instant::now();
+    loop {
+        match server.probe().push(&(0..20).map(series).collect::<Vec<_>>())?.status {
+            503 if started.elapsed() < PATIENCE => std::thread::sleep(Duration::from_millis(100)),
+            status => return Ok(status),
+        }
+    }
+}
+
+#[test]
+fn backfill_is_replicated_and_survives_a_crash_of_every_node() -> Result<()> {
+    let (mut cluster, now) = (Cluster::start(3, 3)?, now_ms());
+    for step in 0..12 {
+        if step == 6 {
+            cluster.kill(2)?;
+        }
+        let server = cluster.nodes[step as usize % 2].server.as_ref().expect("the node runs");
+        let old = now - (12 - step) * 700 * HOUR;
+        for (name, at) in [("live", now + step), ("live", old), ("site", old), ("site", old)] {
+            ensure!(write(server, name, at)? == 204, "{name} at {at}\n{}", cluster.logs());
+        }
+    }
+    (0..2).try_for_each(|number| cluster.kill(number))?;
+    (0..3).try_for_each(|number| cluster.nodes[number].start())?;
+    // The third node missed half of it, and must get that from the others.
+    let server = cluster.nodes[2].server.as_ref().expect("the node runs");
+    let query = "sum(count_over_time(live[1y])) == 480 and sum(count_over_time(site[1y])) == 240";
+    let started = Instant::now();
+    let complete = loop {
+        match server.api().with("partial_response", "false").instant(query, now + 100) {
+            Err(_) if started.elapsed() < PATIENCE => std::thread::sleep(Duration::from_millis(100)),
+            response => break response?,
+        }
+    };
+    ensure!(complete.series.len() == 1, "samples are missing\n{}", cluster.logs());
+    Ok(())
+}
+
+#[test]
+fn a_window_that_is_set_to_its_default_value_still_applies() -> Result<()> {
+    let (dir, now) = (tempfile::tempdir()?, now_ms());
+    let server = Launch::narthex(dir.path())?
+        .with("--write.out-of-order-window=2h")
+        .start()?;
+    for (name, age, status) in [("live", 0, 204), ("live", 1, 204), ("live", 3, 400), ("new", 24, 400)] {
+        ensure!(write(&server, name, now - age * HOUR)? == status, "{name}, {age} h old");
+    }
+    Ok(())
+}
