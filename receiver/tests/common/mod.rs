@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures::{executor::block_on, future::BoxFuture};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use model::env::testing::TestClock;
-use model::env::{Clock, Entry, Env, File, Fs, Mapped, Rng, Spawn};
+use model::env::{Entry, Env, File, Fs, Mapped, Rng, Spawn};
 use model::label::Labels;
 use model::push::memory::MemoryTaker;
 use model::sample::FloatSample;
@@ -17,7 +17,6 @@ use proto::remote_write::encode::{Points, V1Encoder};
 use receiver::{Receiver, ReceiverSettings, WriteAnswer, WriteRequest};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 use std::{io, path::Path};
 
 /// The time at which all tests take place.
