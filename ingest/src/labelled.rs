@@ -40,7 +40,14 @@ impl Administer for Labelled {
         range: TimeRange,
     ) -> BoxFuture<'a, Result<Deleted, AdminError>> {
         let own = rewrite_selectors(&selectors, &self.0.visible_labels(tenant));
-        self.0.delete_series(tenant, own, range)
+        Box::pin(async move {
+            let series = self.0.delete_series(tenant, own, range).await?.series;
+            // The ingester reports only its uploaded blocks as unreached. A deletion request in the bucket covers them.
+            Ok(Deleted {
+                series,
+                unreached: Vec::new(),
+            })
+        })
     }
 
     fn clean_tombstones<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<(), AdminError>> {

@@ -116,7 +116,9 @@ impl TenantSelect {
         self.check_ready()?;
         let mut items = FirstTexts::new(limit);
         if self.head_reaches(range) {
-            let (slots, index) = self.core.head.find(&self.tenant, &matchers).exact(&self.core.head);
+            let emptied = self.core.head.emptied_series(&self.tenant);
+            let (mut slots, index) = self.core.head.find(&self.tenant, &matchers).exact(&self.core.head);
+            slots -= &emptied;
             let postings = index.postings(&self.tenant).into_iter();
             let names = postings.flat_map(|postings| postings.names_among(&slots));
             names.for_each(|name| items.add(index.text(name)));
@@ -141,11 +143,13 @@ impl TenantSelect {
         self.check_ready()?;
         let mut items = FirstTexts::new(limit);
         if self.head_reaches(range) {
-            let (slots, index) = self.core.head.find(&self.tenant, &matchers).exact(&self.core.head);
+            let emptied = self.core.head.emptied_series(&self.tenant);
+            let (mut slots, index) = self.core.head.find(&self.tenant, &matchers).exact(&self.core.head);
+            slots -= &emptied;
             let label = index.postings(&self.tenant).zip(index.symbol(&name));
             if let Some((postings, name)) = label {
                 let mut add = |value: u32| items.add(index.text(value));
-                if matchers.is_empty() {
+                if matchers.is_empty() && emptied.is_empty() {
                     postings.values(name).for_each(|(value, _)| add(value));
                 } else if slots.len() < postings.value_count(name) as u64 {
                     // Few series: what they have is told faster by them than by all values.

@@ -5,6 +5,7 @@
 //! if the caller can read them. The tenant travels in the metadata of a call, under the names that remote write uses for its headers.
 
 mod message;
+mod aggregate;
 mod series;
 mod convert;
 mod server;

@@ -2,6 +2,9 @@
 
 mod penalty;
 pub mod gap_fill;
+mod projecting;
+
+pub(crate) use projecting::Downsampling;
 
 use crate::{merge::exemplar, settings::Dedup};
 use futures::future::BoxFuture;
@@ -12,6 +15,7 @@ use model::{
     select::{ExemplarSeries, LabelList, Listed, Regroup, Select, SelectError, SelectRequest, Series, SeriesSet},
     time::TimeRange,
 };
+use projecting::ProjectedSet;
 use std::sync::Arc;
 
 /// How a request wants its series read.
@@ -30,7 +34,17 @@ impl Reading {
         if self.partial && self.replica_labels.is_empty() {
             return inner;
         }
+        self.wrap(inner, None)
+    }
+
+    /// Like [`Self::of`], for a PromQL query over a source that may return downsampled data.
+    pub(crate) fn of_downsampled(&self, inner: Arc<dyn Select>, downsampling: Arc<Downsampling>) -> Arc<dyn Select> {
+        self.wrap(inner, Some(downsampling))
+    }
+
+    fn wrap(&self, inner: Arc<dyn Select>, downsampling: Option<Arc<Downsampling>>) -> Arc<dyn Select> {
         Arc::new(Read {
+            downsampling,
             inner,
             is_whole: !self.partial,
             replica_labels: self.replica_labels.clone(),
@@ -41,6 +55,7 @@ impl Reading {
 
 struct Read {
     inner: Arc<dyn Select>,
+    downsampling: Option<Arc<Downsampling>>,
     is_whole: bool,
     replica_labels: Arc<[String]>,
     dedup: Dedup,
@@ -48,9 +63,14 @@ struct Read {
 
 impl Read {
     async fn series(&self, request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
-        let set = match self.replica_labels.is_empty() {
-            true => self.inner.select(request).await?,
-            false => self.deduplicated(request).await?,
+        let set = match (self.replica_labels.is_empty(), self.downsampling.clone()) {
+            (true, None) => self.inner.select(request).await?,
+            (true, Some(downsampling)) => Box::new(ProjectedSet {
+                hints: request.hints.clone(),
+                set: self.inner.select(request).await?,
+                downsampling,
+            }),
+            (false, _) => self.deduplicated(request).await?,
         };
         Ok(match self.is_whole {
             true => Box::new(WholeSet { set }),
@@ -73,9 +93,12 @@ impl Read {
         let (dedup, hints) = (self.dedup, request.hints.clone());
         let set = self.inner.select(replicas).await?;
         let change = Regroup::without(&self.replica_labels, request.sorted);
-        Ok(change
-            .joining(move |parts| join_replicas(parts, dedup, &hints))
-            .apply(set, &request))
+        let downsampling = self.downsampling.clone();
+        let join = move |parts| match &downsampling {
+            Some(downsampling) => downsampling.join(parts, dedup, &hints),
+            None => join_replicas(parts, dedup, &hints),
+        };
+        Ok(change.joining(join).apply(set, &request))
     }
 
     /// The list that `answer` gives; an error when it lacks something and must not.

@@ -20,7 +20,9 @@ use model::{
     env::Clock,
     matcher::Matcher,
     metadata::Metadata,
-    select::{ExemplarSeries, LabelList, Listed, Select, SelectError, SelectRequest, SelectTenants, SeriesSet},
+    select::{
+        ExemplarSeries, LabelList, Listed, Resolution, Select, SelectError, SelectRequest, SelectTenants, SeriesSet,
+    },
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
@@ -224,6 +226,10 @@ impl Fanout {
 
 impl SelectTenants for Fanout {
     fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select> {
+        self.tenant_at(tenant, Resolution::RAW)
+    }
+
+    fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
         let (sources, near) = {
             let groups = self.groups.read();
             (groups.all.clone(), groups.near())
@@ -231,9 +237,12 @@ impl SelectTenants for Fanout {
         if let [lone] = &*sources
             && !self.has_gaps()
         {
-            return Arc::new(LoneSource::new(lone, tenant, self.rules.clone()));
+            return Arc::new(LoneSource::new(lone, tenant, resolution, self.rules.clone()));
         }
-        let selects = sources.iter().map(|source| source.select.tenant(tenant)).collect();
+        let selects = sources
+            .iter()
+            .map(|source| source.select.tenant_at(tenant, resolution))
+            .collect();
         Arc::new(TenantFanout {
             sources,
             near,

@@ -8,6 +8,7 @@ pub mod settings;
 pub mod metrics;
 pub mod status;
 pub mod merge;
+mod downsampled;
 pub mod dedup;
 pub mod fanout;
 pub mod endpoint;

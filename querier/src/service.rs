@@ -3,7 +3,12 @@
 pub mod gate;
 pub(crate) mod evaluate;
 
-use crate::{dedup::Reading, metrics::Metrics, settings::QuerierSettings, status::StatusProvider};
+use crate::{
+    dedup::{Downsampling, Reading},
+    metrics::Metrics,
+    settings::QuerierSettings,
+    status::StatusProvider,
+};
 use evaluate::Evaluator;
 use futures::{
     executor::block_on,
@@ -21,7 +26,15 @@ use promql::{
     ast::ParserOptions,
     engine::{Engine, EngineOptions, SAMPLE_BYTES},
 };
-use std::{future::Future, pin::pin, sync::Arc, time::Duration};
+use std::{
+    future::Future,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 use tokio::sync::oneshot;
 
 /// Answers questions about the samples behind a [`SelectTenants`].
@@ -36,6 +49,8 @@ pub struct Querier {
     pub(crate) evaluator: Evaluator,
     /// Whose pages may read answers.
     pub(crate) origins: Option<Origins>,
+    /// Whether a range query without `max_source_resolution` is treated as `auto`.
+    pub(crate) auto_downsampling: AtomicBool,
     select: Arc<dyn SelectTenants>,
     lookups: Gate,
     reads: Gate,
@@ -113,10 +128,27 @@ impl Querier {
             parser,
             evaluator,
             origins,
+            auto_downsampling: AtomicBool::new(false),
             select,
             lookups,
             reads,
         })
+    }
+
+    /// Sets whether range queries without `max_source_resolution` prefer data downsampled to a fifth of their step.
+    pub fn set_auto_downsampling(&self, enabled: bool) {
+        self.auto_downsampling.store(enabled, Ordering::Relaxed);
+    }
+
+    /// Like [`Self::select_of`], for a PromQL query, which can use downsampled data.
+    pub(crate) fn query_source(
+        &self,
+        tenant: &Tenant,
+        reading: &Reading,
+        downsampling: &Arc<Downsampling>,
+    ) -> Arc<dyn Select> {
+        let source = self.select.tenant_at(tenant, downsampling.resolution);
+        reading.of_downsampled(source, Arc::clone(downsampling))
     }
 
     /// What a tenant may read, in the way that its request wants.

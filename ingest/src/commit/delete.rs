@@ -1,9 +1,10 @@
 //! Deletes samples by selector and time range from the head and local blocks.
 //!
 //! The WAL records the deletion in order with writes, so replay removes earlier samples and keeps later ones. Local
-//! blocks get tombstones and are rewritten before upload. Uploaded blocks are not changed, and the response says so.
+//! blocks get tombstones and are rewritten before upload. Uploaded blocks are left to the bucket's deletion requests.
 
 use crate::{
+    head::extras::StoredExemplar,
     state::{Committer, Core, local_blocks::LocalBlock},
     wal::{format::RecordKind, tombstones::Deletion},
 };
@@ -25,9 +26,9 @@ pub(crate) struct InBlocks {
 
 /// Takes samples out of the head; gives the number of series that had some. No series may come or go meanwhile.
 pub(crate) fn apply(core: &Core, committer: &mut Committer, deletion: &Deletion) -> u64 {
-    if let Some(tenant) = core.head.index.read().tenant_id(&deletion.tenant) {
-        committer.tenants[tenant as usize].ends.doubt(deletion.range);
-    }
+    let tenant = core.head.index.read().tenant_id(&deletion.tenant);
+    let Some(tenant) = tenant else { return 0 };
+    committer.tenants[tenant as usize].ends.doubt(deletion.range);
     let mut slots = RoaringBitmap::new();
     for selector in &deletion.selectors {
         slots |= core.head.find(&deletion.tenant, selector).exact(&core.head).0;
@@ -38,7 +39,12 @@ pub(crate) fn apply(core: &Core, committer: &mut Committer, deletion: &Deletion)
             .with(*slot, |shard, place| shard.delete(place, deletion.range));
         deleted.unwrap_or(false)
     };
-    slots.iter().filter(had_some).count() as u64
+    let series = slots.iter().filter(had_some).count() as u64;
+    let is_deleted =
+        |stored: &StoredExemplar| slots.contains(stored.slot) && deletion.range.contains(stored.exemplar.at);
+    core.extras.lock().delete_exemplars(tenant, is_deleted);
+    core.head.note_deletion(&deletion.tenant, &slots);
+    series
 }
 
 /// Takes samples out of the head and writes that down. Gives the number of series that had some, and the record that must be durable

@@ -116,6 +116,23 @@ impl Extras {
         extras.exemplars.push_back(stored);
     }
 
+    /// Removes the tenant's exemplars for which `is_deleted` holds.
+    pub(crate) fn delete_exemplars(&mut self, tenant: u32, is_deleted: impl Fn(&StoredExemplar) -> bool) {
+        let Some(extras) = self.tenants.get_mut(&tenant) else {
+            return;
+        };
+        extras.counts.clear();
+        extras.exemplars.retain(|stored| {
+            let is_deleted = is_deleted(stored);
+            if is_deleted {
+                extras.keys.remove(&key(stored.number, &stored.exemplar));
+            } else {
+                *extras.counts.entry(stored.number).or_default() += 1;
+            }
+            !is_deleted
+        });
+    }
+
     /// Exemplars of a tenant in `range`, in the order in which they came.
     pub(crate) fn exemplars(&self, tenant: u32, range: TimeRange) -> Vec<StoredExemplar> {
         let Some(extras) = self.tenants.get(&tenant) else {

@@ -16,16 +16,22 @@ mod delete;
 pub(crate) mod late;
 pub(crate) mod shard;
 pub(crate) mod lookup;
+mod emptied;
 pub(crate) mod extras;
 
 use crate::lock::Mutex;
 use bytes::Bytes;
 use index::Index;
+use model::tenant::Tenant;
 use parking_lot::RwLock;
+use roaring::RoaringBitmap;
 use shard::{Shard, place, shard_of};
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 /// What the head takes, in bytes; what allocators add is not counted.
@@ -46,6 +52,8 @@ pub(crate) struct Head {
     shards: RwLock<Vec<Arc<Mutex<Shard>>>>,
     /// Bytes of late samples.
     late_bytes: Arc<AtomicUsize>,
+    /// For each tenant whose labels were looked up, the series that may have no samples.
+    emptied: Mutex<HashMap<Tenant, RoaringBitmap>>,
 }
 
 impl Head {
@@ -55,6 +63,7 @@ impl Head {
             index: RwLock::new(Index::new(seed)),
             shards: RwLock::new(Vec::new()),
             late_bytes: Arc::default(),
+            emptied: Mutex::default(),
         }
     }
 

@@ -5,7 +5,7 @@
 //! path. To cover a new path, start its processes and call [`Reference::check`]. `NARTHEX_SEED` selects other data.
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
-mod deployment;
+pub(crate) mod deployment;
 mod data;
 mod reads;
 mod external_labels;

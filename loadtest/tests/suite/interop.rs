@@ -1,7 +1,7 @@
 //! Narthex with real Thanos components (`make interop`), and a replay of their recorded requests that needs no Thanos.
 #![expect(clippy::disallowed_methods, reason = "tests use real time, files and processes")]
 
-mod fleet;
+pub(crate) mod fleet;
 mod data;
 mod replay;
 mod live;

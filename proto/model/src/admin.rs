@@ -3,7 +3,11 @@
 //! The HTTP API asks, behind a switch; whatever holds samples on a disk of its own answers. Each operation concerns one tenant, and
 //! may be asked again after any failure: what was done stays done, the rest follows.
 
-use crate::{matcher::Matcher, tenant::Tenant, time::TimeRange};
+use crate::{
+    matcher::Matcher,
+    tenant::Tenant,
+    time::{TimeRange, Timestamp},
+};
 use futures::future::BoxFuture;
 
 /// What became of a deletion.
@@ -14,6 +18,21 @@ pub struct Deleted {
     /// Copies that the deletion could not reach, in words for the operator (such as blocks that lie in the bucket already). Empty
     /// when nothing that this process serves gives the samples back any more.
     pub unreached: Vec<String>,
+}
+
+/// A deletion request that is stored in the bucket.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeletionStatus {
+    /// Its id.
+    pub id: String,
+    /// When it was made.
+    pub created: Timestamp,
+    /// Its selectors in PromQL syntax.
+    pub selectors: Vec<String>,
+    /// The time range that it deletes.
+    pub range: TimeRange,
+    /// Blocks that may still contain the deleted samples. Queries do not return them.
+    pub pending_blocks: usize,
 }
 
 /// Why an operation was not done.
@@ -39,6 +58,11 @@ pub trait Administer: Send + Sync {
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> BoxFuture<'a, Result<Deleted, AdminError>>;
+
+    /// The tenant's deletion requests in the bucket, oldest first.
+    fn deletions<'a>(&'a self, _tenant: &'a Tenant) -> BoxFuture<'a, Result<Vec<DeletionStatus>, AdminError>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
 
     /// Rewrites the local blocks that hold deleted samples, so that their space is free. A block that loses its last sample goes.
     fn clean_tombstones<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<(), AdminError>>;

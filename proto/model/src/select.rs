@@ -1,9 +1,11 @@
 //! The read seam: ask for series by matchers and time, get their samples.
 
 mod regroup;
+mod resolution;
 mod window;
 
 pub use regroup::Regroup;
+pub use resolution::Resolution;
 pub use window::{WindowReader, WindowUse, WindowedSamples};
 
 use crate::{
@@ -128,6 +130,19 @@ pub trait Samples: Send + Sync {
 
     /// `Some` if the samples depend on the evaluation window; [`Self::read`] then treats its range as one window.
     fn windowed(&self) -> Option<&dyn WindowedSamples> {
+        None
+    }
+
+    /// The widest downsampling window of the series in milliseconds; 0 if all its samples are raw.
+    ///
+    /// Only sources from [`SelectTenants::tenant_at`] return downsampled data. It comes as aggregate chunks from
+    /// [`Self::chunks`], which [`Self::read`] skips, because the caller must choose an aggregate.
+    fn resolution(&self) -> i64 {
+        0
+    }
+
+    /// `Some` if each sample is the sum of several raw samples: their numbers, at the same timestamps.
+    fn counts(&self) -> Option<Box<dyn Samples>> {
         None
     }
 
@@ -294,6 +309,11 @@ pub trait Select: Send + Sync {
 pub trait SelectTenants: Send + Sync {
     /// The read side of one tenant; a tenant without data gets one that finds nothing.
     fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select>;
+
+    /// Like [`Self::tenant`], but series may include downsampled data; see [`Samples::resolution`].
+    fn tenant_at(&self, tenant: &Tenant, _resolution: Resolution) -> Arc<dyn Select> {
+        self.tenant(tenant)
+    }
 
     /// Every tenant that has data.
     fn tenants(&self) -> Vec<Tenant>;

@@ -4,7 +4,7 @@
 //! reader slows the other side down; dropping a stream cancels it over there.
 
 use super::{
-    MESSAGE_BYTES_MAX, NATIVE_KEY, PLACEHOLDER_LABEL, TENANT_KEY, convert,
+    MESSAGE_BYTES_MAX, NATIVE_KEY, PLACEHOLDER_LABEL, TENANT_KEY, aggregate, convert,
     message::{self as wire, SeriesResult},
     series::{self, WireSeries},
 };
@@ -15,7 +15,7 @@ use model::{
     label::{Labels, LabelsBuilder},
     matcher::Matcher,
     metadata::Metadata,
-    select::{ExemplarSeries, LabelList, Listed, SelectError, SelectRequest},
+    select::{ExemplarSeries, LabelList, Listed, Resolution, SelectError, SelectRequest},
     tenant::Tenant,
     time::TimeRange,
 };
@@ -147,13 +147,29 @@ impl StoreClient {
         request: &SelectRequest,
         without: &[String],
     ) -> Result<SeriesStream, SelectError> {
+        self.series_at(tenant, request, without, Resolution::RAW).await
+    }
+
+    /// Like [`Self::series`], but series may include aggregate chunks. Thanos ignores the fallback of `resolution`.
+    pub async fn series_at(
+        &self,
+        tenant: &Tenant,
+        request: &SelectRequest,
+        without: &[String],
+        resolution: Resolution,
+    ) -> Result<SeriesStream, SelectError> {
         let (min_time, max_time) = convert::range_to_wire(request.range);
         let hints = &request.hints;
         let message = wire::SeriesRequest {
             min_time,
             max_time,
             matchers: request.matchers.iter().map(convert::matcher_to_wire).collect(),
-            aggregates: vec![wire::Aggregate::Raw as i32],
+            max_resolution_window: resolution.preferred_ms(),
+            fallback_resolution_window: resolution.max_ms(),
+            aggregates: match resolution.max_ms() {
+                0 => vec![wire::Aggregate::Raw as i32],
+                _ => aggregate::needed_by(&hints.function),
+            },
             partial_response_strategy: wire::PartialResponse::Warn as i32,
             skip_chunks: request.labels_only,
             query_hints: Some(wire::QueryHints {

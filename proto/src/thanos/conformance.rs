@@ -379,11 +379,24 @@ fn remote_read_frames() {
 fn store_series() {
     let expected = |series: &Decoded| {
         let chunks = series.list("chunks", |chunk| {
-            chunk.optional("raw").map(|raw| Chunk {
+            let part = |name| {
+                let part = chunk.optional(name)?;
+                Some((
+                    part.get("type").int() as u8 + 1,
+                    part.get("data").0.as_bytes().unwrap().clone(),
+                ))
+            };
+            let parts =
+                ["count", "sum", "min", "max", "counter"].map(|name| part(name).filter(|(_, data)| !data.is_empty()));
+            let parts = parts
+                .each_ref()
+                .map(|part| part.as_ref().map(|(encoding, data)| (*encoding, &data[..])));
+            let aggregated = || parts[0].map(|_| (super::aggregate::ENCODING, super::aggregate::join(parts)));
+            part("raw").or_else(aggregated).map(|(encoding, data)| Chunk {
                 min_time: chunk.get("min_time").int(),
                 max_time: chunk.get("max_time").int(),
-                encoding: raw.get("type").int() as u8 + 1,
-                data: raw.get("data").0.as_bytes().unwrap().clone(),
+                encoding,
+                data,
             })
         });
         Some(WireSeries {

@@ -199,6 +199,9 @@ pub(crate) struct SeriesRequest {
     /// Narthex only: the caller reads every encoding of the block format and merges overlapping chunks.
     #[prost(bool, tag = "10901")]
     pub(crate) stored_chunks: bool,
+    /// Narthex only: the coarsest resolution to use where nothing up to `max_resolution_window` exists.
+    #[prost(int64, tag = "10902")]
+    pub(crate) fallback_resolution_window: i64,
 }
 
 /// Several series in one frame.

@@ -3,6 +3,7 @@
 //! Labels are written and read in place and chunks stay the bytes that they are, so that a series passes through a process
 //! without a chunk being decoded or a label being allocated on its own.
 
+use super::aggregate;
 use crate::protobuf::{Fault, Reader, WireError, put_bytes, put_integer, put_tag, put_varint, wire};
 use bytes::Bytes;
 use model::{
@@ -28,8 +29,8 @@ pub enum SeriesError {
     /// The labels are no label set.
     #[error("{0}")]
     Labels(String),
-    /// A chunk holds aggregates of downsampled data, which were not asked for.
-    #[error("the chunk from {0} on holds no raw samples")]
+    /// A chunk holds neither raw samples nor the count aggregate of downsampled data.
+    #[error("the chunk that starts at {0} has neither raw samples nor a count")]
     Downsampled(i64),
 }
 
@@ -54,7 +55,10 @@ pub(crate) fn encode(labels: &Labels, chunks: &[Chunk]) -> Bytes {
         put_bytes(&mut out, 2, value.as_bytes());
     }
     for chunk in chunks {
-        put_aggregate(&mut out, chunk);
+        match chunk.encoding {
+            aggregate::ENCODING => aggregate::put(&mut out, chunk),
+            _ => put_aggregate(&mut out, chunk),
+        }
     }
     Bytes::from(out)
 }
@@ -144,6 +148,7 @@ fn read_aggregate(bytes: &[u8], whole: &Bytes) -> Result<Chunk, SeriesError> {
     let within = |fault: Fault| fault.within("thanos.AggrChunk");
     let mut reader = Reader::new(bytes);
     let (mut min_time, mut max_time, mut raw) = (0, 0, None);
+    let mut parts = [(0, &[][..]); 5];
     while let Some(tag) = reader.tag().map_err(within)? {
         match tag.field {
             1 | 2 => {
@@ -159,18 +164,31 @@ fn read_aggregate(bytes: &[u8], whole: &Bytes) -> Result<Chunk, SeriesError> {
                 tag.expect(wire::BYTES).map_err(within)?;
                 raw = Some(merge_chunk(raw.unwrap_or_default(), reader.bytes().map_err(within)?)?);
             }
+            field @ aggregate::FIRST_FIELD..=aggregate::LAST_FIELD => {
+                tag.expect(wire::BYTES).map_err(within)?;
+                let part = &mut parts[(field - aggregate::FIRST_FIELD) as usize];
+                *part = merge_chunk(*part, reader.bytes().map_err(within)?)?;
+            }
             _ => reader.skip(tag).map_err(within)?,
         }
     }
-    let (kind, data) = raw.ok_or(SeriesError::Downsampled(min_time))?;
-    // What is too large for an encoding byte is unknown to the decoder as well, which says so.
-    let encoding = u8::try_from(kind.saturating_add(1)).unwrap_or(u8::MAX);
+    let parts = parts.map(|(kind, data)| (!data.is_empty()).then(|| (encoding_of(kind), data)));
+    let (encoding, data) = match (raw, parts) {
+        (Some((kind, data)), _) => (encoding_of(kind), whole.slice_ref(data)),
+        (None, [Some(_), ..]) => (aggregate::ENCODING, aggregate::join(parts)),
+        (None, _) => return Err(SeriesError::Downsampled(min_time)),
+    };
     Ok(Chunk {
         min_time,
         max_time,
         encoding,
-        data: whole.slice_ref(data),
+        data,
     })
+}
+
+/// The encoding byte of a chunk type. One that is too large becomes an encoding that the decoder reports as unknown.
+fn encoding_of(kind: u64) -> u8 {
+    kind.saturating_add(1).min(u64::from(aggregate::ENCODING - 1)) as u8
 }
 
 /// Merges one occurrence of a `Chunk` message into the type and data read so far.

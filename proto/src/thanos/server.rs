@@ -18,7 +18,10 @@ use futures::{FutureExt as _, Stream, StreamExt as _, future::BoxFuture};
 use model::{
     label::Labels,
     matcher::Matcher,
-    select::{ExemplarSeries, Hints, Regroup, Select, SelectError, SelectRequest, SelectTenants, Series, SeriesSet},
+    select::{
+        ExemplarSeries, Hints, Regroup, Resolution, Select, SelectError, SelectRequest, SelectTenants, Series,
+        SeriesSet,
+    },
     tenant::Tenant,
     time::TimeRange,
 };
@@ -96,9 +99,13 @@ impl StoreService {
 
     /// The caller of a request and the series that it may read.
     fn resolve<Q>(&self, request: &Request<Q>) -> Result<(Caller, Arc<dyn Select>), Status> {
+        self.resolve_at(request, Resolution::RAW)
+    }
+
+    fn resolve_at<Q>(&self, request: &Request<Q>, resolution: Resolution) -> Result<(Caller, Arc<dyn Select>), Status> {
         let caller = Caller::of(request.metadata(), &self.default_tenant)?;
         let view = self.thanos_view.as_ref().filter(|_| !caller.is_native);
-        let select = view.unwrap_or(&self.select).tenant(&caller.tenant);
+        let select = view.unwrap_or(&self.select).tenant_at(&caller.tenant, resolution);
         Ok((caller, select))
     }
 
@@ -312,7 +319,9 @@ async fn answer_series(
     service: StoreService,
     request: Request<wire::SeriesRequest>,
 ) -> Result<Answer<wire::SeriesResponse>, Status> {
-    let (caller, select) = service.resolve(&request)?;
+    let preferred = Resolution::at_most(request.get_ref().max_resolution_window.max(0));
+    let resolution = preferred.with_fallback(request.get_ref().fallback_resolution_window);
+    let (caller, select) = service.resolve_at(&request, resolution)?;
     let request = request.into_inner();
     if request.matchers.is_empty() {
         return Err(Status::invalid_argument(
@@ -324,11 +333,16 @@ async fn answer_series(
     let place = service.places.enter(&caller.tenant).await?;
     let shard = Shard::new(request.shard_info.as_ref())?;
     let own_limit = shard.is_none() && request.without_replica_labels.is_empty();
+    let mut hints = hints(request.query_hints.as_ref());
+    // Thanos names aggregates but no function, from which an endpoint behind this process derives them.
+    if let Some(function) = super::aggregate::function_for(&request.aggregates).filter(|_| hints.function.is_empty()) {
+        hints.function = function.to_owned();
+    }
     let asked = SelectRequest {
         labels_only: request.skip_chunks,
         limit: if own_limit { limit_of(request.limit) } else { 0 },
         blocks: blocks.clone().unwrap_or_default(),
-        hints: hints(request.query_hints.as_ref()),
+        hints,
         ..SelectRequest::new(matchers, TimeRange::new(request.min_time, request.max_time))
     };
     let set = open(select, asked, &request.without_replica_labels)

@@ -4,9 +4,10 @@
 //! assigned to virtual replicas without overlap, whatever their origin. For counter functions it first removes resets
 //! and NaNs from each replica, so `resets()` is always 0, and then raises the counter at each switch.
 
+use crate::downsampled::ReadChunks;
 use model::{
     sample::{HistogramSample, SampleBuffer, is_stale},
-    select::{Chunk, Samples, SelectError},
+    select::{Chunk, Hints, Samples, SelectError},
     time::{TimeRange, Timestamp},
 };
 use storage::chunk::ChunkSamples;
@@ -28,6 +29,8 @@ pub(crate) struct PenaltySamples {
     counter: bool,
     /// So long before what is read the choice between replicas begins.
     lead_ms: i64,
+    /// Reads a pile that has aggregate chunks.
+    read_chunks: Option<ReadChunks>,
 }
 
 impl PenaltySamples {
@@ -38,6 +41,16 @@ impl PenaltySamples {
             replicas,
             counter,
             lead_ms,
+            read_chunks: None,
+        }
+    }
+
+    /// Joins the chunks of all replicas of a downsampled series.
+    pub(crate) fn of_chunks(chunks: Vec<Chunk>, read_chunks: ReadChunks, hints: &Hints) -> Self {
+        let all = Box::new(ChunkSamples::new(chunks, "replica".into()));
+        Self {
+            read_chunks: Some(read_chunks),
+            ..Self::new(vec![all], lifts_counters(&hints.function), hints.lead_ms)
         }
     }
 
@@ -67,7 +80,10 @@ impl Samples for PenaltySamples {
             let mut samples = SampleBuffer::default();
             // What a counter has gained counts from the begin of its first chunk.
             let span = if self.counter { TimeRange::ALL } else { range };
-            ChunkSamples::new(pile, "replica".into()).read(span, &mut samples)?;
+            match &self.read_chunks {
+                Some(read_chunks) => read_chunks(pile).read(span, &mut samples)?,
+                None => ChunkSamples::new(pile, "replica".into()).read(span, &mut samples)?,
+            }
             let mut samples = in_order(samples);
             if self.counter {
                 samples = without_resets(samples);

@@ -5,7 +5,7 @@ use super::{
     health::{EndpointStatus, Health},
     scope::{Scope, scope},
 };
-use crate::merge::union::UnionSamples;
+use crate::merge::{FailAlways, MergedSet, union::UnionSamples};
 use futures::future::{BoxFuture, Either, select};
 use model::{
     env::Env,
@@ -13,8 +13,8 @@ use model::{
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        Chunk, ExemplarSeries, LabelList, Listed, ReadySet, Regroup, Select, SelectError, SelectRequest, SelectTenants,
-        Series, SeriesSet,
+        Chunk, ExemplarSeries, LabelList, Listed, ReadySet, Regroup, Resolution, Select, SelectError, SelectRequest,
+        SelectTenants, Series, SeriesSet,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -22,10 +22,20 @@ use model::{
 use parking_lot::RwLock;
 use proto::thanos::{EndpointInfo, SeriesStream, StoreClient};
 use std::{future::Future, pin::pin, sync::Arc, time::Duration};
-use storage::chunk::ChunkSamples;
+use storage::chunk::{
+    ChunkSamples,
+    aggregate::{RESOLUTION_1H, RESOLUTION_5M},
+    windows::with_neighbours,
+};
 
 /// How long a question waits for an endpoint that may be back.
 const LOOK_TIME_MAX: Duration = Duration::from_millis(100);
+
+/// Thanos downsamples only blocks that span this long, so younger data is always raw.
+const THANOS_DOWNSAMPLES_AFTER_MS: i64 = 40 * 3_600_000;
+
+/// How much of the start of a query is probed to see whether a Thanos endpoint has data at some resolution.
+const PROBE_MS: i64 = 10 * 60_000;
 
 /// A process that speaks StoreAPI. Clones share everything.
 #[derive(Clone)]
@@ -93,7 +103,12 @@ impl Endpoint {
 
 impl SelectTenants for Endpoint {
     fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select> {
+        self.tenant_at(tenant, Resolution::RAW)
+    }
+
+    fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
         Arc::new(RemoteSelect {
+            resolution,
             endpoint: self.shared.clone(),
             tenant: tenant.clone(),
         })
@@ -190,6 +205,7 @@ impl Shared {
 struct RemoteSelect {
     endpoint: Arc<Shared>,
     tenant: Tenant,
+    resolution: Resolution,
 }
 
 impl RemoteSelect {
@@ -216,23 +232,92 @@ impl RemoteSelect {
         if strip_here {
             request.limit = 0;
         }
-        let endpoint = &self.endpoint;
-        let stream = endpoint
-            .begin(endpoint.client.series(&self.tenant, &request, without))
-            .await?;
-        let set = RemoteSet {
-            endpoint: endpoint.clone(),
-            stream: Some(stream),
-            pending: None,
-            warnings: Vec::new(),
-            blocks: Vec::new(),
+        let set = match info.isolates_tenants {
+            true => self.open(&request, without, self.resolution).await?,
+            false => self.open_thanos(&info, &request, without).await?,
         };
         if strip_here {
             request.limit = limit;
             let change = Regroup::without(&scope.without, request.sorted).joining(UnionSamples::join);
-            return Ok(change.apply(Box::new(set), &request));
+            return Ok(change.apply(set, &request));
         }
-        Ok(Box::new(set))
+        Ok(set)
+    }
+
+    async fn open(
+        &self,
+        request: &SelectRequest,
+        without: &[String],
+        resolution: Resolution,
+    ) -> Result<Box<dyn SeriesSet>, SelectError> {
+        let endpoint = &self.endpoint;
+        let series = endpoint.client.series_at(&self.tenant, request, without, resolution);
+        Ok(Box::new(RemoteSet {
+            endpoint: endpoint.clone(),
+            stream: Some(endpoint.begin(series).await?),
+            pending: None,
+            warnings: Vec::new(),
+            blocks: Vec::new(),
+        }))
+    }
+
+    /// Thanos never falls back to coarser data. While a probe finds nothing at the start of the query, where retention
+    /// removes data first, the next level is requested as well.
+    async fn open_thanos(
+        &self,
+        info: &EndpointInfo,
+        request: &SelectRequest,
+        without: &[String],
+    ) -> Result<Box<dyn SeriesSet>, SelectError> {
+        if request.labels_only {
+            return self.open(request, without, Resolution::at_most(RESOLUTION_1H)).await;
+        }
+        let resolution = self.resolution.for_selector(&request.hints);
+        let start = request.range.min.max(info.range.min);
+        let probe = SelectRequest {
+            labels_only: true,
+            limit: 1,
+            ..SelectRequest::new(
+                request.matchers.clone(),
+                TimeRange::new(start, start.saturating_add(PROBE_MS)),
+            )
+        };
+        let may_have_expired = matches!(info.component.as_str(), "store" | "query")
+            && start
+                < self
+                    .endpoint
+                    .env
+                    .clock
+                    .now()
+                    .saturating_sub(THANOS_DOWNSAMPLES_AFTER_MS);
+        let all = [0, RESOLUTION_5M, RESOLUTION_1H];
+        let mut levels = Vec::from_iter(all.into_iter().rfind(|level| *level <= resolution.preferred_ms()));
+        for coarser in all
+            .into_iter()
+            .filter(|level| *level > resolution.preferred_ms() && *level <= resolution.max_ms())
+        {
+            let finer = Resolution::at_most(levels.last().copied().unwrap_or(0));
+            if !may_have_expired || self.open(&probe, &[], finer).await?.next().await.transpose()?.is_some() {
+                break;
+            }
+            levels.push(coarser);
+        }
+        let mut sets = Vec::new();
+        for level in levels {
+            let widened = SelectRequest {
+                range: with_neighbours(request.range, level),
+                ..request.clone()
+            };
+            sets.push(self.open(&widened, without, Resolution::at_most(level)).await?);
+        }
+        Ok(match sets.len() {
+            1 => sets.remove(0),
+            _ => Box::new(MergedSet::new(
+                sets.into_iter().map(Some).collect(),
+                request.limit,
+                FailAlways,
+            )),
+        })
     }
 
     async fn label_names_inner(

@@ -6,8 +6,8 @@ use model::{
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        ExemplarSeries, IdentifiedBatch, IdentifiedSet, LabelList, Listed, Select, SelectError, SelectRequest, Series,
-        SeriesSet,
+        ExemplarSeries, IdentifiedBatch, IdentifiedSet, LabelList, Listed, Resolution, Select, SelectError,
+        SelectRequest, Series, SeriesSet,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -21,9 +21,9 @@ pub(super) struct LoneSource {
 }
 
 impl LoneSource {
-    pub(super) fn new(source: &Source, tenant: &Tenant, rules: Rules) -> Self {
+    pub(super) fn new(source: &Source, tenant: &Tenant, resolution: Resolution, rules: Rules) -> Self {
         Self {
-            select: source.select.tenant(tenant),
+            select: source.select.tenant_at(tenant, resolution),
             blame: Blame {
                 name: source.name.clone(),
                 rules,

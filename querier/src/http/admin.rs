@@ -38,6 +38,30 @@ pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, asked: As
     Ok(answer.into_response())
 }
 
+pub(super) async fn deletions(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+    let requests = enabled(&querier)?.deletions(&asked.tenant).await?;
+    let mut answer = Answer::new();
+    let json = answer.json.raw("[");
+    for request in requests {
+        json.comma().raw("{").text_member("id", &request.id);
+        json.key("created").timestamp(request.created);
+        json.key("selectors").strings(&request.selectors);
+        json.key("start").timestamp(request.range.min);
+        json.key("end").timestamp(request.range.max);
+        json.text_member(
+            "state",
+            if request.pending_blocks == 0 {
+                "applied"
+            } else {
+                "pending"
+            },
+        );
+        json.int_member("pendingBlocks", request.pending_blocks as i64).raw("}");
+    }
+    json.raw("]");
+    Ok(answer)
+}
+
 pub(super) async fn clean_tombstones(
     State(querier): State<Arc<Querier>>,
     asked: Asked,

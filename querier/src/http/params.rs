@@ -17,6 +17,7 @@ use axum::{
 use bytes::Bytes;
 use futures::stream;
 use model::{
+    select::Resolution,
     tenant::{Tenant, tenant_of},
     time::{TimeRange, Timestamp},
 };
@@ -251,6 +252,24 @@ impl Asked {
                 Ok(Some(parse_duration(text).map_err(wrap)?).filter(|millis| *millis > 0))
             }
         }
+    }
+
+    /// `max_source_resolution`. A duration is a limit. Otherwise coarser data is used where nothing finer exists.
+    pub(crate) fn resolution(&self, step_ms: i64, is_auto_by_default: bool) -> Result<Resolution, ApiError> {
+        const NAME: &str = "max_source_resolution";
+        let preferred = match self.first(NAME) {
+            "" if !is_auto_by_default => 0,
+            // As in Thanos: at least five samples for each step.
+            "" | "auto" => step_ms / 5,
+            text => {
+                return match parse_duration(text) {
+                    Ok(limit) if limit >= 0 => Ok(Resolution::at_most(limit)),
+                    Ok(_) => Err(ApiError::parameter(NAME, "the duration must not be negative")),
+                    Err(error) => Err(ApiError::parameter(NAME, error)),
+                };
+            }
+        };
+        Ok(Resolution::at_most(preferred).with_fallback(i64::MAX))
     }
 
     /// `limit`, 0 for none.

@@ -9,9 +9,12 @@ use super::{
     stream,
     time::NANOSECONDS,
 };
-use crate::service::{
-    Querier,
-    evaluate::{EvaluateError, Evaluated, Spent},
+use crate::{
+    dedup::Downsampling,
+    service::{
+        Querier,
+        evaluate::{EvaluateError, Evaluated, Spent},
+    },
 };
 use ::http::StatusCode;
 use axum::{body::Body, extract::State, response::Response};
@@ -21,7 +24,11 @@ use promql::{
     format::number::{write_timestamp, write_value},
     value::Value,
 };
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use storage::gateway::BLOCK_VANISHED;
 
 /// Evaluations of one range query. Enough for a week at a minute or a year at an hour; clients know the bound by its text.
 const POINTS_MAX: i128 = 11_000;
@@ -83,14 +90,30 @@ async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) 
         samples_max: None,
         stats_by_step: stats == Stats::ByStep && querier.settings.stats_by_step,
     };
-    let source = querier.select_of(&asked.tenant, &reading);
+    let step_ms = match times {
+        Times::Range { step_ms, .. } => step_ms,
+        Times::Instant(_) => 0,
+    };
+    let resolution = asked.resolution(step_ms, querier.auto_downsampling.load(Ordering::Relaxed))?;
+    let lookback_ms = lookback_ms.unwrap_or(querier.settings.lookback.as_millis() as i64);
+    let downsampling = Downsampling::new(resolution, lookback_ms);
+    let source = querier.query_source(&asked.tenant, &reading, &downsampling);
     let started = querier.env.clock.monotonic();
-    let evaluated = querier.evaluator.run(&asked.tenant, &*source, query, timeout).await;
+    let mut evaluated = querier
+        .evaluator
+        .run(&asked.tenant, &*source, query.clone(), timeout)
+        .await;
+    if lost_a_block(&evaluated) {
+        drop(evaluated);
+        let left = timeout.saturating_sub(querier.env.clock.monotonic().saturating_sub(started));
+        evaluated = querier.evaluator.run(&asked.tenant, &*source, query, left).await;
+    }
     let elapsed = querier.env.clock.monotonic().saturating_sub(started);
     if elapsed >= querier.settings.slow_query {
         log_slow(asked, times, elapsed, evaluated.as_ref().ok());
     }
     let Evaluated { mut result, spent } = evaluated?;
+    result.infos.extend(downsampling.notice());
     querier.metrics.samples.inc_by(result.stats.total_queryable_samples);
     if truncate(&mut result.value, limit) {
         result.warnings.push(TRUNCATED.to_owned());
@@ -116,6 +139,18 @@ async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) 
         (writer, result.held),
         !result.warnings.is_empty(),
     ))
+}
+
+/// Whether a block was removed while the query read it, here or behind an endpoint. StoreAPI carries only the text.
+fn lost_a_block(evaluated: &Result<Evaluated, EvaluateError>) -> bool {
+    match evaluated {
+        Ok(evaluated) => evaluated
+            .result
+            .warnings
+            .iter()
+            .any(|text| text.contains(BLOCK_VANISHED)),
+        Err(error) => error.to_string().contains(BLOCK_VANISHED),
+    }
 }
 
 fn write_steps(json: &mut Json, counts: impl Iterator<Item = (Timestamp, u64)>) {

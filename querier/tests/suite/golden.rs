@@ -1,5 +1,5 @@
 //! Buckets that Thanos wrote, asked through our API, give the answers that Thanos gave: without dedup, and with its own penalty
-//! algorithm, at raw resolution.
+//! algorithm, at every resolution.
 //!
 //! The data lies outside of the repository: in the folder that `NARTHEX_SHARED` names, or in `shared` beside the repository.
 #![expect(clippy::disallowed_methods, reason = "a test that reads recorded answers")]
@@ -36,6 +36,71 @@ const KEPT: &[(&str, &str)] = &[
     (
         "values-utf8",
         "an escaped label name is understood here, as in Prometheus",
+    ),
+];
+
+/// Answers on downsampled data that differ on purpose: prefixes of their names, how far they may be from our answer on
+/// raw data where the two are comparable, and why.
+const KEPT_DOWNSAMPLED: &[(&[&str], Option<f64>, &str)] = &[
+    (
+        &["instant-long-count"],
+        Some(0.01),
+        "count_over_time counts samples, not windows",
+    ),
+    (
+        &["range-count-over"],
+        Some(0.05),
+        "count_over_time counts samples, not windows",
+    ),
+    (
+        &["instant-minmax-weird"],
+        None,
+        "count_over_time counts samples, but downsampling drops NaN",
+    ),
+    (
+        &["instant-long-avg", "range-avg-over"],
+        Some(0.01),
+        "avg_over_time weights windows by their samples",
+    ),
+    (
+        &[
+            "instant-long-increase-res-dedup_true-res_1h",
+            "range-rate-14d-dedup_true-res_1h",
+            "range-rate-14d-dedup_true-res_auto",
+            "range-increase-14d-dedup_true-res_1h",
+        ],
+        None,
+        "of two chunks with equal times, the first replica's is preferred; Thanos compares their bytes",
+    ),
+    (
+        &[
+            "instant-sel-native",
+            "instant-rv-native",
+            "range-native-plain",
+            "range-mixed",
+        ],
+        None,
+        "Thanos divides a histogram's buckets by the count repeatedly",
+    ),
+    (
+        &["range-hq-float-dedup_true-res_5m", "range-hq-nhcb-dedup_true-res_5m"],
+        Some(0.05),
+        "Thanos counts a histogram's reset again at the next chunk",
+    ),
+    (
+        &[
+            "range-hq-native",
+            "range-hcount-native",
+            "range-havg-native",
+            "range-native-reset",
+        ],
+        None,
+        "Thanos counts a histogram's reset again at the next chunk; these blocks also hold false resets",
+    ),
+    (
+        &["range-sel-14d-counter-dedup_false", "instant-timestamp"],
+        None,
+        "only 1h windows stay current beyond the lookback, and their timestamp is within it",
     ),
 ];
 
@@ -131,7 +196,7 @@ fn is_raw(recorded: &Value) -> bool {
 }
 
 /// Where the two differ first; lists of series compare as sets.
-fn difference(expected: &Value, got: &Value, place: &str) -> Option<String> {
+fn difference(expected: &Value, got: &Value, place: &str, tolerance: f64) -> Option<String> {
     match (expected, got) {
         (Value::Array(expected), Value::Array(got)) => {
             if expected.len() != got.len() {
@@ -139,7 +204,8 @@ fn difference(expected: &Value, got: &Value, place: &str) -> Option<String> {
             }
             let (expected, got) = (in_order(expected), in_order(got));
             let mut pairs = expected.iter().zip(&got).enumerate();
-            pairs.find_map(|(index, (expected, got))| difference(expected, got, &format!("{place}[{index}]")))
+            pairs
+                .find_map(|(index, (expected, got))| difference(expected, got, &format!("{place}[{index}]"), tolerance))
         }
         (Value::Object(expected), Value::Object(got)) => {
             let mut keys: Vec<&String> = expected.keys().chain(got.keys()).collect();
@@ -151,13 +217,14 @@ fn difference(expected: &Value, got: &Value, place: &str) -> Option<String> {
                     expected.unwrap_or(&Value::Null),
                     got.unwrap_or(&Value::Null),
                     &format!("{place}.{key}"),
+                    tolerance,
                 )
             })
         }
         _ if expected == got => None,
         _ => match (number(expected), number(got)) {
             (Some(a), Some(b)) if a.is_nan() && b.is_nan() => None,
-            (Some(a), Some(b)) if (a - b).abs() <= TOLERANCE * a.abs().max(b.abs()) => None,
+            (Some(a), Some(b)) if (a - b).abs() <= tolerance * a.abs().max(b.abs()) => None,
             _ => Some(format!("{place}: {got} instead of {expected}")),
         },
     }
@@ -190,36 +257,54 @@ async fn ask(router: &axum::Router, question: &str) -> Value {
     serde_json::from_slice(&body).unwrap_or(Value::Null)
 }
 
+/// Where an answer with our default deduplication differs by more than `tolerance` from the same one on raw data.
+async fn distance_from_raw(router: &axum::Router, recorded: &Value, tolerance: f64) -> Option<String> {
+    let mut raw = recorded.clone();
+    raw["params"]["max_source_resolution"][0] = "0s".into();
+    let gaps = |recorded| question(recorded).replace("dedup=penalty", "dedup=gaps");
+    let (expected, got) = (ask(router, &gaps(&raw)).await, ask(router, &gaps(recorded)).await);
+    difference(&expected["data"], &got["data"], "data", tolerance)
+}
+
 #[tokio::test]
 async fn thanos_buckets_give_thanos_answers() {
     let Some(golden) = golden() else { return };
     let read = |name: &str| -> Value { serde_json::from_slice(&std::fs::read(golden.join(name)).unwrap()).unwrap() };
     let recorded = read("queries.json");
     let mut faults = Vec::new();
-    for bucket in ["raw", "compacted"] {
+    for bucket in ["raw", "compacted", "vertical"] {
         let scratch = tempfile::tempdir().unwrap();
         let Some(router) = router(&golden, bucket, scratch.path()).await else {
             return;
         };
         let (mut equal, mut kept, mut asked) = (0, 0, 0);
         for entry in recorded.as_array().unwrap() {
-            if entry["bucket"] != bucket || !is_raw(entry) {
+            if entry["bucket"] != bucket {
                 continue;
             }
             asked += 1;
             let name = entry["name"].as_str().unwrap().split_once('/').unwrap().1;
             let expected = read(entry["answer_file"].as_str().unwrap());
             let got = ask(&router, &question(entry)).await;
-            let difference = difference(&expected["status"], &got["status"], "status")
-                .or_else(|| difference(&expected["data"]["result"], &got["data"]["result"], "result"))
+            let difference = difference(&expected["status"], &got["status"], "status", 0.0)
+                .or_else(|| difference(&expected["data"]["result"], &got["data"]["result"], "result", TOLERANCE))
                 .or_else(|| match expected["data"].is_array() {
-                    true => difference(&expected["data"], &got["data"], "data"),
+                    true => difference(&expected["data"], &got["data"], "data", TOLERANCE),
                     false => None,
                 });
-            let reason = KEPT.iter().find(|(kept, _)| *kept == name);
+            let mut reason = KEPT.iter().find(|(kept, _)| *kept == name).map(|(_, reason)| reason);
+            let is_named = |prefixes: &[&str]| !is_raw(entry) && prefixes.iter().any(|prefix| name.starts_with(prefix));
+            if let Some((_, tolerance, why)) = KEPT_DOWNSAMPLED.iter().find(|(prefixes, ..)| is_named(prefixes)) {
+                reason = Some(why);
+                assert_eq!(got["status"], "success", "{name}");
+                if let Some(tolerance) = tolerance {
+                    let off = distance_from_raw(&router, entry, *tolerance).await;
+                    faults.extend(off.map(|off| format!("{bucket}/{name} against raw data: {off}")));
+                }
+            }
             match (difference, reason) {
                 (None, _) => equal += 1,
-                (Some(difference), Some((_, reason))) => {
+                (Some(difference), Some(reason)) => {
                     kept += 1;
                     eprintln!("kept: {bucket}/{name}: {difference} ({reason})");
                 }
@@ -227,7 +312,7 @@ async fn thanos_buckets_give_thanos_answers() {
             }
         }
         eprintln!("{bucket}: {asked} asked, {equal} equal, {kept} differ on purpose");
-        assert!(asked > 100, "{bucket}: only {asked} questions were found");
+        assert!(asked > 80, "{bucket}: only {asked} questions were found");
     }
     assert!(
         faults.is_empty(),

@@ -7,7 +7,7 @@ use crate::member::{Membership, NO_RING, STALE_RING};
 use cluster::{document::Document, follow::Follower, member::State};
 use model::{
     env::Env,
-    select::{Select, SelectTenants},
+    select::{Resolution, Select, SelectTenants},
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
@@ -76,8 +76,12 @@ struct Served {
 
 impl SelectTenants for Served {
     fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select> {
+        self.tenant_at(tenant, Resolution::RAW)
+    }
+
+    fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
         let Some(reason) = self.membership.hindrance() else {
-            return self.own.tenant(tenant);
+            return self.own.tenant_at(tenant, resolution);
         };
         let failing = Fanout::new(Vec::new());
         failing.set_lack(Some(reason));

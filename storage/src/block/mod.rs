@@ -30,7 +30,7 @@ pub use writer::{
 };
 
 pub(crate) use select::{label_list, outside, select_error};
-pub(crate) use tombstones::add_interval;
+pub(crate) use tombstones::{add_interval, is_covered};
 
 /// Name of the index file in a block.
 pub const INDEX_FILE: &str = "index";

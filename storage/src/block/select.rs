@@ -3,7 +3,7 @@
 use super::{Block, Tombstones, open::Inner};
 use crate::{
     chunk::{decode_run, encode_samples},
-    index::{ChunkRef, FoundSeries, Scan},
+    index::{ChunkRef, FoundSeries, IndexError, Matching, Scan},
     warnings::{A_CHUNK, Gaps},
 };
 use futures::future::BoxFuture;
@@ -59,11 +59,30 @@ impl Select for Block {
 }
 
 impl Block {
+    /// The series with tombstones that have no sample left in `range`, ascending.
+    fn deleted_series(&self, range: TimeRange) -> Result<Vec<u32>, IndexError> {
+        let tombstones = self.inner.tombstones();
+        let mut deleted: Vec<u32> = tombstones.series().collect();
+        let (ids, rest) = (deleted.clone(), Vec::new());
+        let mut scan = Scan::over(Matching { ids, rest }, range, false);
+        let mut alive = Vec::new();
+        while scan.series_max() > 0 {
+            for found in scan.next_batch(&self.inner.index, BATCH_SERIES)? {
+                let is_gone = |chunk: &ChunkRef| tombstones.cover(found.id, chunk.range().intersect(range));
+                alive.extend((!found.chunks.iter().all(is_gone)).then_some(found.id));
+            }
+        }
+        deleted.retain(|id| alive.binary_search(id).is_err());
+        Ok(deleted)
+    }
+
     fn names(&self, matchers: &[Matcher], range: TimeRange, limit: usize) -> Result<LabelList, SelectError> {
         if !self.inner.meta.range().overlaps(range) {
             return Ok(LabelList::default());
         }
-        let names = self.inner.index.names_matching(matchers);
+        let names = self
+            .deleted_series(range)
+            .and_then(|deleted| self.inner.index.names_except(matchers, &deleted));
         Ok(label_list(names.map_err(|error| self.inner.corrupt(error))?, limit))
     }
 
@@ -77,7 +96,9 @@ impl Block {
         if !self.inner.meta.range().overlaps(range) {
             return Ok(LabelList::default());
         }
-        let values = self.inner.index.values_matching(name, matchers);
+        let values = self
+            .deleted_series(range)
+            .and_then(|deleted| self.inner.index.values_except(name, matchers, &deleted));
         Ok(label_list(values.map_err(|error| self.inner.corrupt(error))?, limit))
     }
 }

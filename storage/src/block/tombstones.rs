@@ -92,8 +92,12 @@ impl Tombstones {
 
     /// Whether all of `range` is deleted of a series.
     pub fn cover(&self, series: u32, range: TimeRange) -> bool {
-        let covers = |interval: &TimeRange| interval.min <= range.min && range.max <= interval.max;
-        self.of(series).iter().any(covers)
+        is_covered(range, self.of(series))
+    }
+
+    /// The series that have a deleted interval, ascending.
+    pub(crate) fn series(&self) -> impl Iterator<Item = u32> {
+        self.intervals.keys().copied()
     }
 
     /// Number of intervals of all series.
@@ -105,6 +109,12 @@ impl Tombstones {
     pub fn is_empty(&self) -> bool {
         self.intervals.is_empty()
     }
+}
+
+/// Whether one of `intervals` contains all of `range`.
+pub(crate) fn is_covered(range: TimeRange, intervals: &[TimeRange]) -> bool {
+    let covers = |interval: &TimeRange| interval.min <= range.min && range.max <= interval.max;
+    intervals.iter().any(covers)
 }
 
 /// Adds a non-empty interval to ascending, disjoint ones, and joins those that touch.

@@ -1,6 +1,6 @@
 //! Chunks at hand as the samples of a series.
 
-use super::{ChunkError, decode};
+use super::{ChunkError, aggregate::ENCODING_AGGREGATE, decode, windows::resolution_of};
 use crate::merge::{Conflict, Run, read_merged};
 use model::{
     cpu::prefetch::prefetch,
@@ -37,7 +37,9 @@ impl ChunkSamples {
 
 impl Samples for ChunkSamples {
     fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
-        let wanted = |chunk: &&Chunk| range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time));
+        let wanted = |chunk: &&Chunk| {
+            chunk.encoding != ENCODING_AGGREGATE && range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time))
+        };
         let read = |chunk: &Chunk, out: &mut SampleBuffer| decode(chunk.encoding, &chunk.data, range, out);
         read_merged(self.chunks.iter().filter(wanted), read, Conflict::Majority, buffer)
             .map_err(|error| SelectError::Corrupt(format!("{}: {error}", self.origin)))
@@ -45,6 +47,10 @@ impl Samples for ChunkSamples {
 
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
         Ok(self.chunks.to_vec())
+    }
+
+    fn resolution(&self) -> i64 {
+        self.chunks.iter().map(resolution_of).max().unwrap_or(0)
     }
 
     fn prefetch(&self) {

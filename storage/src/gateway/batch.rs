@@ -11,14 +11,16 @@ use super::{
     view::View,
 };
 use crate::{
+    bucket::remove_intervals,
     chunk::{ChunkSamples, distinct},
-    warnings::Gaps,
+    warnings::{A_CHUNK, Gaps},
 };
-use futures::{TryStreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use futures::{TryFutureExt as _, TryStreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use model::{
     identity::Identity,
     label::Labels,
     select::{Chunk, IdentifiedBatch, IdentifiedSet, Samples, SelectError, Series, SeriesSet},
+    time::TimeRange,
 };
 use std::{collections::VecDeque, sync::Arc};
 
@@ -79,6 +81,8 @@ struct Shown {
     labels: Labels,
     /// The first block it is in.
     block: usize,
+    /// The intervals to remove from its chunks, for each block that has some.
+    deleted: Vec<(usize, Vec<TimeRange>)>,
 }
 
 impl Batch {
@@ -102,6 +106,10 @@ impl Batch {
             identity,
             labels,
             block: series.parts.first().map_or(0, |part| part.block),
+            deleted: (series.parts.into_iter())
+                .filter(|part| !part.deleted.is_empty())
+                .map(|part| (part.block, part.deleted))
+                .collect(),
         });
         self.bytes += bytes;
     }
@@ -212,31 +220,43 @@ impl RemoteSet {
 }
 
 impl Reading {
+    /// Adds chunks of one block to their series, without the deleted samples.
+    fn distribute(&self, block: usize, found: Vec<(usize, Chunk)>, series: &[Shown], chunks: &mut [Vec<Chunk>]) {
+        for (number, chunk) in found {
+            let Some((_, intervals)) = series[number].deleted.iter().find(|(of, _)| *of == block) else {
+                chunks[number].push(chunk);
+                continue;
+            };
+            if let Err(error) = remove_intervals(chunk, intervals, &mut chunks[number]) {
+                self.gaps.note(A_CHUNK, &self.blocks[block].corrupt(error));
+            }
+        }
+    }
+
     /// Reads the chunks of a batch.
     async fn read(&self, batch: Batch) -> Result<IdentifiedBatch, SelectError> {
         let Batch { series, wants, .. } = batch;
         let mut chunks: Vec<Vec<Chunk>> = series.iter().map(|_| Vec::new()).collect();
         let in_flight = self.shared.reads.at_once();
         // What is to be read of a block, and a read under way, take some kilobytes: none is made before its turn.
-        let (mut blocks, mut reads) = (self.blocks.iter().zip(&wants), FuturesUnordered::new());
-        let mut planned = VecDeque::new();
+        let (mut blocks, mut reads) = (wants.iter().enumerate(), FuturesUnordered::new());
+        let mut planned: VecDeque<(usize, _)> = VecDeque::new();
         loop {
             while reads.len() < in_flight {
-                if let Some((block, wants, fetch)) = planned.pop_front() {
-                    reads.push(RemoteBlock::read(block, &self.shared, wants, fetch, &self.gaps));
+                if let Some((block, fetch)) = planned.pop_front() {
+                    let read = RemoteBlock::read(&self.blocks[block], &self.shared, &wants[block], fetch, &self.gaps);
+                    reads.push(read.map_ok(move |found| (block, found)));
                     continue;
                 }
                 let Some((block, wants)) = blocks.next() else { break };
-                let (found, fetches) = block.at_hand(&self.shared, wants);
-                for (series, chunk) in found {
-                    chunks[series].push(chunk);
-                }
-                planned.extend(fetches.into_iter().map(|fetch| (&**block, &**wants, fetch)));
+                let (found, fetches) = self.blocks[block].at_hand(&self.shared, wants);
+                self.distribute(block, found, &series, &mut chunks);
+                planned.extend(fetches.into_iter().map(|fetch| (block, fetch)));
             }
-            let Some(found) = reads.try_next().await? else { break };
-            for (series, chunk) in found {
-                chunks[series].push(chunk);
-            }
+            let Some((block, found)) = reads.try_next().await? else {
+                break;
+            };
+            self.distribute(block, found, &series, &mut chunks);
         }
         let series = series.into_iter().zip(chunks).map(|(shown, chunks)| {
             let origin = Arc::clone(&self.origins[shown.block]);

@@ -9,6 +9,7 @@ use super::{
     remote::{Entries, RemoteBlock},
 };
 use crate::{
+    block::is_covered,
     external::with_external,
     index::{ChunkRef, Index, Matching, Scan},
     warnings::Gaps,
@@ -17,6 +18,7 @@ use model::{
     label::Labels,
     matcher::Matcher,
     select::{SelectError, SelectRequest},
+    time::TimeRange,
 };
 use std::{collections::VecDeque, sync::Arc};
 
@@ -36,6 +38,8 @@ pub(super) struct Part {
     pub(super) chunks: Vec<ChunkRef>,
     /// The chunk behind the last of them.
     pub(super) behind: Option<ChunkRef>,
+    /// Intervals to remove from the chunks.
+    pub(super) deleted: Vec<TimeRange>,
 }
 
 /// What was found: series and chunks.
@@ -52,6 +56,8 @@ pub(super) struct Lane {
     next: usize,
     /// Matchers that each series is to be tried on.
     rest: Vec<Matcher>,
+    /// The time range that is read.
+    range: TimeRange,
     /// Entries at hand, and how far they were looked at.
     window: Option<(Scan, Entries)>,
     order: Order<Part>,
@@ -83,6 +89,7 @@ impl Lane {
             ids,
             next: 0,
             rest,
+            range: TimeRange::ALL,
             window: None,
             gaps,
             ready: VecDeque::new(),
@@ -130,7 +137,13 @@ impl Lane {
             self.next += ids.len();
             let rest = self.rest.clone();
             let matching = Matching { ids, rest };
-            self.window = Some((Scan::over(matching, request.range, request.labels_only), entries));
+            self.range = match request.labels_only {
+                true => request.range,
+                false => self.block.reach(request.range),
+            };
+            // Whether a deletion leaves a series any samples shows in its chunks.
+            let without_chunks = request.labels_only && self.block.deletions.is_empty();
+            self.window = Some((Scan::over(matching, self.range, without_chunks), entries));
             let (series, chunks) = self.look(step)?;
             found = (found.0 + series, found.1 + chunks);
         }
@@ -152,13 +165,23 @@ impl Lane {
             if batch.len() < step {
                 self.window = None;
             }
-            for series in batch {
+            for mut series in batch {
+                let deleted = self.block.deletions.intervals(&series.labels);
+                if !deleted.is_empty() {
+                    series
+                        .chunks
+                        .retain(|chunk| !is_covered(chunk.range().intersect(self.range), &deleted));
+                    if series.chunks.is_empty() {
+                        continue;
+                    }
+                }
                 found = (found.0 + 1, found.1 + series.chunks.len());
                 let part = Part {
                     labels: with_external(&series.labels, &self.block.visible),
                     block: self.number,
                     chunks: series.chunks,
                     behind: series.behind,
+                    deleted,
                 };
                 match self.sorts_all {
                     true => self.ready.push_back(part),

@@ -16,6 +16,7 @@ mod headers;
 mod memory;
 mod admission;
 mod remote;
+mod choose;
 mod block_cursor;
 mod order;
 mod merge;
@@ -26,9 +27,10 @@ mod state;
 mod streams;
 mod sync;
 mod select;
-mod undeleted;
+mod deletions;
 mod metrics;
 
+pub use remote::BLOCK_VANISHED;
 pub use settings::{GatewaySettings, TimeBound};
 pub use state::{AsideBlock, Hidden};
 pub use sync::SyncReport;
@@ -43,7 +45,7 @@ use metrics::GatewayMetrics;
 use model::{
     env::Env,
     label::Labels,
-    select::{Select, SelectTenants},
+    select::{Resolution, Select, SelectTenants},
     tenant::Tenant,
     time::TimeRange,
 };
@@ -80,6 +82,8 @@ struct Shared {
     freshness: Freshness,
     /// Held by the sync that runs.
     syncing: tokio::sync::Mutex<Ledger>,
+    /// Held by the query that syncs because a block has vanished.
+    resyncing: tokio::sync::Mutex<()>,
     /// Ranged reads of the bucket.
     reads: Reads,
     /// What queries hold of what was read.
@@ -120,6 +124,7 @@ impl Gateway {
                 state: RwLock::default(),
                 freshness: Freshness::default(),
                 syncing: tokio::sync::Mutex::default(),
+                resyncing: tokio::sync::Mutex::default(),
                 reads,
                 memory,
                 cache,
@@ -190,7 +195,12 @@ impl Gateway {
 
 impl SelectTenants for Gateway {
     fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select> {
+        self.tenant_at(tenant, Resolution::RAW)
+    }
+
+    fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
         Arc::new(TenantBlocks {
+            resolution,
             shared: self.shared.clone(),
             tenant: tenant.clone(),
         })

@@ -6,9 +6,10 @@ use super::{
     fetch::{Fetch, Want, likely_end, plan},
 };
 use crate::{
-    block::{BlockMeta, FrameError, INDEX_FILE, read_frame, select_error},
-    bucket::{ManifestBlock, block_object, chunks_object},
-    index::{ChunkRef, EntryRange, Index, IndexError, SeriesBytes, is_entry_intact},
+    block::{BlockMeta, FrameError, INDEX_FILE, is_covered, read_frame, select_error},
+    bucket::{BlockDeletions, ManifestBlock, block_object, chunks_object},
+    chunk::windows::with_neighbours,
+    index::{ChunkRef, EntryRange, Index, IndexError, Matching, Scan, SeriesBytes, is_entry_intact},
     warnings::{A_CHUNK, Gaps},
 };
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use model::{
     label::Labels,
     select::{Chunk, SelectError},
     tenant::Tenant,
+    time::TimeRange,
 };
 use std::sync::{
     Arc,
@@ -33,6 +35,13 @@ const CHECKSUM_BYTES: usize = 4;
 /// How often a chunk is read again because it turned out longer than guessed: for its length, then for its data.
 const REREADS_MAX: usize = 2;
 
+/// Series whose entries are read at once to see whether a deletion left any of their samples.
+const DELETION_BATCH_SERIES: usize = 4096;
+
+/// Ends the warning about a block that was removed while a query read it. The next query syncs first, so a retry finds
+/// the block that replaced it.
+pub const BLOCK_VANISHED: &str = "is not in the bucket any more";
+
 /// A block that is served.
 pub(super) struct RemoteBlock {
     /// What is known of it, shared with whoever looks through the bucket.
@@ -42,6 +51,16 @@ pub(super) struct RemoteBlock {
     pub(super) visible: Labels,
     /// Sizes of its segments.
     pub(super) segments: Vec<u64>,
+    /// The level-1 blocks whose samples it holds, ascending; never empty.
+    pub(super) sources: Vec<Ulid>,
+    /// The samples that queries must not see.
+    pub(super) deletions: BlockDeletions,
+    /// The series that `deletions` leave no sample of, ascending.
+    deleted_series: tokio::sync::OnceCell<Vec<u32>>,
+    /// Set when a query could not get one of its files.
+    pub(super) missing: AtomicBool,
+    /// Set once a sync has run because of that.
+    pub(super) resynced: AtomicBool,
     /// Set once its header is on disk and was found in order.
     pub(super) prepared: AtomicBool,
     /// Set when the header turned out damaged: the next sync fetches a new one.
@@ -113,8 +132,22 @@ impl Entries {
 }
 
 impl RemoteBlock {
-    pub(super) fn new(known: Arc<ManifestBlock>, (tenant, visible): (Tenant, Labels), segments: Vec<u64>) -> Self {
+    pub(super) fn new(
+        known: Arc<ManifestBlock>,
+        (tenant, visible): (Tenant, Labels),
+        segments: Vec<u64>,
+        deletions: BlockDeletions,
+    ) -> Self {
+        let mut sources = known.meta.compaction.sources.clone();
+        sources.extend(sources.is_empty().then_some(known.meta.ulid));
+        sources.sort_unstable();
+        sources.dedup();
         Self {
+            sources,
+            deletions,
+            deleted_series: tokio::sync::OnceCell::new(),
+            missing: AtomicBool::new(false),
+            resynced: AtomicBool::new(false),
             known,
             tenant,
             visible,
@@ -132,6 +165,48 @@ impl RemoteBlock {
 
     pub(super) fn ulid(&self) -> Ulid {
         self.known.meta.ulid
+    }
+
+    pub(super) fn has_source(&self, source: &Ulid) -> bool {
+        self.sources.binary_search(source).is_ok()
+    }
+
+    /// The time range to read for a query over `range`.
+    pub(super) fn reach(&self, range: TimeRange) -> TimeRange {
+        with_neighbours(range, self.meta().resolution())
+    }
+
+    /// The series that have no sample left after the pending deletions, ascending.
+    pub(super) async fn deleted_series(&self, shared: &Shared, index: &Index) -> Result<&[u32], SelectError> {
+        let find = async || {
+            let (mut deleted, mut partly) = (Vec::new(), Vec::new());
+            for (matchers, range) in self.deletions.selectors() {
+                let ids = index.matching_exactly(matchers);
+                let list = if is_covered(self.meta().range(), &[*range]) {
+                    &mut deleted
+                } else {
+                    &mut partly
+                };
+                list.extend(ids.map_err(|error| self.suspect_index(error))?);
+            }
+            partly.sort_unstable();
+            partly.dedup();
+            for ids in partly.chunks(DELETION_BATCH_SERIES) {
+                let entries = self.entries(shared, index, ids).await?;
+                let (ids, rest) = (ids.to_vec(), Vec::new());
+                let mut scan = Scan::over(Matching { ids, rest }, TimeRange::ALL, false);
+                let found = scan.next_batch_of(index, &entries, DELETION_BATCH_SERIES, &mut Err);
+                for series in found.map_err(|error| self.suspect_entry(error))? {
+                    let intervals = self.deletions.intervals(&series.labels);
+                    let is_gone = series.chunks.iter().all(|chunk| is_covered(chunk.range(), &intervals));
+                    deleted.extend(is_gone.then_some(series.id));
+                }
+            }
+            deleted.sort_unstable();
+            deleted.dedup();
+            Ok(deleted)
+        };
+        self.deleted_series.get_or_try_init(find).await.map(Vec::as_slice)
     }
 
     /// Whether this is the block as it is now `known`.
@@ -154,7 +229,7 @@ impl RemoteBlock {
     }
 
     /// What a query says of damage. The log is told once of each block, however much of it is damaged.
-    fn corrupt(&self, error: impl std::fmt::Display) -> SelectError {
+    pub(super) fn corrupt(&self, error: impl std::fmt::Display) -> SelectError {
         if !self.told.swap(true, Ordering::Relaxed) {
             tracing::error!(block = %self.ulid(), %error, "a block is damaged: answers do without what it has lost, and say so");
         }
@@ -163,11 +238,13 @@ impl RemoteBlock {
 
     /// What a query says when the bucket does not give a file. One that is gone is no reason to do without other blocks.
     fn not_read(&self, file: &str, error: object_store::Error) -> SelectError {
+        if matches!(error, object_store::Error::NotFound { .. }) {
+            self.missing.store(true, Ordering::Relaxed);
+        }
         match error {
-            object_store::Error::NotFound { .. } => select_error(
-                &self.ulid().to_string(),
-                format_args!("{file} is not in the bucket any more"),
-            ),
+            object_store::Error::NotFound { .. } => {
+                select_error(&self.ulid().to_string(), format_args!("{file} {BLOCK_VANISHED}"))
+            }
             error => SelectError::Unavailable(format!("block {}: read {file}: {error}", self.ulid())),
         }
     }

@@ -10,6 +10,7 @@ use super::{
     block_cursor::Lane,
     merge::{Lanes, is_large},
     remote::RemoteBlock,
+    state::State,
     view::View,
 };
 use crate::{
@@ -18,22 +19,41 @@ use crate::{
     index::{Index, IndexError},
     warnings::Gaps,
 };
-use futures::{StreamExt as _, future::BoxFuture};
+use futures::{
+    StreamExt as _,
+    future::{BoxFuture, select},
+};
 use model::{
     matcher::Matcher,
-    select::{IdentifiedSet, LabelList, Select, SelectError, SelectRequest, SeriesSet},
+    select::{IdentifiedSet, LabelList, Resolution, Select, SelectError, SelectRequest, SeriesSet},
     tenant::Tenant,
     time::TimeRange,
 };
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 /// What answers call a block that they lack.
 const A_BLOCK: &str = "a block";
+
+/// How long a query waits for the sync that looks for the replacement of a missing block.
+const RESYNC_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Blocks with their headers.
+type Opened = Vec<(Arc<RemoteBlock>, Arc<Index>)>;
+
+/// Labels are the same at every resolution, so lookups use whatever exists.
+fn any_resolution() -> Resolution {
+    Resolution::RAW.with_fallback(i64::MAX)
+}
 
 /// The blocks of one tenant.
 pub(super) struct TenantBlocks {
     pub(super) shared: Arc<Shared>,
     pub(super) tenant: Tenant,
+    pub(super) resolution: Resolution,
 }
 
 impl Select for TenantBlocks {
@@ -63,8 +83,8 @@ impl Select for TenantBlocks {
         limit: usize,
     ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
         Box::pin(async move {
-            self.collect(&matchers, range, limit, |block, index, own, found| {
-                let names = index.names_matching(own)?;
+            self.collect(&matchers, range, limit, |(block, index, deleted), own, found| {
+                let names = index.names_except(own, deleted)?;
                 if !names.is_empty() {
                     found.extend(block.visible.iter().map(|(name, _)| name.to_owned()));
                 }
@@ -83,15 +103,15 @@ impl Select for TenantBlocks {
         limit: usize,
     ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
         Box::pin(async move {
-            self.collect(&matchers, range, limit, |block, index, own, found| {
+            self.collect(&matchers, range, limit, |(block, index, deleted), own, found| {
                 match block.visible.get(&name) {
                     // The value exists where a series does.
                     Some(value) => {
-                        if !index.matching_exactly(own)?.is_empty() {
+                        if !index.matching_except(own, deleted)?.is_empty() {
                             found.insert(value.to_owned());
                         }
                     }
-                    None => found.extend(index.values_matching(&name, own)?),
+                    None => found.extend(index.values_except(&name, own, deleted)?),
                 }
                 Ok(())
             })
@@ -101,25 +121,27 @@ impl Select for TenantBlocks {
 }
 
 impl TenantBlocks {
-    /// Gathers strings from all blocks in the range; `gather` gets the matchers that are left for a block's own labels.
+    /// Gathers strings from all blocks in the range; `gather` gets a block with its header and its deleted series,
+    /// and the matchers that are left for its own labels.
     async fn collect(
         &self,
         matchers: &[Matcher],
         range: TimeRange,
         limit: usize,
-        gather: impl Fn(&RemoteBlock, &Index, &[Matcher], &mut BTreeSet<String>) -> Result<(), IndexError> + Send + Sync,
+        gather: impl Fn((&RemoteBlock, &Index, &[u32]), &[Matcher], &mut BTreeSet<String>) -> Result<(), IndexError>
+        + Send
+        + Sync,
     ) -> Result<LabelList, SelectError> {
-        let stale = self.shared.freshness.check(&*self.shared.env.clock).await;
-        let state = self.shared.state();
-        let mut warnings = state.warnings(&self.tenant, range);
-        warnings.extend(stale);
+        let choose = |state: &State| state.chosen(&self.tenant, range, any_resolution());
+        let (mut blocks, warnings) = self.open_current(matchers, range, choose).await;
+        blocks.retain(|(block, _)| block.meta().range().overlaps(range));
         let mut found = BTreeSet::new();
-        let blocks = state.overlapping(&self.tenant, range);
-        let blocks = self.open(blocks, matchers, &mut warnings).await;
         let gaps = Gaps::new(warnings);
         for (block, index) in &blocks {
-            if let Some(own) = rewrite_matchers(matchers, &block.visible) {
-                let gathered = gather(block, index, &own, &mut found);
+            if let Some(own) = rewrite_matchers(matchers, &block.visible)
+                && let Some(deleted) = gaps.bear(A_BLOCK, block.deleted_series(&self.shared, index).await)?
+            {
+                let gathered = gather((block, index, deleted), &own, &mut found);
                 gaps.bear(A_BLOCK, gathered.map_err(|error| block.suspect_index(error)))?;
             }
             // The first ones are wanted, so what lies behind them is not.
@@ -134,6 +156,49 @@ impl TenantBlocks {
         })
     }
 
+    /// Opens the blocks that `choose` picks, and returns them with the warnings for `range`. If one has been found
+    /// missing, a compactor may have replaced it, so the bucket is synced and the choice repeated.
+    async fn open_current(
+        &self,
+        matchers: &[Matcher],
+        range: TimeRange,
+        choose: impl Fn(&State) -> Vec<Arc<RemoteBlock>> + Send,
+    ) -> (Opened, Vec<String>) {
+        let stale = self.shared.freshness.check(&*self.shared.env.clock).await;
+        let mut may_retry = true;
+        loop {
+            let state = self.shared.state();
+            let mut warnings = state.warnings(&self.tenant, range);
+            warnings.extend(stale.clone());
+            let mut blocks = choose(&state);
+            let opened = self.open(blocks.clone(), matchers, &mut warnings).await;
+            blocks.retain(|block| block.missing.load(Ordering::Relaxed));
+            if !std::mem::take(&mut may_retry) || blocks.is_empty() {
+                return (opened, warnings);
+            }
+            select(
+                Box::pin(self.resync(&blocks)),
+                self.shared.env.clock.sleep(RESYNC_TIMEOUT),
+            )
+            .await;
+            blocks
+                .iter()
+                .for_each(|block| block.resynced.store(true, Ordering::Relaxed));
+        }
+    }
+
+    /// Syncs, at most once for each missing block.
+    async fn resync(&self, missing: &[Arc<RemoteBlock>]) {
+        let _resyncing = self.shared.resyncing.lock().await;
+        if missing.iter().any(|block| !block.resynced.load(Ordering::Relaxed)) {
+            // After a failure the query warns about the missing blocks.
+            let _ = self.shared.sync().await;
+            missing
+                .iter()
+                .for_each(|block| block.resynced.store(true, Ordering::Relaxed));
+        }
+    }
+
     /// Those of the blocks that may hold what is asked for, each with its header. One whose header cannot be had is left out with a
     /// warning.
     async fn open(
@@ -141,7 +206,7 @@ impl TenantBlocks {
         mut blocks: Vec<Arc<RemoteBlock>>,
         matchers: &[Matcher],
         warnings: &mut Vec<String>,
-    ) -> Vec<(Arc<RemoteBlock>, Arc<Index>)> {
+    ) -> Opened {
         blocks.retain(|block| rewrite_matchers(matchers, &block.visible).is_some());
         let opened = blocks.into_iter().map(|block| async {
             let header = self.shared.header(&block.known).await;
@@ -154,6 +219,7 @@ impl TenantBlocks {
             match header {
                 Ok(index) => found.push((block, index)),
                 Err(failure) => {
+                    block.missing.store(true, Ordering::Relaxed);
                     let (ulid, reason) = (block.ulid(), failure.reason);
                     warnings.push(format!("block {ulid} is missing from the answer: {reason}"));
                 }
@@ -164,13 +230,21 @@ impl TenantBlocks {
 
     /// Finds the series and where their chunks are; they come by labels, with identities if there is a `key` to make them with.
     async fn find(&self, request: SelectRequest, key: Option<u64>) -> Result<RemoteSet, SelectError> {
-        let stale = self.shared.freshness.check(&*self.shared.env.clock).await;
-        let state = self.shared.state();
-        let mut warnings = state.warnings(&self.tenant, request.range);
-        warnings.extend(stale);
-        let mut blocks = state.overlapping(&self.tenant, request.range);
-        blocks.retain(|block| request.asks_block(&block.ulid().to_string()));
-        let opened = self.open(blocks, &request.matchers, &mut warnings).await;
+        let resolution = match request.labels_only {
+            true => any_resolution(),
+            false => self.resolution.for_selector(&request.hints),
+        };
+        let choose = |state: &State| {
+            if request.blocks.is_empty() {
+                return state.chosen(&self.tenant, request.range, resolution);
+            }
+            // A caller that names blocks makes the choice itself.
+            let mut blocks = state.overlapping(&self.tenant, request.range);
+            blocks.retain(|block| block.meta().resolution() <= resolution.max_ms());
+            blocks.retain(|block| request.asks_block(&block.ulid().to_string()));
+            blocks
+        };
+        let (opened, warnings) = self.open_current(&request.matchers, request.range, choose).await;
         let gaps = Arc::new(Gaps::new(warnings));
         let mut lanes = lanes_of(&opened, &request.matchers, &gaps)?;
         let mut turn = None;

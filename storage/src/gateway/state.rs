@@ -1,10 +1,10 @@
 //! What the gateway knows of the bucket since its last sync.
 
-use super::{failure::Failure, remote::RemoteBlock};
+use super::{choose::choose, failure::Failure, remote::RemoteBlock};
 use crate::bucket::BlockListing;
-use model::{tenant::Tenant, time::TimeRange};
+use model::{select::Resolution, tenant::Tenant, time::TimeRange};
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::Arc,
 };
 use ulid::Ulid;
@@ -52,7 +52,7 @@ pub enum Hidden {
     NoQuery,
     /// It is younger than the consistency delay.
     Fresh,
-    /// It is downsampled, and raw queries do not use it.
+    /// No longer used: downsampled blocks are served.
     Downsampled,
     /// It lies outside of the span that is served.
     Outside,
@@ -89,6 +89,10 @@ impl Hidden {
 pub(super) struct State {
     /// Of each tenant the blocks that are served, by time.
     pub(super) by_tenant: HashMap<Tenant, Vec<Arc<RemoteBlock>>>,
+    /// Served blocks that another one has replaced.
+    pub(super) replaced: HashSet<Ulid>,
+    /// Deletion requests that cannot be read.
+    pub(super) unreadable_deletions: Vec<Ulid>,
     /// Blocks that cannot be served.
     pub(super) aside: BTreeMap<Ulid, AsideBlock>,
     /// How many blocks are not served, by reason.
@@ -126,6 +130,13 @@ impl State {
             .collect()
     }
 
+    /// The blocks that a query of `tenant` reads.
+    pub(super) fn chosen(&self, tenant: &Tenant, range: TimeRange, resolution: Resolution) -> Vec<Arc<RemoteBlock>> {
+        let blocks = self.by_tenant.get(tenant).into_iter().flatten();
+        let current: Vec<_> = blocks.filter(|block| !self.replaced.contains(&block.ulid())).collect();
+        choose(&current, range, resolution)
+    }
+
     /// What an answer to `tenant` over `range` may lack.
     pub(super) fn warnings(&self, tenant: &Tenant, range: TimeRange) -> Vec<String> {
         let concerns = |block: &AsideBlock| {
@@ -144,6 +155,8 @@ impl State {
             .filter(|(_, block)| concerns(block))
             .map(tell)
             .collect();
+        let unreadable = |id| format!("deletion request {id} is unreadable; the result may include deleted samples");
+        warnings.extend(self.unreadable_deletions.iter().map(unreadable));
         if self.is_unreached && !self.is_believed {
             warnings.push("the bucket could not be listed since the start; what only it has is missing".to_owned());
         }

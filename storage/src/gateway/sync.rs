@@ -7,6 +7,7 @@
 use super::{
     Shared,
     cache_file::Copy,
+    choose::replaced,
     failure::Failure,
     remote::RemoteBlock,
     state::{AsideBlock, Hidden, State},
@@ -15,8 +16,9 @@ use super::{
 use crate::{
     block::{CHUNKS_DIR, META_FILE, is_segment_name, segment_name},
     bucket::{
-        BlockListing, BucketError, DeletionMark, MANIFEST_FILE, Manifest, ManifestBlock, list_blocks, manifest_tag,
-        read_manifest, read_mark, read_meta, write_manifest,
+        BlockDeletions, BlockListing, BucketError, DeletionMark, DeletionRequest, MANIFEST_FILE, Manifest,
+        ManifestBlock, list_blocks, list_deletion_ids, manifest_tag, read_deletion, read_manifest, read_mark,
+        read_meta, write_manifest,
     },
 };
 use futures::StreamExt as _;
@@ -47,7 +49,7 @@ pub struct SyncReport {
     pub aside: usize,
     /// Blocks whose upload is not complete.
     pub partial: usize,
-    /// Downsampled blocks, which raw queries do not use.
+    /// Always 0: downsampled blocks are served.
     pub left_out: usize,
     /// Blocks that are in order and not served for another reason: see [`Hidden`].
     pub hidden: usize,
@@ -65,7 +67,11 @@ pub(super) struct Ledger {
     /// Since when the bucket is empty although it had blocks.
     emptied: Option<Timestamp>,
     /// Complete blocks whose description was read.
-    known: BTreeMap<Ulid, Arc<ManifestBlock>>,
+    pub(super) known: BTreeMap<Ulid, Arc<ManifestBlock>>,
+    /// Deletion requests, ascending by id.
+    pub(super) deletions: Vec<Arc<DeletionRequest>>,
+    /// Deletion requests that cannot be read.
+    unreadable_deletions: Vec<Ulid>,
     /// The manifest of the bucket as it was seen or written last, and what it looked like from outside.
     manifest: Option<(Vec<Arc<ManifestBlock>>, String)>,
     /// What the cache folder holds.
@@ -88,7 +94,7 @@ impl Shared {
             ledger.begun = true;
             self.clean_temporary();
             self.recall(&mut ledger);
-            if self.believe_manifest(&mut ledger).await {
+            if self.believe_manifest(&mut ledger).await && self.sync_deletions(&mut ledger).await.is_ok() {
                 let mut state = self.sort_out(&ledger, &BTreeMap::new());
                 state.is_believed = true;
                 let report = SyncReport {
@@ -99,7 +105,15 @@ impl Shared {
             }
         }
         let started = self.env.clock.monotonic();
-        let listed = list_blocks(&*self.bucket).await.inspect_err(|_| {
+        let listing = async {
+            let listed = list_blocks(&*self.bucket).await?;
+            // An empty bucket may be an unmounted one, whose requests still apply to the blocks that are known.
+            if !listed.is_empty() {
+                self.sync_deletions(&mut ledger).await?;
+            }
+            Ok::<_, BucketError>(listed)
+        };
+        let listed = listing.await.inspect_err(|_| {
             self.metrics.sync_failures.inc();
             if !ledger.listed {
                 let mut state = State::clone(&self.state());
@@ -138,6 +152,36 @@ impl Shared {
             self.renew_manifest(&mut ledger).await;
         }
         Ok(report)
+    }
+
+    /// Reads the deletion requests that are new, and forgets those that were removed.
+    async fn sync_deletions(&self, ledger: &mut Ledger) -> Result<(), BucketError> {
+        let ids = list_deletion_ids(&*self.bucket).await?;
+        ledger.deletions.retain(|request| ids.contains(&request.id()));
+        let is_new = |id: &Ulid| {
+            ledger
+                .deletions
+                .binary_search_by_key(id, |request| request.id())
+                .is_err()
+        };
+        let read = |id| async move { (id, read_deletion(&*self.bucket, id).await) };
+        let reads: Vec<_> = ids.into_iter().filter(is_new).map(read).collect();
+        let results: Vec<_> = futures::stream::iter(reads).buffered(READS_IN_FLIGHT).collect().await;
+        let (mut new, mut unreadable) = (Vec::new(), Vec::new());
+        for (id, result) in results {
+            match result {
+                Ok(request) => new.extend(request.map(Arc::new)),
+                Err(error @ BucketError::Invalid { .. }) => {
+                    tracing::error!(%error, "cannot read a deletion request; repair or remove it");
+                    unreadable.push(id);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        ledger.deletions.extend(new);
+        ledger.deletions.sort_by_key(|request| request.id());
+        ledger.unreadable_deletions = unreadable;
+        Ok(())
     }
 
     /// Whether a bucket without any block is more likely another one, such as a folder that is not mounted: it had blocks, and no mark
@@ -253,7 +297,10 @@ impl Shared {
         let before = self.state();
         let served: BTreeMap<Ulid, &Arc<RemoteBlock>> = before.blocks().map(|block| (block.ulid(), block)).collect();
         let now = self.env.clock.now();
-        let mut state = State::default();
+        let mut state = State {
+            unreadable_deletions: ledger.unreadable_deletions.clone(),
+            ..State::default()
+        };
         let ha_labels = self.ha_labels.read();
         let streams = Streams::new(
             &self.settings,
@@ -262,7 +309,7 @@ impl Shared {
         );
         for (ulid, block) in &ledger.known {
             let held = served.get(ulid).map(|held| Arc::clone(held));
-            match self.judge(&streams, block, held, before.aside.get(ulid), now) {
+            match self.judge(&streams, &ledger.deletions, block, held, before.aside.get(ulid), now) {
                 Verdict::Served(block) => state.by_tenant.entry(block.tenant.clone()).or_default().push(block),
                 Verdict::Hidden(why) => *state.hidden.entry(why).or_default() += 1,
                 Verdict::Aside(aside) => drop(state.aside.insert(*ulid, aside)),
@@ -278,6 +325,7 @@ impl Shared {
     fn judge(
         &self,
         streams: &Streams<'_>,
+        requests: &[Arc<DeletionRequest>],
         block: &Arc<ManifestBlock>,
         held: Option<Arc<RemoteBlock>>,
         aside: Option<&AsideBlock>,
@@ -287,7 +335,9 @@ impl Shared {
             return Verdict::Hidden(why);
         }
         let owner = streams.owner(&block.meta);
-        if let (Some(held), Ok((_, visible))) = (held, &owner)
+        let deletions = BlockDeletions::new(requests, &block.meta);
+        if let (Some(held), Ok((_, visible)), Ok(deletions)) = (held, &owner, &deletions)
+            && held.deletions == *deletions
             && held.is(block)
             && held.visible == *visible
         {
@@ -306,8 +356,17 @@ impl Shared {
                 });
             }
         };
-        match segment_sizes(&listing) {
-            Ok(segments) => Verdict::Served(Arc::new(RemoteBlock::new(Arc::clone(block), owner, segments))),
+        let deletions = deletions.map_err(|error| Failure {
+            transient: true,
+            ..error.into()
+        });
+        match segment_sizes(&listing).and_then(|segments| Ok((segments, deletions?))) {
+            Ok((segments, deletions)) => Verdict::Served(Arc::new(RemoteBlock::new(
+                Arc::clone(block),
+                owner,
+                segments,
+                deletions,
+            ))),
             Err(failure) => {
                 let whose = (owner.0, block.meta.range());
                 Verdict::Aside(AsideBlock::new(failure, listing, Some(whose)))
@@ -337,9 +396,6 @@ impl Shared {
         if !is_compacted && consistency_delay > 0 && now.saturating_sub(made) < consistency_delay {
             return Some(Hidden::Fresh);
         }
-        if meta.resolution() > 0 {
-            return Some(Hidden::Downsampled);
-        }
         let min = settings.min_time.map_or(i64::MIN, |bound| bound.at(now));
         let max = settings.max_time.map_or(i64::MAX, |bound| bound.at(now));
         if !meta.range().overlaps(TimeRange::new(min, max)) {
@@ -353,13 +409,13 @@ impl Shared {
         for blocks in state.by_tenant.values_mut() {
             blocks.sort_by_key(|block| (block.meta().min_time, block.ulid()));
         }
+        state.replaced = state.by_tenant.values().flat_map(|blocks| replaced(blocks)).collect();
         let now = served(&state);
         report.blocks = now.len();
         report.added = now.difference(before).count();
         report.dropped = before.difference(&now).count();
         report.aside = state.aside.len();
-        report.left_out = state.hidden(Hidden::Downsampled);
-        report.hidden = state.hidden.values().sum::<usize>() - report.left_out;
+        report.hidden = state.hidden.values().sum();
         let told = self.state();
         for (ulid, block) in &state.aside {
             if told.aside.get(ulid).is_none_or(|known| known.reason != block.reason) {

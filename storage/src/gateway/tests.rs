@@ -3,6 +3,7 @@
 mod absent;
 mod damage;
 mod joined;
+mod lifecycle;
 mod steps;
 
 use super::*;
@@ -353,7 +354,7 @@ fn a_block_without_labels_or_with_deletions_is_not_uploaded() {
         block_on(upload_block(&*world.bucket, &Disk, &dir, 0))
             .unwrap_err()
             .to_string()
-            .contains("deleted samples")
+            .contains("has tombstones")
     );
     assert_eq!(world.sync(), SyncReport::default());
 }
@@ -578,21 +579,5 @@ fn queries_beyond_their_bounds_are_refused() {
             true => assert_eq!(answer.unwrap().0.len(), 10),
             false => assert!(matches!(answer, Err(SelectError::Limit(_))), "{answer:?}"),
         }
-    }
-}
-
-#[test]
-fn downsampled_blocks_are_left_out() {
-    let world = World::new();
-    let (_, dir) = world.write(1, 0, &[("tenant_id", "t")], &[up("x", &[1])]);
-    let path = dir.join(META_FILE);
-    let mut meta = BlockMeta::from_json(&Disk.read(&path).unwrap()).unwrap();
-    meta.thanos.as_mut().unwrap().downsample.resolution = 300_000;
-    Disk.remove_file(&path).unwrap();
-    Disk.create(&path).unwrap().append(&meta.to_json()).unwrap();
-    block_on(upload_block(&*world.bucket, &Disk, &dir, 0)).unwrap();
-    for _ in 0..2 {
-        let report = world.sync();
-        assert_eq!((report.blocks, report.left_out), (0, 1));
     }
 }

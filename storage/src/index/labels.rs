@@ -11,10 +11,22 @@ const LISTS_PAY_OFF: usize = 64;
 impl Index {
     /// Names of the labels of the series that match, ascending.
     pub fn names_matching(&self, matchers: &[Matcher]) -> Result<Vec<String>, IndexError> {
-        if matchers.is_empty() {
+        self.names_except(matchers, &[])
+    }
+
+    /// The series that match, without the ascending `deleted`.
+    pub(crate) fn matching_except(&self, matchers: &[Matcher], deleted: &[u32]) -> Result<Vec<u32>, IndexError> {
+        let mut ids = self.matching_exactly(matchers)?;
+        ids.retain(|id| deleted.binary_search(id).is_err());
+        Ok(ids)
+    }
+
+    /// Like [`Self::names_matching`], without the ascending `deleted` series.
+    pub(crate) fn names_except(&self, matchers: &[Matcher], deleted: &[u32]) -> Result<Vec<String>, IndexError> {
+        if matchers.is_empty() && deleted.is_empty() {
             return Ok(self.label_names().map(str::to_owned).collect());
         }
-        let ids = self.matching_exactly(matchers)?;
+        let ids = self.matching_except(matchers, deleted)?;
         if !self.has_series {
             return self.names_by_lists(&ids);
         }
@@ -47,17 +59,27 @@ impl Index {
 
     /// Values of label `name` among the series that match, ascending.
     pub fn values_matching(&self, name: &str, matchers: &[Matcher]) -> Result<Vec<String>, IndexError> {
+        self.values_except(name, matchers, &[])
+    }
+
+    /// Like [`Self::values_matching`], without the ascending `deleted` series.
+    pub(crate) fn values_except(
+        &self,
+        name: &str,
+        matchers: &[Matcher],
+        deleted: &[u32],
+    ) -> Result<Vec<String>, IndexError> {
         // Conditions on this very label can be tried on its values.
         let (own, others): (Vec<&Matcher>, Vec<&Matcher>) = matchers.iter().partition(|m| &*m.name == name);
         let wanted = |value: &str| own.iter().all(|matcher| matcher.matches(value));
-        if others.is_empty() {
+        if others.is_empty() && deleted.is_empty() {
             return Ok(self
                 .label_values(name)
                 .filter(|value| wanted(value))
                 .map(str::to_owned)
                 .collect());
         }
-        let ids = self.matching_exactly(matchers)?;
+        let ids = self.matching_except(matchers, deleted)?;
         if self.has_series && ids.len().saturating_mul(LISTS_PAY_OFF) < self.series_count() {
             return self.values_of(name, &ids);
         }

@@ -102,6 +102,10 @@ impl Samples for MergedSamples {
         Ok(distinct(chunks))
     }
 
+    fn resolution(&self) -> i64 {
+        self.parts.iter().map(|part| part.resolution()).max().unwrap_or(0)
+    }
+
     fn held_bytes(&self) -> usize {
         self.parts.iter().map(|part| part.held_bytes()).sum()
     }

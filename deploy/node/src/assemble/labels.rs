@@ -7,7 +7,7 @@ use model::{
     env::Env,
     external::{TENANT_LABEL, is_hidden},
     label::Labels,
-    select::{Select, SelectTenants},
+    select::{Resolution, Select, SelectTenants},
     tenant::Tenant,
 };
 use querier::{EndpointSet, endpoint::EndpointStatus};
@@ -36,7 +36,11 @@ pub(super) struct ThanosView {
 
 impl SelectTenants for ThanosView {
     fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select> {
-        let select = self.inner.tenant(tenant);
+        self.tenant_at(tenant, Resolution::RAW)
+    }
+
+    fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
+        let select = self.inner.tenant_at(tenant, resolution);
         match self.show_tenant.unwrap_or_else(|| self.members.has_thanos()) {
             true => Arc::new(WithExternalLabels::new(
                 select,

@@ -124,15 +124,17 @@ impl Build<'_> {
     /// What changes data here and at the other members, if the operator has switched it on.
     fn administer(&self, local: &Local, membership: Option<&Arc<Membership>>) -> Option<Arc<dyn Administer>> {
         let ingester = local.ingester.clone().filter(|_| self.settings.web_enable_admin_api)?;
-        let own = local.gateway.as_ref()?.report_undeleted(Arc::new(Labelled(ingester)));
-        let Some(membership) = membership else { return Some(own) };
-        let ring = Ring::Own(membership.clone());
-        Some(Arc::new(Everywhere {
-            own,
-            others: Arc::new(move || ring.others()),
-            asker: Arc::new(Asker::new(MESSAGE_BYTES_MAX, self.security.clone())),
-            env: self.env.clone(),
-        }))
+        let mut ingesters: Arc<dyn Administer> = Arc::new(Labelled(ingester));
+        if let Some(membership) = membership {
+            let ring = Ring::Own(membership.clone());
+            ingesters = Arc::new(Everywhere {
+                own: ingesters,
+                others: Arc::new(move || ring.others()),
+                asker: Arc::new(Asker::new(MESSAGE_BYTES_MAX, self.security.clone())),
+                env: self.env.clone(),
+            });
+        }
+        Some(local.gateway.as_ref()?.deleting_after(ingesters))
     }
 
     /// What answers PromQL.
@@ -147,7 +149,9 @@ impl Build<'_> {
         let status = Arc::new(status.with_flags(self.settings.shown()));
         let settings = translate::querier(self.settings, &self.env);
         let (env, fanout) = (self.env.clone(), reading.fanout.clone());
-        let routes = querier::http::routes(Querier::new(env.clone(), settings, fanout, status, &mut self.registry));
+        let querier = Querier::new(env.clone(), settings, fanout, status, &mut self.registry);
+        querier.set_auto_downsampling(self.settings.query_auto_downsampling);
+        let routes = querier::http::routes(querier);
         routes.layer(middleware::from_fn_with_state(env, query_runtime::answer))
     }
 }

@@ -18,6 +18,10 @@ pub struct ServerSettings {
     #[arg(long = "store.show-tenant-label", env = "NARTHEX_STORE_SHOW_TENANT_LABEL", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Bucket")]
     pub store_show_tenant_label: Option<bool>,
 
+    /// Treat range queries without max_source_resolution as `auto`: prefer data downsampled to a fifth of the step
+    #[arg(long = "query.auto-downsampling", env = "NARTHEX_QUERY_AUTO_DOWNSAMPLING", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Querying")]
+    pub query_auto_downsampling: bool,
+
     /// The flags that were set by argument, variable or file, without their dashes.
     #[arg(skip)]
     pub given: Vec<String>,

@@ -63,14 +63,10 @@ fn a_head_without_labels_is_queried_beside_labelled_blocks() -> anyhow::Result<(
     let upper = deployment.querier(1, &[&lower])?;
     assert_eq!(values(&upper, "acme", "env", "{env=\"own\"}")?, json!(["own"]));
 
-    // Another process uploaded these blocks, so a deletion cannot reach them and must say so.
+    // A deletion also reaches the blocks that another process uploaded.
     let response = client(&plain, "acme").post("/api/v1/admin/tsdb/delete_series?match[]=latency", "", &[])?;
-    ensure!(
-        response.text().contains("bucket"),
-        "{} {}",
-        response.status,
-        response.text()
-    );
+    ensure!(response.status == 204, "{} {}", response.status, response.text());
+    assert_eq!(values(&plain, "acme", "__name__", "latency")?, json!([]));
     Ok(())
 }
 

@@ -5,6 +5,7 @@ use crate::interop::{
     fleet::{Node, TIMEOUT, bucket, eventually},
     replay::{self, RECORDED, Recorder},
 };
+use crate::long_term::downsampled;
 use anyhow::{Result, ensure};
 use loadtest::{http::Client, probe::Probe};
 use serde_json::{Value, json};
@@ -256,6 +257,38 @@ fn store_and_compactor_handle_our_bucket() -> Result<()> {
     let retention = ["--retention.resolution-raw=30d", "--retention.resolution-5m=30d"];
     Node::thanos("compact")?.run(&[&compact[..], &retention].concat())?;
     assert_eq!(blocks(dir.path())?.len(), 0);
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs Thanos: make interop"]
+fn downsampled_data_crosses_store_api_in_both_directions() -> Result<()> {
+    let (dir, bucket) = bucket()?;
+    downsampled::write_stream(dir.path(), 1, &[("zone", "a")], 0..0)?;
+    let theirs = Node::thanos("store")?.start(&[&bucket])?;
+    let their_querier = Node::thanos("query")?.start(&[&theirs.endpoint()])?;
+    let bridge = Node::narthex(Some("query"))?.start(&[&theirs.endpoint()])?;
+    downsampled::check(&bridge)?;
+    downsampled::check(&Node::narthex(Some("query"))?.start(&[&their_querier.endpoint()])?)?;
+
+    let ours = Node::narthex(Some("store"))?.start(&[&bucket])?;
+    for source in [&theirs, &ours, &bridge] {
+        let querier = Node::thanos("query")?.start(&[&source.endpoint()])?;
+        for (query, value, tolerance) in [
+            ("temperature", 29.5, 0.0),
+            (
+                "max_over_time(temperature[6h]) - min_over_time(temperature[6h])",
+                59.0,
+                0.0,
+            ),
+            ("sum_over_time(temperature[6h])", 10_620.0, 0.0),
+            ("rate(requests_total[6h])", 1.0, 0.02),
+            ("histogram_count(rate(latency[6h]))", 1.0, 0.2),
+        ] {
+            let extra = [("max_source_resolution", "1h")];
+            eventually(|| downsampled::expect(&querier, query, &extra, value, tolerance).map(drop))?;
+        }
+    }
     Ok(())
 }
 

@@ -126,6 +126,7 @@ fn questions_are_written_as_described() {
         query_hints: Some(hints),
         shard_info: Some(shard),
         stored_chunks: true,
+        fallback_resolution_window: 9,
         without_replica_labels: vec!["r".into()],
         limit: 4,
         response_batch_size: 5,

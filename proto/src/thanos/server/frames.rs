@@ -2,7 +2,7 @@
 
 use super::{
     super::{
-        convert,
+        aggregate, convert,
         message::{self as wire, SeriesResult},
         series,
     },
@@ -13,7 +13,7 @@ use super::{
 use futures::FutureExt as _;
 use model::{
     label::Labels,
-    select::{Chunk, Samples, Series, SeriesSet},
+    select::{Chunk, Samples, SelectError, Series, SeriesSet},
     time::TimeRange,
 };
 use prost::Message as _;
@@ -71,6 +71,8 @@ pub(super) struct Frames {
     labels_only: bool,
     /// `None` sends chunks as stored.
     encode: Option<EncodeChunks>,
+    /// The aggregates to send of downsampled chunks.
+    aggregates: Vec<i32>,
     shard: Option<Shard>,
     /// Series that may still be sent.
     left: usize,
@@ -115,6 +117,7 @@ impl Frames {
             range: TimeRange::new(request.min_time, request.max_time),
             labels_only: request.skip_chunks,
             encode: encode.filter(|_| !request.stored_chunks),
+            aggregates: request.aggregates.clone(),
             shard,
             left,
             frame_series: asked.clamp(1, FRAME_SERIES_MAX),
@@ -193,7 +196,7 @@ impl Frames {
             self.left -= 1;
             return Ok(());
         }
-        let mut chunks = wanted(&*series.samples, self.range, self.encode)?
+        let mut chunks = wanted(&*series.samples, self.range, self.encode, &self.aggregates)?
             .into_iter()
             .peekable();
         // A series without a chunk in the range is none.
@@ -211,14 +214,32 @@ impl Frames {
     }
 }
 
-/// The chunks of a series that hold something of the range.
-fn wanted(samples: &dyn Samples, range: TimeRange, encode: Option<EncodeChunks>) -> Result<Vec<Chunk>, Status> {
+/// The chunks of a series that hold something of the range. Aggregate chunks next to it are kept too, because a
+/// selector narrower than their resolution needs them.
+fn wanted(
+    samples: &dyn Samples,
+    range: TimeRange,
+    encode: Option<EncodeChunks>,
+    aggregates: &[i32],
+) -> Result<Vec<Chunk>, Status> {
     let mut chunks = samples.chunks().map_err(|error| convert::status_of(&error))?;
+    let downsampled: Vec<_> = chunks
+        .extract_if(.., |chunk| chunk.encoding == aggregate::ENCODING)
+        .collect();
     chunks.retain(|chunk| range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time)));
-    match encode {
-        Some(encode) => portable(chunks, samples, range, encode).map_err(|error| convert::status_of(&error)),
-        None => Ok(chunks),
+    if let Some(encode) = encode {
+        chunks = portable(chunks, samples, range, encode).map_err(|error| convert::status_of(&error))?;
     }
+    if !downsampled.is_empty() {
+        for mut chunk in downsampled {
+            let truncated = || convert::status_of(&SelectError::Corrupt("truncated aggregate chunk".to_owned()));
+            if aggregate::retain(&mut chunk, aggregates).ok_or_else(truncated)? {
+                chunks.push(chunk);
+            }
+        }
+        chunks.sort_by_key(|chunk| chunk.min_time);
+    }
+    Ok(chunks)
 }
 
 /// The frame that ends an answer whose caller gave hints.

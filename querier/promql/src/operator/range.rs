@@ -395,6 +395,12 @@ impl RangeCall<'_> {
         grid: Grid,
         scratch: &mut Scratch,
     ) -> Result<Cells, QueryError> {
+        if matches!(self.function, Function::CountOverTime | Function::AvgOverTime)
+            && let Item::Selected(selected, series) = item
+            && let Some(counts) = series.samples.counts()
+        {
+            return self.weighted_cells(shared, (selected, series), counts, grid, scratch);
+        }
         let mut cells = Cells::default();
         let windows = (&self.frame, usage_of(self.function));
         item.for_each_run(shared, windows, grid, scratch, |first, grid, scratch| {
@@ -410,6 +416,48 @@ impl RangeCall<'_> {
             note_doubtful_counter(shared, &mut scratch.notes, item.labels(), self.frame.span);
         }
         Ok(cells)
+    }
+
+    /// `count_over_time` or `avg_over_time` of a downsampled series, whose samples are sums of `counts` raw samples.
+    fn weighted_cells(
+        &self,
+        shared: &Shared<'_>,
+        (selected, series): (&Selected, &Series),
+        counts: Box<dyn model::select::Samples>,
+        grid: Grid,
+        scratch: &mut Scratch,
+    ) -> Result<Cells, QueryError> {
+        let sum = RangeCall {
+            function: Function::SumOverTime,
+            kernel: over_time::sum,
+            source: Source::Selected(selected),
+            frame: self.frame,
+            params: Vec::new(),
+        };
+        let counts = Series {
+            labels: series.labels.clone(),
+            samples: counts,
+        };
+        let counts = sum.cells(shared, &Item::Selected(selected, &counts), grid, scratch)?;
+        if self.function == Function::CountOverTime {
+            return Ok(counts);
+        }
+        let mut averages = Cells::default();
+        for (step, cell) in sum
+            .cells(shared, &Item::Selected(selected, series), grid, scratch)?
+            .iter()
+        {
+            match (cell, counts.at(step)) {
+                (Cell::Float(sum), Cell::Float(count)) => averages.push_float(step, sum / count),
+                (Cell::Histogram(sum), Cell::Float(count)) => {
+                    let mut average = Histogram::clone(sum);
+                    average.divide(count);
+                    averages.push_histogram(step, Arc::new(average));
+                }
+                _ => {}
+            }
+        }
+        Ok(averages)
     }
 
     /// What to sweep for, if the function and the samples of the series allow to go over all windows at once.

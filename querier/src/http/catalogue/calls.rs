@@ -385,6 +385,15 @@ pub(in crate::http) const CALLS: &[Call] = &[
         answer: Answered::NothingUnlessWarned,
     },
     Call {
+        path: "/api/v1/admin/tsdb/deletions",
+        verbs: &[Get],
+        tag: "admin",
+        about: "Lists the deletion requests in the bucket. Served with --web.enable-admin-api.",
+        body: Sent::Form,
+        parameters: &[],
+        answer: Answered::Data(shapes::DELETIONS),
+    },
+    Call {
         path: "/api/v1/admin/tsdb/clean_tombstones",
         verbs: &[Post, Put],
         tag: "admin",

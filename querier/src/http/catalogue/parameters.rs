@@ -91,7 +91,7 @@ pub(super) const REPLICA_LABELS: Parameter = repeated(parameter(
 pub(super) const RESOLUTION: Parameter = parameter(
     "max_source_resolution",
     Kind::Text,
-    "Accepted as Thanos does; samples are always raw.",
+    "The coarsest downsampled data to use, such as 0s, 5m or 1h, or auto for a fifth of the step.",
     "0s",
 );
 pub(super) const METRIC: Parameter = parameter("metric", Kind::Text, "Name of one metric family.", "up");

@@ -252,4 +252,14 @@ pub(super) const ALERTMANAGERS: Shape = Shape::Object(&[
     always("droppedAlertmanagers", Shape::List(&Shape::Any)),
 ]);
 
+pub(super) const DELETIONS: Shape = Shape::List(&Shape::Object(&[
+    always("id", Shape::Text),
+    always("created", Shape::Number),
+    always("selectors", TEXTS),
+    always("start", Shape::Number),
+    always("end", Shape::Number),
+    always("state", Shape::Words(&["pending", "applied"])),
+    always("pendingBlocks", Shape::Integer),
+]));
+
 pub(super) const SNAPSHOT: Shape = Shape::Object(&[always("name", Shape::Text)]);

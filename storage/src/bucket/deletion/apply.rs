@@ -5,7 +5,12 @@ use super::{DeletionRequest, object_of};
 use crate::{
     block::{BlockMeta, add_interval, outside},
     bucket::BucketError,
-    chunk::{ChunkError, decode, encode_samples},
+    chunk::{
+        ChunkError,
+        aggregate::ENCODING_AGGREGATE,
+        decode, encode_samples,
+        windows::{retain_windows, window_of},
+    },
 };
 use model::{
     external::rewrite_selectors, label::Labels, matcher::Matcher, sample::SampleBuffer, select::Chunk, time::TimeRange,
@@ -69,19 +74,24 @@ fn whole_windows(range: TimeRange, resolution: i64) -> TimeRange {
     if resolution <= 0 {
         return range;
     }
-    let min = range.min.saturating_sub(range.min.rem_euclid(resolution));
-    let max = range
-        .max
-        .saturating_add(resolution - 1 - range.max.rem_euclid(resolution));
-    TimeRange::new(min, max)
+    TimeRange::new(
+        window_of(range.min, resolution).min,
+        window_of(range.max, resolution).max,
+    )
 }
 
 /// Appends to `out` what is left of `chunk` outside the ascending, disjoint `intervals`. An untouched chunk is passed
-/// through.
+/// through. An aggregate chunk loses the windows whose timestamps lie in an interval.
 pub fn remove_intervals(chunk: Chunk, intervals: &[TimeRange], out: &mut Vec<Chunk>) -> Result<(), ChunkError> {
     let span = TimeRange::new(chunk.min_time, chunk.max_time);
     if !intervals.iter().any(|interval| interval.overlaps(span)) {
         out.push(chunk);
+        return Ok(());
+    }
+    if chunk.encoding == ENCODING_AGGREGATE {
+        out.extend(retain_windows(&chunk, |at| {
+            !intervals.iter().any(|interval| interval.contains(at))
+        })?);
         return Ok(());
     }
     let mut samples = SampleBuffer::default();

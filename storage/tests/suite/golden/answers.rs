@@ -301,7 +301,7 @@ fn selected_labels(select: &dyn Select, selectors: Vec<Vec<Matcher>>, range: Tim
 
 #[test]
 fn answers_equal_the_recorded_ones() {
-    for (name, partial, left_out) in [("raw", 1, 0), ("compacted", 1, 5)] {
+    for (name, partial, downsampled) in [("raw", 1, 0), ("compacted", 1, 5)] {
         let Some((dir, bucket)) = unpack(name) else { return };
         let mut settings = GatewaySettings::new(dir.path().join("cache"));
         // The answers were recorded without a delay.
@@ -317,8 +317,12 @@ fn answers_equal_the_recorded_ones() {
         let gateway = Gateway::new(env, store, settings, &mut Registry::default());
         let report = block_on(gateway.sync()).unwrap();
         assert_eq!(
-            (report.aside, report.partial, report.left_out),
-            (0, partial, left_out),
+            (
+                report.aside,
+                report.partial,
+                gateway.blocks().iter().filter(|meta| meta.resolution() > 0).count()
+            ),
+            (0, partial, downsampled),
             "{name}"
         );
         let select = gateway.tenant(&Tenant::default());

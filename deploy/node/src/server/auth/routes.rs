@@ -91,6 +91,7 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
         Permission::AdminTenant,
         &[
             "/api/v1/admin/tsdb/delete_series",
+            "/api/v1/admin/tsdb/deletions",
             "/api/v1/admin/tsdb/clean_tombstones",
             "/api/v1/admin/tsdb/snapshot",
         ],

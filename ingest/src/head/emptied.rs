@@ -1,0 +1,29 @@
+//! Finds the series that a deletion left without samples. They stay in the index for a while, but label lookups must
+//! not show them.
+//!
+//! Nothing is persisted: a tenant's first lookup examines all of its series, and later ones only the candidates.
+
+use super::Head;
+use model::{tenant::Tenant, time::TimeRange};
+use roaring::RoaringBitmap;
+
+impl Head {
+    /// Records that samples were deleted from these series.
+    pub(crate) fn note_deletion(&self, tenant: &Tenant, slots: &RoaringBitmap) {
+        if let Some(candidates) = self.emptied.lock().get_mut(tenant) {
+            *candidates |= slots;
+        }
+    }
+
+    /// Series of the tenant that have no samples in the head, including all that a deletion emptied.
+    pub(crate) fn emptied_series(&self, tenant: &Tenant) -> RoaringBitmap {
+        let is_known = self.emptied.lock().contains_key(tenant);
+        let all = (!is_known).then(|| self.find(tenant, &[]).exact(self).0);
+        let mut emptied = self.emptied.lock();
+        let candidates = emptied.entry(tenant.clone()).or_insert_with(|| all.unwrap_or_default());
+        let is_empty =
+            |slot: &u32| self.with(*slot, |shard, place| shard.has_samples(place, TimeRange::ALL)) == Some(false);
+        *candidates = candidates.iter().filter(is_empty).collect();
+        candidates.clone()
+    }
+}

@@ -1,0 +1,5 @@
+//! Reading old data through real processes: downsampled blocks and deletions.
+
+pub(crate) mod downsampled;
+mod deletion;
+mod speed;

@@ -1,0 +1,120 @@
+//! Connects deduplication and [`crate::downsampled`] for one query.
+
+use super::{gap_fill::join_replicas, penalty::PenaltySamples};
+use crate::{
+    downsampled::{OnUse, Replicas, project},
+    settings::Dedup,
+};
+use futures::future::BoxFuture;
+use model::{
+    sample::SampleBuffer,
+    select::{Chunk, Hints, Resolution, Samples, SelectError, Series, SeriesSet},
+    time::TimeRange,
+};
+use std::sync::{
+    Arc,
+    atomic::{AtomicI64, Ordering},
+};
+
+/// How one query reads downsampled data, and what it has met.
+pub(crate) struct Downsampling {
+    pub(crate) resolution: Resolution,
+    lookback_ms: i64,
+    /// The coarsest resolution that was read in place of the preferred one; 0 if there was none.
+    fallback_ms: AtomicI64,
+}
+
+impl Downsampling {
+    pub(crate) fn new(resolution: Resolution, lookback_ms: i64) -> Arc<Self> {
+        Arc::new(Self {
+            resolution,
+            lookback_ms,
+            fallback_ms: AtomicI64::new(0),
+        })
+    }
+
+    /// Tells the user that part of the result comes from coarser data than the query prefers.
+    pub(crate) fn notice(&self) -> Option<String> {
+        let level = match self.fallback_ms.load(Ordering::Relaxed) / 60_000 {
+            0 => return None,
+            minutes if minutes % 60 == 0 => format!("{}h", minutes / 60),
+            minutes => format!("{minutes}m"),
+        };
+        Some(format!(
+            "part of this result is estimated from data downsampled to {level}, because no finer data is available"
+        ))
+    }
+
+    /// Joins the replicas of a series.
+    pub(super) fn join(
+        self: &Arc<Self>,
+        replicas: Vec<Box<dyn Samples>>,
+        dedup: Dedup,
+        hints: &Hints,
+    ) -> Box<dyn Samples> {
+        let join = |replicas| join_replicas(replicas, dedup, hints);
+        if replicas.iter().all(|replica| replica.resolution() == 0) {
+            return join(replicas);
+        }
+        let (this, preferred) = (Arc::clone(self), self.resolution.for_selector(hints).preferred_ms());
+        let on_use: OnUse = Arc::new(move |resolution| {
+            if resolution > preferred {
+                this.fallback_ms.fetch_max(resolution, Ordering::Relaxed);
+            }
+        });
+        let penalty = |chunks, read| Box::new(PenaltySamples::of_chunks(chunks, read, hints)) as Box<dyn Samples>;
+        let how = match dedup {
+            Dedup::Penalty => Replicas::ByChunk(&penalty),
+            Dedup::Gaps => Replicas::ByWindow(&join),
+        };
+        project(replicas, &how, hints, self.lookback_ms, &on_use).unwrap_or_else(|error| Box::new(Unreadable(error)))
+    }
+}
+
+/// Reports an error when it is read.
+struct Unreadable(SelectError);
+
+impl Samples for Unreadable {
+    fn read(&self, _: TimeRange, _: &mut SampleBuffer) -> Result<(), SelectError> {
+        Err(self.0.clone())
+    }
+
+    fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
+        Err(self.0.clone())
+    }
+}
+
+/// Projects the downsampled series of a query that does not deduplicate.
+pub(super) struct ProjectedSet {
+    pub(super) set: Box<dyn SeriesSet>,
+    pub(super) downsampling: Arc<Downsampling>,
+    pub(super) hints: Hints,
+}
+
+impl SeriesSet for ProjectedSet {
+    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
+        Box::pin(async move {
+            let batch = self.set.next().await?;
+            let project = |series: Series| match series.samples.resolution() {
+                0 => series,
+                _ => Series {
+                    samples: self.downsampling.join(vec![series.samples], Dedup::Gaps, &self.hints),
+                    ..series
+                },
+            };
+            Some(batch.map(|batch| batch.into_iter().map(project).collect()))
+        })
+    }
+
+    fn series_max(&self) -> usize {
+        self.set.series_max()
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.set.warnings()
+    }
+
+    fn blocks(&self) -> Vec<String> {
+        self.set.blocks()
+    }
+}

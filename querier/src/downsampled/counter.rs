@@ -1,0 +1,242 @@
+//! Joins the pieces of a counter.
+//!
+//! Each aggregate chunk holds a running total that starts at the chunk's first raw value and leaves out the resets
+//! inside the chunk. Totals of different chunks therefore have different bases. Each piece is shifted to continue the
+//! one before it, so that `rate` sees neither a false reset nor a false jump.
+
+use super::{
+    overlap::Piece,
+    part::{AggregateChunk, Projection, within},
+};
+use model::{
+    histogram::{Histogram, ResetHint},
+    sample::{HistogramSample, SampleBuffer, is_stale},
+    time::TimeRange,
+};
+use std::{borrow::Cow, ops::Range, sync::Arc};
+use storage::chunk::{
+    ChunkError, ENCODING_XOR,
+    aggregate::{Aggregate, decode_counter},
+    decode,
+};
+
+/// The totals of one chunk, or the raw samples.
+struct Run<'a> {
+    chunk: Option<&'a AggregateChunk>,
+    samples: Cow<'a, SampleBuffer>,
+    /// The raw value at the end of a float chunk.
+    last_raw: Option<f64>,
+}
+
+impl<'a> Run<'a> {
+    fn of(chunk: &'a AggregateChunk) -> Result<Self, ChunkError> {
+        let windows = usize::from(storage::chunk::sample_count(
+            ENCODING_XOR,
+            chunk.required(Aggregate::Count)?.1,
+        )?);
+        let mut samples = SampleBuffer::default();
+        let last_raw = match chunk.required(Aggregate::Counter)? {
+            (ENCODING_XOR, data) => {
+                samples.timestamps.reserve(windows + 1);
+                samples.values.reserve(windows + 1);
+                decode_counter(data, &mut samples)?
+            }
+            (encoding, data) => decode(encoding, data, TimeRange::ALL, &mut samples).map(|()| None)?,
+        };
+        Ok(Self {
+            chunk: Some(chunk),
+            samples: Cow::Owned(samples),
+            last_raw,
+        })
+    }
+
+    fn replica(&self) -> usize {
+        self.chunk.map_or(0, |chunk| chunk.replica)
+    }
+
+    /// The raw value of the counter at float `index`, if it is known.
+    fn raw_value(&self, index: usize) -> Option<f64> {
+        let values = &self.samples.values;
+        let has_no_reset = self.chunk.is_none() || self.last_raw == values.last().copied();
+        match index {
+            _ if index + 1 == values.len() && self.chunk.is_some() => self.last_raw,
+            _ => (has_no_reset || index == 0).then_some(values[index]),
+        }
+    }
+
+    /// The increase from float `index` to the next one, scaled to `elapsed` milliseconds.
+    fn increase_after(&self, index: usize, elapsed: i64) -> Option<f64> {
+        let (times, values) = (&self.samples.timestamps, &self.samples.values);
+        let (before, after) = (values[index], *values.get(index + 1)?);
+        let share = (elapsed as f64 / times[index + 1].saturating_sub(times[index]) as f64).min(1.0);
+        Some(share * if after >= before { after - before } else { after }).filter(|increase| !increase.is_nan())
+    }
+
+    /// The average of the histograms in the window that ends at `sample`.
+    fn average(&self, sample: &HistogramSample) -> Result<Arc<Histogram>, ChunkError> {
+        let mut average = SampleBuffer::default();
+        if let Some(chunk) = self.chunk {
+            chunk.read(Projection::Average, TimeRange::new(sample.at, sample.at), &mut average)?;
+        }
+        Ok(Arc::clone(&average.histograms.first().unwrap_or(sample).histogram))
+    }
+}
+
+/// The last sample that was written, as a run and an index in it, and what was added to it.
+struct Last<'a, T> {
+    run: &'a Run<'a>,
+    index: usize,
+    offset: T,
+}
+
+/// Appends the samples of `pieces` that lie in `range`.
+pub(super) fn read(
+    chunks: &[&AggregateChunk],
+    raw: &SampleBuffer,
+    pieces: &[Piece],
+    range: TimeRange,
+    out: &mut SampleBuffer,
+) -> Result<(), ChunkError> {
+    let runs = chunks
+        .iter()
+        .map(|chunk| Run::of(chunk))
+        .collect::<Result<Vec<_>, _>>()?;
+    let raw = Run {
+        chunk: None,
+        samples: Cow::Borrowed(raw),
+        last_raw: None,
+    };
+    let (mut last_float, mut last_histogram) = (None, None);
+    for piece in pieces {
+        let run = piece.chunk.map_or(&raw, |chunk| &runs[chunk]);
+        let (floats, histograms) = within(&run.samples, piece.span.intersect(range));
+        append_floats(run, floats, &mut last_float, out);
+        append_histograms(run, histograms, &mut last_histogram, out)?;
+    }
+    Ok(())
+}
+
+fn append_floats<'a>(
+    run: &'a Run<'a>,
+    indexes: Range<usize>,
+    last: &mut Option<Last<'a, f64>>,
+    out: &mut SampleBuffer,
+) {
+    let (times, values) = (&run.samples.timestamps, &run.samples.values);
+    let mut numbers = indexes.clone().filter(|index| !values[*index].is_nan());
+    let Some(first) = numbers.next() else { return };
+    let mut offset = last.as_ref().map_or(0.0, |last| float_offset(last, run, first));
+    let mut previous = values[first];
+    for index in indexes.filter(|index| !values[*index].is_nan()) {
+        // Raw samples show their resets, which `resets` counts.
+        if values[index] < previous {
+            offset = 0.0;
+        }
+        previous = values[index];
+        out.push_float(times[index], previous + offset);
+    }
+    let index = numbers.next_back().unwrap_or(first);
+    *last = Some(Last { run, index, offset });
+}
+
+/// What to add to the floats of `run` from `index` on.
+fn float_offset(last: &Last<'_, f64>, run: &Run<'_>, index: usize) -> f64 {
+    let (last_at, last_total) = (
+        last.run.samples.timestamps[last.index],
+        last.run.samples.values[last.index],
+    );
+    let (at, total) = (run.samples.timestamps[index], run.samples.values[index]);
+    let written = last_total + last.offset;
+    let (before, after) = (last.run.raw_value(last.index), run.raw_value(index));
+    let after = if index == 0 { Some(total) } else { after };
+    let is_same_counter = last.run.replica() == run.replica();
+    if let Some((before, after)) = before.zip(after).filter(|_| is_same_counter) {
+        return written + (after - total) - if after >= before { before } else { 0.0 };
+    }
+    // The values are not comparable, so the increase comes from whichever run spans the switch.
+    let elapsed = at.saturating_sub(last_at);
+    let ours = index
+        .checked_sub(1)
+        .and_then(|previous| run.increase_after(previous, elapsed));
+    let increase = ours.or_else(|| last.run.increase_after(last.index, elapsed));
+    written + increase.unwrap_or_else(|| (total - before.unwrap_or(last_total)).max(0.0)) - total
+}
+
+type HistogramOffset = Option<Histogram>;
+
+fn append_histograms<'a>(
+    run: &'a Run<'a>,
+    indexes: Range<usize>,
+    last: &mut Option<Last<'a, HistogramOffset>>,
+    out: &mut SampleBuffer,
+) -> Result<(), ChunkError> {
+    let samples = &run.samples.histograms;
+    let mut previous: Option<usize> = None;
+    let mut offset = None;
+    for index in indexes.filter(|index| !is_stale(samples[*index].histogram.sum)) {
+        let mut sample = samples[index].clone();
+        match (previous, last.take()) {
+            (Some(previous), _) => {
+                offset = offset.filter(|_| !sample.histogram.is_reset_since(&samples[previous].histogram))
+            }
+            (None, last) => {
+                sample.forget_reset();
+                offset = last
+                    .map(|last| histogram_offset(last, run, index, &sample))
+                    .transpose()?
+                    .flatten();
+            }
+        }
+        if let Some(shifted) = offset
+            .as_ref()
+            .and_then(|offset| combined(&sample.histogram, [(offset, 1.0)]))
+        {
+            sample.histogram = Arc::new(shifted);
+        }
+        out.histograms.push(sample);
+        previous = Some(index);
+    }
+    if let Some(index) = previous {
+        *last = Some(Last { run, index, offset });
+    }
+    Ok(())
+}
+
+/// What to add to the histograms of `run` from `index` on, of which `first` is the first. `None` leaves a reset visible.
+fn histogram_offset(
+    last: Last<'_, HistogramOffset>,
+    run: &Run<'_>,
+    index: usize,
+    first: &HistogramSample,
+) -> Result<HistogramOffset, ChunkError> {
+    let before = &last.run.samples.histograms[last.index];
+    let carried = || last.offset.iter().map(|offset| (offset, 1.0));
+    let shared = run.samples.histograms[..index].last().filter(|own| own.at == before.at);
+    if let Some(shared) = shared {
+        return Ok(combined(
+            &before.histogram,
+            carried().chain([(&*shared.histogram, -1.0)]),
+        ));
+    }
+    if !first.histogram.is_reset_since(&before.histogram) {
+        return Ok(last.offset);
+    }
+    // Histogram totals do not record the last raw value. After a reset inside the earlier chunk its total is too high,
+    // but the averages of the two windows still show whether the counter went on.
+    let (earlier, later) = (last.run.average(before)?, run.average(first)?);
+    if last.run.chunk.is_none() || later.count < earlier.count {
+        return Ok(None);
+    }
+    let increase = [(&*later, 1.0), (&*earlier, -1.0), (&*first.histogram, -1.0)];
+    Ok(combined(&before.histogram, carried().chain(increase)))
+}
+
+/// `base` plus or minus other histograms, marked as following no reset. `None` if their buckets are incompatible.
+fn combined<'a>(base: &Histogram, terms: impl IntoIterator<Item = (&'a Histogram, f64)>) -> Option<Histogram> {
+    let mut sum = base.clone();
+    for (term, sign) in terms {
+        if sign > 0.0 { sum.add(term) } else { sum.subtract(term) }.ok()?;
+    }
+    sum.reset_hint = ResetHint::NotReset;
+    Some(sum)
+}

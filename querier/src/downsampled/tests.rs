@@ -1,0 +1,222 @@
+use super::*;
+use crate::dedup::gap_fill::ReplicaSamples;
+use model::{
+    histogram::{Histogram, Span},
+    sample::HistogramSample,
+    select::WindowUse,
+};
+use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
+use storage::{
+    bucket::remove_intervals,
+    chunk::{
+        ChunkSamples,
+        aggregate::{RESOLUTION_1H, RESOLUTION_5M},
+        windows::resolution_of,
+    },
+    downsample::downsample,
+};
+
+const MINUTE: i64 = 60_000;
+const HOUR: i64 = RESOLUTION_1H;
+
+type Points = Vec<(i64, f64)>;
+
+/// One sample a minute that grows by `steps`; a step of 0 is a reset.
+fn counter(steps: impl IntoIterator<Item = u8>) -> Points {
+    let mut value = 100.0;
+    let point = |(minute, step): (i64, u8)| {
+        value = if step == 0 { 1.0 } else { value + f64::from(step) };
+        (minute * MINUTE + 7_000, value)
+    };
+    (0..).zip(steps).map(point).collect()
+}
+
+fn stored(points: &[(i64, f64)], resolution: i64) -> Vec<Chunk> {
+    let mut samples = SampleBuffer::default();
+    points.iter().for_each(|(at, value)| samples.push_float(*at, *value));
+    at_resolution(&samples, resolution)
+}
+
+fn at_resolution(samples: &SampleBuffer, resolution: i64) -> Vec<Chunk> {
+    match resolution {
+        0 => encode_samples(samples),
+        _ => downsample(&encode_samples(samples), resolution).unwrap(),
+    }
+}
+
+fn projected(replicas: &[Vec<Chunk>], function: &str, range_ms: i64) -> Box<dyn Samples> {
+    let samples = |chunks: &Vec<Chunk>| Box::new(ChunkSamples::new(chunks.clone(), "test".into())) as Box<dyn Samples>;
+    let hints = Hints {
+        function: function.to_owned(),
+        range_ms,
+        ..Hints::default()
+    };
+    let join = |replicas| Box::new(ReplicaSamples::new(replicas)) as Box<dyn Samples>;
+    let (replicas, on_use): (_, OnUse) = (replicas.iter().map(samples).collect(), Arc::new(|_| {}));
+    project(replicas, &Replicas::ByWindow(&join), &hints, 5 * MINUTE, &on_use).unwrap()
+}
+
+fn read(replicas: &[Vec<Chunk>], function: &str) -> SampleBuffer {
+    let (samples, mut out) = (projected(replicas, function, 1000 * HOUR), SampleBuffer::default());
+    samples.read(TimeRange::ALL, &mut out).unwrap();
+    assert!(out.timestamps.is_sorted_by(|a, b| a < b), "{:?}", out.timestamps);
+    out
+}
+
+fn increase(values: &[f64]) -> f64 {
+    let step = |pair: &[f64]| if pair[1] < pair[0] { pair[1] } else { pair[1] - pair[0] };
+    values.windows(2).map(step).sum()
+}
+
+/// Count, sum, maximum and increase.
+fn totals(replicas: &[Vec<Chunk>]) -> [f64; 4] {
+    let values = |function| read(replicas, function).values;
+    [
+        values("count_over_time").iter().sum(),
+        values("sum_over_time").iter().sum(),
+        values("max_over_time").into_iter().fold(0.0, f64::max),
+        increase(&values("increase")),
+    ]
+}
+
+fn level() -> impl Strategy<Value = i64> {
+    prop::sample::select(vec![0, RESOLUTION_5M, HOUR])
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(40), ..ProptestConfig::default() })]
+
+    #[test]
+    fn blocks_cut_anywhere_keep_the_totals(steps in vec(0u8..60, 2..1500), blocks in vec((1usize..500, level()), 1..6)) {
+        let points = counter(steps);
+        let (mut chunks, mut rest) = (Vec::new(), &points[..]);
+        for (len, resolution) in blocks {
+            let (block, later) = rest.split_at(len.min(rest.len()));
+            chunks.extend(stored(block, resolution));
+            rest = later;
+        }
+        chunks.extend(stored(rest, 0));
+        prop_assert_eq!(totals(&[chunks]), totals(&[stored(&points, 0)]));
+    }
+
+    /// One copy is complete. The others lack some hours, and may be at another resolution.
+    #[test]
+    fn overlapping_copies_count_once(
+        steps in vec(0u8..200, 600..1500),
+        complete in level(),
+        others in vec((0usize..600, 0usize..300, level()), 1..3),
+    ) {
+        let points = counter(steps);
+        let mut chunks = Vec::new();
+        for (from, len, resolution) in others {
+            let mut copy = points.clone();
+            copy.drain(from..(from + len).min(points.len()));
+            chunks.extend(stored(&copy, resolution));
+        }
+        chunks.extend(stored(&points, complete));
+        let (got, expected) = (totals(&[chunks]), totals(&[stored(&points, 0)]));
+        prop_assert_eq!(&got[..3], &expected[..3]);
+        // A switch between resolutions after a reset is estimated, within one window's increase.
+        prop_assert!((got[3] - expected[3]).abs() <= 2.0 * 60.0 * 200.0, "{got:?} {expected:?}");
+    }
+}
+
+#[test]
+fn copies_fill_each_others_outages() {
+    let points = counter((0..1440).map(|minute| u8::from(minute != 500) * 10));
+    let without = |hours: std::ops::Range<i64>| {
+        let kept: Points = points
+            .iter()
+            .copied()
+            .filter(|(at, _)| !hours.contains(&(at / HOUR)))
+            .collect();
+        stored(&kept, RESOLUTION_5M)
+    };
+    let copies = [without(3..6), without(10..20)].concat();
+    assert_eq!(totals(&[copies]), totals(&[stored(&points, 0)]));
+}
+
+#[test]
+fn ha_replicas_with_different_bases_give_one_counter() {
+    let first = counter([10; 1440]);
+    let second: Points = first.iter().map(|(at, value)| (at + 20_000, value + 1e6)).collect();
+    let with_outage: Points = first
+        .iter()
+        .copied()
+        .filter(|(at, _)| !(5..9).contains(&(at / HOUR)))
+        .collect();
+    let [count, _, _, increase] = totals(&[stored(&with_outage, RESOLUTION_5M), stored(&second, RESOLUTION_5M)]);
+    assert_eq!(count, 1440.0);
+    assert!((increase - 14_390.0).abs() <= 20.0, "{increase}");
+}
+
+#[test]
+fn a_histogram_reset_counts_once() {
+    let mut samples = SampleBuffer::default();
+    for (at, count) in counter((0..3000).map(|minute| u8::from(minute != 400) * 10)) {
+        let histogram = Histogram {
+            count,
+            sum: count,
+            positive_spans: vec![Span { offset: 0, length: 1 }],
+            positive_buckets: vec![count],
+            ..Histogram::default()
+        };
+        let histogram = Arc::new(histogram);
+        samples.histograms.push(HistogramSample {
+            at,
+            start: 0,
+            histogram,
+        });
+    }
+    let histograms = read(&[at_resolution(&samples, RESOLUTION_5M)], "increase").histograms;
+    let counts: Vec<f64> = histograms.iter().map(|sample| sample.histogram.count).collect();
+    // The first window has no earlier value to increase from.
+    assert!((increase(&counts) - 29_941.0).abs() <= 50.0, "{}", increase(&counts));
+}
+
+#[test]
+fn selectors_narrower_than_a_window_are_estimated() {
+    let hourly = [stored(&counter([60; 600]), HOUR)];
+    let window = TimeRange::new(3 * HOUR + 10 * MINUTE + 1, 3 * HOUR + 15 * MINUTE);
+    let narrow = |function, range_ms, usage, window| {
+        let (samples, mut out) = (projected(&hourly, function, range_ms), SampleBuffer::default());
+        samples
+            .windowed()
+            .unwrap()
+            .open(window)
+            .unwrap()
+            .read(window, usage, &mut out);
+        out.values
+    };
+    assert!((increase(&narrow("rate", 5 * MINUTE, WindowUse::Counter, window)) - 300.0).abs() < 0.01);
+    assert_eq!(narrow("count_over_time", 5 * MINUTE, WindowUse::All, window), [5.0]);
+    assert_eq!(narrow("", 0, WindowUse::Newest, window), [100.0 + 60.0 * 150.5]);
+    let after_the_end = TimeRange::new(12 * HOUR, 12 * HOUR + 5 * MINUTE);
+    assert!(narrow("rate", 5 * MINUTE, WindowUse::Counter, after_the_end).is_empty());
+    assert!(narrow("", 0, WindowUse::Newest, after_the_end).is_empty());
+}
+
+#[test]
+fn a_deletion_removes_whole_windows_and_keeps_the_rest() {
+    let points = counter((0..1440).map(|minute| u8::from(minute != 100) * 10));
+    for hours in [0..2, 5..9, 20..24] {
+        let deleted = [TimeRange::new(hours.start * HOUR, hours.end * HOUR - 1)];
+        let kept: Points = points
+            .iter()
+            .copied()
+            .filter(|(at, _)| !deleted[0].contains(*at))
+            .collect();
+        let mut left = Vec::new();
+        for chunk in stored(&points, HOUR) {
+            remove_intervals(chunk, &deleted, &mut left).unwrap();
+        }
+        assert!(left.iter().all(|chunk| resolution_of(chunk) == HOUR));
+        assert_eq!(totals(&[left.clone()])[..3], totals(&[stored(&kept, 0)])[..3]);
+        assert!(
+            !read(&[left], "increase")
+                .timestamps
+                .iter()
+                .any(|at| deleted[0].contains(*at))
+        );
+    }
+}
