@@ -1,4 +1,4 @@
-# Three receivers that hold three copies of each series, a bucket on S3, a store gateway, a querier over all of it, two
+# Three receivers that hold three copies of each series, a bucket on S3, a store gateway, a compactor, a querier, two
 # Prometheus that scrape and send the same, and Grafana.
 #   docker-compose -f deploy/compose/cluster.yml up --build
 # The querier is at http://127.0.0.1:10904, the receivers at 10912, 10922 and 10932, Grafana at http://127.0.0.1:3000.
@@ -55,6 +55,13 @@ services:
     volumes: ["store:/data", "./config/bucket.yml:/etc/narthex/bucket.yml:ro"]
     depends_on: [s3]
 
+  compact:
+    <<: *narthex
+    # Add --retention=90d to expire old samples.
+    command: [compact, --wait, --objstore.config-file=/etc/narthex/bucket.yml]
+    volumes: ["compact:/data", "./config/bucket.yml:/etc/narthex/bucket.yml:ro"]
+    depends_on: [s3]
+
   query:
     <<: *narthex
     command:
@@ -108,6 +115,7 @@ volumes:
   receive-2:
   receive-3:
   store:
+  compact:
   s3:
   prometheus-a:
   prometheus-b:

@@ -15,6 +15,7 @@ pub mod prometheus;
 pub mod bucket;
 pub mod downsample;
 pub mod gateway;
+pub mod compact;
 
 use merge::warnings;
 

@@ -6,7 +6,7 @@ global:
 scrape_configs:
   - job_name: narthex
     static_configs:
-      - targets: ["receive-1:10902", "receive-2:10902", "receive-3:10902", "store:10902", "query:10902"]
+      - targets: ["receive-1:10902", "receive-2:10902", "receive-3:10902", "store:10902", "compact:10902", "query:10902"]
   - job_name: node
     static_configs: [{targets: ["node-exporter:9100"]}]
 

@@ -10,13 +10,16 @@ mod local;
 mod receive;
 mod query;
 mod store;
+mod compact;
 mod check;
 
 pub(crate) use check::check;
+pub(crate) use compact::assemble_compactor;
 
 use crate::{
     ops::{
         admin::{self, Admin},
+        blocks,
         metrics::{self, Shown},
     },
     server::{Front, auth::Web, grpc_tls, tenancy},
@@ -137,7 +140,8 @@ pub async fn assemble_server(
     let is_ready = background::readiness(local.ingester.clone(), membership.clone(), parts);
     let ready = background::follow_readiness(is_ready.clone(), &build.env, build.stop.clone());
     let service = build.store_service(&local, &reading, membership.as_ref(), is_ready);
-    let mut router = Router::new();
+    build.start_compactor(&local)?;
+    let mut router = blocks::routes(local.bucket.clone(), &build.env);
     let mut receiver = None;
     if let Some(membership) = &membership {
         let taking = build.receiver(membership)?;

@@ -9,7 +9,7 @@ use crate::{
     ops::banner,
     server,
     settings::{self, ServerSettings},
-    tools,
+    tools::{self, compact::Compact, maintenance::Maintenance},
 };
 use anyhow::{Context, anyhow};
 use arguments::Arguments;
@@ -45,6 +45,8 @@ enum Command {
     Store(Box<ServerSettings>),
     /// Run a querier: serve PromQL over other processes and, optionally, a bucket
     Query(Box<ServerSettings>),
+    /// Compact, downsample and expire the blocks of a bucket
+    Compact(Box<Compact>),
     /// Tools for operators and developers
     #[command(subcommand)]
     Tools(tools::Tool),
@@ -75,17 +77,26 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
         Ok(arguments) => arguments,
         Err(error) => error.downcast::<clap::Error>()?.exit(),
     };
-    let parsed = CommandLine::from_arg_matches(&arguments.matches).unwrap_or_else(|error| error.exit());
     let start_tool = || {
         banner::start_tool_logging();
         warn(&arguments.warnings);
         runtime()
     };
+    if let Some(tool) = Maintenance::chosen(&arguments.matches) {
+        let (tool, runtime) = (tool.unwrap_or_else(|error| error.exit()), start_tool()?);
+        return runtime.block_on(tool.run(&env::real(runtime.handle().clone())));
+    }
+    let parsed = CommandLine::from_arg_matches(&arguments.matches).unwrap_or_else(|error| error.exit());
     let (role, settings) = match parsed.command {
         None => (Role::All, parsed.settings),
         Some(Command::Receive(settings)) => (Role::Receive, *settings),
         Some(Command::Store(settings)) => (Role::Store, *settings),
         Some(Command::Query(settings)) => (Role::Query, *settings),
+        Some(Command::Compact(compact)) => {
+            banner::start_logging(&compact.pass.settings)?;
+            warn(&arguments.warnings);
+            return runtime()?.block_on(run_compactor(*compact));
+        }
         Some(Command::Tools(tool)) => return tool.run(&start_tool()?),
         Some(Command::Healthcheck(healthcheck)) => return start_tool()?.block_on(healthcheck.run()),
         Some(Command::Check(Check::Config { file, role })) => {
@@ -216,6 +227,23 @@ async fn run_server(role: Role, settings: ServerSettings, env: Env) -> anyhow::R
     Ok(ExitCode::SUCCESS)
 }
 
+/// Runs one pass, or with `--wait` keeps running until SIGTERM or SIGINT.
+async fn run_compactor(compact: Compact) -> anyhow::Result<ExitCode> {
+    let env = env::real(tokio::runtime::Handle::current());
+    if !compact.wait {
+        return compact.pass.run(storage::compact::Scope::All, &env).await;
+    }
+    let (settings, stop) = (&compact.pass.settings, CancellationToken::new());
+    let bucket = compact.pass.open_bucket(&env)?;
+    let listener = listen(settings.http_address, "--http.address").await?;
+    let address = listener.local_addr().context("read the listening address")?;
+    let (front, web) = assemble::assemble_compactor(settings, bucket.store, address, &env, &stop)?;
+    tracing::info!(bucket = bucket.shown, %address, "compactor started");
+    stop_on_signal(stop.clone())?;
+    server::serve(listener, front, web, env, stop).await;
+    Ok(ExitCode::SUCCESS)
+}
+
 async fn listen(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
     let listener = TcpListener::bind(address).await;
     listener.map_err(|error| {
@@ -278,7 +306,7 @@ mod tests {
 
     #[test]
     fn the_command_line_is_consistent() {
-        CommandLine::command().debug_assert();
+        Maintenance::attach(CommandLine::command()).debug_assert();
     }
 
     #[test]

@@ -5,3 +5,4 @@ mod openapi;
 pub mod status;
 pub mod banner;
 pub mod admin;
+pub(crate) mod blocks;

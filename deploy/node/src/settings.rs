@@ -5,6 +5,7 @@ mod file;
 mod store;
 mod tenancy;
 mod values;
+mod compact;
 mod unused;
 mod server;
 pub(crate) mod memory;
@@ -13,6 +14,8 @@ pub mod bucket;
 pub mod endpoints;
 pub mod ring;
 
+pub use compact::CompactSettings;
+pub(crate) use compact::is_compactor_flag;
 pub(crate) use file::merge;
 pub use file::{is_role, with_config_file};
 pub use server::ServerSettings;
@@ -23,7 +26,8 @@ pub use values::listening;
 
 use clap::Args;
 use std::{collections::HashSet, fmt, net::SocketAddr, path::PathBuf, time::Duration};
-use values::{duration, label, one_of, origin, positive, some_time};
+pub(crate) use values::{duration, label};
+use values::{one_of, origin, positive, some_time};
 
 /// What [`Settings::enable_feature`] takes. Those that Prometheus still knows by name and has switched on for good are taken as well, so that
 /// a command line moves over as it is.

@@ -7,6 +7,10 @@ pub mod cut;
 pub mod healthcheck;
 pub mod import;
 pub mod ring;
+pub(crate) mod compact;
+mod rewrite;
+mod transfer;
+pub(crate) mod maintenance;
 
 use clap::Subcommand;
 use std::process::ExitCode;

@@ -9,6 +9,7 @@ pub(crate) mod deployment;
 mod data;
 mod reads;
 mod external_labels;
+mod compaction;
 
 use anyhow::{Context, ensure};
 use data::{DataSet, SELECTORS, promql};

@@ -5,3 +5,4 @@ pub(crate) mod fleet;
 mod data;
 mod replay;
 mod live;
+mod compaction;

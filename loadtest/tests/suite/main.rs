@@ -4,6 +4,7 @@ mod bad_input;
 mod clients;
 mod cluster;
 mod commands;
+mod compaction;
 mod crash;
 mod differential;
 mod end_to_end;

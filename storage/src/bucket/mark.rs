@@ -164,7 +164,7 @@ pub async fn delete_block(store: &dyn ObjectStore, ulid: Ulid) -> Result<(), Buc
 }
 
 /// Deletes an object; one that is not there is fine.
-async fn delete_object(store: &dyn ObjectStore, path: &object_store::path::Path) -> Result<(), BucketError> {
+pub(crate) async fn delete_object(store: &dyn ObjectStore, path: &object_store::path::Path) -> Result<(), BucketError> {
     match store.delete(path).await {
         Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
         Err(error) => Err(BucketError::store(format!("delete {path}"))(error)),

@@ -25,12 +25,16 @@ mod placing;
 mod folder;
 mod selector;
 mod upload;
+mod download;
+mod removed;
 mod presence;
 
 pub use deletion::{
     BlockDeletions, DELETIONS_DIR, DeletionRequest, list_deletions, record_deletions, remove_intervals, write_deletion,
 };
 pub(crate) use deletion::{list_deletion_ids, read_deletion};
+pub(crate) use download::compare_with_file;
+pub use download::{DownloadError, check_files, download_block, list_block};
 pub use folder::{FolderBucket, LocalFile, StoredBytes};
 pub use layout::{
     DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE, block_dir, block_object,
@@ -38,14 +42,18 @@ pub use layout::{
 };
 pub use listing::{BlockListing, list_blocks, read_meta};
 pub use manifest::{MANIFEST_FILE, Manifest, ManifestBlock, manifest_tag, read_manifest, write_manifest};
+pub(crate) use mark::delete_object;
 pub use mark::{
     DeletionMark, Mark, NoCompactMark, NoDownsampleMark, NoQueryMark, delete_block, mark_for_deletion, read_mark,
     write_mark,
 };
 pub use metered::MeteredBucket;
 pub use presence::missing_blocks;
+pub use removed::removed_blocks;
+pub(crate) use removed::{prune_removals, record_removal};
 pub use selector::{Selector, SelectorAction, SelectorRule};
-pub use upload::{UploadError, Uploaded, upload_block, upload_open_block};
+pub use upload::{UploadError, Uploaded, upload_block, upload_block_with_labels, upload_open_block};
+pub(crate) use upload::{publish_meta, upload_data};
 
 /// The bucket itself, so that whoever only passes one on need not know the library.
 pub use object_store::ObjectStore;

@@ -1,6 +1,6 @@
 //! Whether blocks are in a bucket: as they were uploaded, or in what a compactor made of them.
 
-use super::{BucketError, block_object, list_blocks, read_meta, upload::size_in_bucket};
+use super::{BucketError, block_object, list_blocks, read_meta, removed_blocks, upload::size_in_bucket};
 use crate::block::META_FILE;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::ObjectStore;
@@ -12,6 +12,7 @@ const TOGETHER: usize = 64;
 
 /// Which of `blocks` the bucket lacks: a small request for each. Only when some are not there the bucket is listed and younger blocks are
 /// asked what they were made of, since a compactor deletes blocks when it has put their samples into larger ones.
+/// A block that retention or a deletion request removed is not missing either.
 pub async fn missing_blocks(store: &dyn ObjectStore, blocks: &BTreeSet<Ulid>) -> Result<BTreeSet<Ulid>, BucketError> {
     let looks = blocks.iter().copied().map(|ulid| async move {
         // The description goes there last.
@@ -41,6 +42,10 @@ pub async fn missing_blocks(store: &dyn ObjectStore, blocks: &BTreeSet<Ulid>) ->
             ) => {}
             Err(error) => return Err(error),
         }
+    }
+    if !missing.is_empty() {
+        let removed = removed_blocks(store).await?;
+        missing.retain(|ulid| !removed.contains(ulid));
     }
     Ok(missing)
 }

@@ -81,7 +81,58 @@ pub async fn upload_open_block(
     is_new: bool,
     now: Timestamp,
 ) -> Result<Uploaded, UploadError> {
-    let meta = describe(block, now)?;
+    upload_described(
+        store,
+        fs,
+        dir,
+        block,
+        describe(block, block.meta().clone(), now)?,
+        is_new,
+    )
+    .await
+}
+
+/// Like [`upload_block`], but the block gets these external labels in the bucket. The local block is not changed.
+pub async fn upload_block_with_labels(
+    store: &dyn ObjectStore,
+    fs: &dyn Fs,
+    dir: &Path,
+    labels: BTreeMap<String, String>,
+    now: Timestamp,
+) -> Result<Uploaded, UploadError> {
+    let block = Block::open(fs, dir)?;
+    let mut meta = block.meta().clone();
+    let thanos = meta.thanos.get_or_insert_default();
+    (thanos.version, thanos.labels, thanos.source) = (1, labels, "bucket.upload".to_owned());
+    upload_described(store, fs, dir, &block, describe(&block, meta, now)?, false).await
+}
+
+/// Uploads the chunks and index of a new block. It stays invisible until the result is passed to [`publish_meta`].
+pub(crate) async fn upload_data(
+    store: &dyn ObjectStore,
+    fs: &dyn Fs,
+    dir: &Path,
+    now: Timestamp,
+) -> Result<BlockMeta, UploadError> {
+    let block = Block::open(fs, dir)?;
+    let mut uploaded = Uploaded::nothing(describe(&block, block.meta().clone(), now)?);
+    uploaded.send_data(store, fs, dir, &block, true).await?;
+    Ok(uploaded.meta)
+}
+
+/// Writes the `meta.json` of a block whose other objects are in the bucket.
+pub(crate) async fn publish_meta(store: &dyn ObjectStore, meta: &BlockMeta) -> Result<(), UploadError> {
+    Uploaded::nothing(meta.clone()).send_meta(store).await
+}
+
+async fn upload_described(
+    store: &dyn ObjectStore,
+    fs: &dyn Fs,
+    dir: &Path,
+    block: &Block,
+    meta: BlockMeta,
+    is_new: bool,
+) -> Result<Uploaded, UploadError> {
     let ulid = meta.ulid;
     // A description that is there already is of an upload that came to its end.
     let present = match is_new {
@@ -93,36 +144,20 @@ pub async fn upload_open_block(
     {
         return Err(UploadError::Another(Box::new(present.clone())));
     }
-    let mut uploaded = Uploaded {
-        meta,
-        objects: 0,
-        objects_present: 0,
-        bytes: 0,
-    };
-    for (rel_path, bytes) in block.files() {
-        let path = block_object(ulid, &rel_path);
-        if !is_new && size_in_bucket(store, &path).await? == Some(bytes.len() as u64) {
-            uploaded.objects_present += 1;
-            continue;
-        }
-        let file = Some((fs, dir.join(rel_path)));
-        uploaded.send(store, &path, Content { bytes, file }).await?;
-    }
+    let mut uploaded = Uploaded::nothing(meta);
+    uploaded.send_data(store, fs, dir, block, is_new).await?;
     // Only now may anybody see the block.
     if let Some(meta) = present {
         uploaded.meta = meta;
         uploaded.objects_present += 1;
     } else {
-        let bytes = Bytes::from(uploaded.meta.to_json());
-        let content = Content { bytes, file: None };
-        uploaded.send(store, &block_object(ulid, META_FILE), content).await?;
+        uploaded.send_meta(store).await?;
     }
     Ok(uploaded)
 }
 
 /// The description that a block gets in a bucket.
-fn describe(block: &Block, now: Timestamp) -> Result<BlockMeta, UploadError> {
-    let mut meta = block.meta().clone();
+fn describe(block: &Block, mut meta: BlockMeta, now: Timestamp) -> Result<BlockMeta, UploadError> {
     if !block.tombstones().is_empty() {
         return Err(UploadError::Deletions(meta.ulid));
     }
@@ -152,6 +187,40 @@ fn sizes(meta: &BlockMeta) -> BTreeMap<&str, u64> {
 }
 
 impl Uploaded {
+    fn nothing(meta: BlockMeta) -> Self {
+        Self {
+            meta,
+            objects: 0,
+            objects_present: 0,
+            bytes: 0,
+        }
+    }
+
+    async fn send_data(
+        &mut self,
+        store: &dyn ObjectStore,
+        fs: &dyn Fs,
+        dir: &Path,
+        block: &Block,
+        is_new: bool,
+    ) -> Result<(), UploadError> {
+        for (rel_path, bytes) in block.files() {
+            let path = block_object(self.meta.ulid, &rel_path);
+            if !is_new && size_in_bucket(store, &path).await? == Some(bytes.len() as u64) {
+                self.objects_present += 1;
+                continue;
+            }
+            let file = Some((fs, dir.join(rel_path)));
+            self.send(store, &path, Content { bytes, file }).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_meta(&mut self, store: &dyn ObjectStore) -> Result<(), UploadError> {
+        let (path, bytes) = (block_object(self.meta.ulid, META_FILE), self.meta.to_json().into());
+        self.send(store, &path, Content { bytes, file: None }).await
+    }
+
     /// Sends one object and verifies that the bucket has it.
     async fn send(
         &mut self,

@@ -6,6 +6,9 @@
 mod window;
 mod floats;
 mod histograms;
+mod overlap;
+
+pub(crate) use overlap::merge_overlapping;
 
 use crate::chunk::{
     ChunkError,

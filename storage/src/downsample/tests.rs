@@ -174,3 +174,25 @@ fn a_series_that_changes_type_keeps_both_kinds() {
         );
     }
 }
+
+#[test]
+fn overlapping_copies_yield_each_window_once() {
+    let copy = |missing: std::ops::Range<i64>| {
+        let minutes = (0..2000).filter(|minute| !missing.contains(minute));
+        downsample(
+            &floats(minutes.map(|minute| (minute * 60_000, (minute % 350) as f64))),
+            RESOLUTION_5M,
+        )
+        .unwrap()
+    };
+    let merged = merge_overlapping(&[copy(103..412), copy(901..1303), copy(0..1999)], RESOLUTION_5M).unwrap();
+    assert!(merged.is_sorted_by(|a, b| a.max_time < b.min_time));
+    let values = |chunks: &[Chunk]| {
+        column(chunks, Aggregate::Sum)
+            .into_iter()
+            .map(|(_, sum)| sum)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(values(&merged), values(&copy(0..0)));
+    assert_eq!(counter_increase(&merged), counter_increase(&copy(0..0)));
+}

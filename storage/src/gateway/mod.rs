@@ -25,11 +25,13 @@ mod batch;
 mod freshness;
 mod state;
 mod streams;
+mod owners;
 mod sync;
 mod select;
 mod deletions;
 mod metrics;
 
+pub(crate) use owners::owners;
 pub use remote::BLOCK_VANISHED;
 pub use settings::{GatewaySettings, TimeBound};
 pub use state::{AsideBlock, Hidden};

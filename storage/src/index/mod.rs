@@ -19,6 +19,7 @@ mod writer;
 pub use candidates::{Candidates, candidates};
 pub use evaluate::Matching;
 pub use header::{EntryRange, HeaderPlan};
+pub(crate) use reader::SeriesReader;
 pub use reader::{Index, SeriesBytes};
 pub use scan::{FoundSeries, Scan};
 pub use series::{ChunkRef, RawSeries, is_entry_intact};

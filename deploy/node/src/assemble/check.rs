@@ -1,6 +1,6 @@
 //! A dry run of start-up: calls the same loaders, but opens no listener and writes nothing.
 
-use super::{labels, translate};
+use super::{compact, labels, translate};
 use crate::settings::ServerSettings;
 use crate::{
     ops::banner,
@@ -35,6 +35,7 @@ pub(crate) fn check(role: Role, server: &ServerSettings, env: &Env) -> anyhow::R
     grpc_tls::open(role, settings, &files)?;
     let _ = tenancy::guard(Router::new(), tenants, &tenancy::open_web(tenants, &files)?, env)?;
     endpoints::endpoint_settings(settings, &*env.fs)?;
+    compact::embedded(role, server, env)?;
     if role.queries() {
         querier::endpoint::discovery::check(&settings.into(), &*env.fs)?;
     }

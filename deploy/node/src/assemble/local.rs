@@ -8,12 +8,16 @@ use membership::limits::SeriesMetrics;
 use model::{env::Env, label::Labels};
 use querier::Source;
 use std::{path::Path, sync::Arc};
-use storage::{bucket::MeteredBucket, gateway::Gateway};
+use storage::{
+    bucket::{MeteredBucket, ObjectStore},
+    gateway::Gateway,
+};
 
 /// What a process reads from by itself.
 pub(super) struct Local {
     pub(super) ingester: Option<Arc<Ingester>>,
     pub(super) gateway: Option<Arc<Gateway>>,
+    pub(super) bucket: Option<Arc<dyn ObjectStore>>,
     pub(super) bucket_shown: String,
     /// External labels of the head.
     pub(super) external: Labels,
@@ -40,6 +44,7 @@ impl Build<'_> {
         let mut local = Local {
             ingester: None,
             gateway: None,
+            bucket: None,
             bucket_shown: String::new(),
             external: labels::visible(settings)?,
         };
@@ -57,6 +62,7 @@ impl Build<'_> {
         try_folder(env, &gateway_settings.cache_dir)?;
         let gateway = Gateway::new(env.clone(), store.clone(), gateway_settings, registry);
         local.gateway = Some(Arc::new(gateway.with_ha_labels(settings.query_replica_labels.clone())));
+        local.bucket = Some(store.clone());
         local.bucket_shown = bucket.shown;
         if self.role.ingests() {
             let (ingest, labels) = (

@@ -2,7 +2,7 @@
 
 use crate::{
     settings::{self, ServerSettings},
-    tools::import,
+    tools::{compact, import, maintenance::Maintenance},
 };
 use clap::{
     Arg, ArgMatches, Args as _, Command,
@@ -63,13 +63,18 @@ pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Resul
 
 /// The command as users see it.
 pub(super) fn prepared(command: Command) -> Command {
-    prepare(command, &ServerSettings::augment_args(Command::new("narthex"))).args_override_self(true)
+    prepare(
+        Maintenance::attach(command),
+        &ServerSettings::augment_args(Command::new("narthex")),
+    )
+    .args_override_self(true)
 }
 
 /// Whether a tool accepts `flag` only because it shares a group of flags with other subcommands.
 fn ignores(tool: &str, flag: &str) -> bool {
     match tool {
         "import" => !import::uses(flag),
+        "compact" | "retention" | "cleanup" | "downsample" => !compact::uses(tool, flag),
         "mark" => flag == "output",
         "recover" => flag == "server",
         _ => false,

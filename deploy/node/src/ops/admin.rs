@@ -168,7 +168,7 @@ async fn cut(State(admin): State<Arc<Admin>>, uri: Uri) -> Response {
 }
 
 /// The error envelope of the Prometheus API.
-fn error(status: StatusCode, kind: &str, text: &str) -> Response {
+pub(super) fn error(status: StatusCode, kind: &str, text: &str) -> Response {
     (
         status,
         Json(json!({"status": "error", "errorType": kind, "error": text})),

@@ -44,6 +44,18 @@ const ALWAYS: &[OtherCall] = &[
         )],
     },
     OtherCall {
+        path: "/api/v1/blocks",
+        methods: &["get"],
+        tag: "process",
+        about: "The blocks in the bucket, of all tenants, and those that are quarantined.",
+        body: "",
+        answers: &[
+            ("200", "The meta.json of each block.", "application/json"),
+            ("404", "This process has no bucket.", "application/json"),
+            ("503", "The bucket cannot be listed.", "application/json"),
+        ],
+    },
+    OtherCall {
         path: "/api/v1/admin/cut",
         methods: &["post", "put"],
         tag: "admin",

@@ -1,7 +1,7 @@
 //! All settings of a server process. New flags go here: [`Settings`] and its parts are released with a fixed set of
 //! public fields.
 
-use super::Settings;
+use super::{CompactSettings, Settings};
 use clap::{Args, Command, FromArgMatches as _};
 use std::{collections::BTreeMap, fmt, ops::Deref};
 
@@ -21,6 +21,10 @@ pub struct ServerSettings {
     /// Treat range queries without max_source_resolution as `auto`: prefer data downsampled to a fifth of the step
     #[arg(long = "query.auto-downsampling", env = "NARTHEX_QUERY_AUTO_DOWNSAMPLING", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Querying")]
     pub query_auto_downsampling: bool,
+
+    /// Compaction and retention.
+    #[command(flatten)]
+    pub compact: CompactSettings,
 
     /// The flags that were set by argument, variable or file, without their dashes.
     #[arg(skip)]

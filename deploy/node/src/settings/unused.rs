@@ -1,6 +1,6 @@
 //! Finds settings that are given but have no effect. They are warnings, so that all roles can share one file.
 
-use super::Settings;
+use super::{Settings, is_compactor_flag};
 use clap::Command;
 use config::{self, role::Role};
 
@@ -21,6 +21,7 @@ pub(crate) fn unused_by_role(role: Role, name: &str) -> Option<&'static str> {
     match name {
         // Every role serves the StoreAPI.
         "query.partial-response" | "query.replica-label" => None,
+        _ if is_compactor_flag(name) && !role.ingests() => Some("this role runs no compactor"),
         _ if for_queriers && !role.queries() => Some("this role does not evaluate queries"),
         _ if for_receivers && !for_queriers && !role.ingests() => Some("this role does not ingest samples"),
         _ => None,

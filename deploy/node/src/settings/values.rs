@@ -42,7 +42,7 @@ pub fn listening(text: &str) -> Result<SocketAddr, String> {
 }
 
 /// Parses `NAME=VALUE`.
-pub(super) fn label(text: &str) -> Result<(String, String), String> {
+pub(crate) fn label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if model::label::is_legacy_name(name) && !value.is_empty() => {
             Ok((name.to_owned(), value.trim_matches('"').to_owned()))
@@ -87,7 +87,7 @@ pub(super) fn some_time(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a Prometheus duration such as `1m`, `1h30m`, `500ms`; plain numbers are seconds.
-pub(super) fn duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let wrong = || format!("invalid duration {text:?}; examples: 30s, 5m, 1h30m");
     if let Ok(seconds) = text.parse::<f64>() {
         return Duration::try_from_secs_f64(seconds).map_err(|_| wrong());

@@ -2,16 +2,11 @@
 //! and what is to become of it.
 
 use crate::{env, ops::banner::say, settings::bucket};
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use config::{Secret, reload};
-use futures::{StreamExt as _, TryStreamExt as _};
-use model::{
-    env::{Env, Fs},
-    sample::SampleBuffer,
-    select::{Select as _, SelectRequest},
-    time::TimeRange,
-};
+use futures::StreamExt as _;
+use model::env::{Env, Fs};
 use object_store::{ObjectStore, ObjectStoreExt as _};
 use serde_json::{Value, json};
 use std::{
@@ -24,9 +19,10 @@ use storage::{
     block::{Block, BlockMeta, META_FILE},
     bucket::{
         BlockListing, DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE,
-        NoCompactMark, NoDownsampleMark, NoQueryMark, block_object, list_blocks, mark_for_deletion, read_meta,
-        write_mark,
+        NoCompactMark, NoDownsampleMark, NoQueryMark, block_object, check_files, list_blocks, mark_for_deletion,
+        read_meta, write_mark,
     },
+    compact::{BlockEditor, CompactError, Outcome, Repair, verify_local},
 };
 use ulid::Ulid;
 
@@ -58,6 +54,16 @@ pub enum BlockTool {
 /// Which bucket, and how to print.
 #[derive(Debug, Args)]
 pub struct Options {
+    #[command(flatten)]
+    bucket: Location,
+    /// Output format
+    #[arg(short, long, value_enum, ignore_case = true, default_value_t = Output::Table)]
+    output: Output,
+}
+
+/// Which bucket.
+#[derive(Debug, Args)]
+pub(super) struct Location {
     /// Bucket in Thanos's objstore YAML
     #[arg(
         long = "objstore.config-file",
@@ -82,9 +88,6 @@ pub struct Options {
         default_value = "./data"
     )]
     data_dir: PathBuf,
-    /// How to print
-    #[arg(short, long, value_enum, ignore_case = true, default_value_t = Output::Table)]
-    output: Output,
 }
 
 /// Flags of `verify`.
@@ -95,6 +98,12 @@ pub struct Verify {
     /// Fetch each block, check its checksums and read every sample
     #[arg(long)]
     deep: bool,
+    /// Replace damaged blocks: with their intact parents, or else with a copy without the damaged chunks. Implies --deep
+    #[arg(long)]
+    repair: bool,
+    /// Check only this block (repeatable)
+    #[arg(long, value_name = "ULID")]
+    id: Vec<Ulid>,
 }
 
 /// Flags of `mark`.
@@ -174,7 +183,7 @@ impl BucketTool {
 
 impl Mark {
     async fn run(self, env: &Env) -> anyhow::Result<()> {
-        let store = open_bucket(&self.options, env)?;
+        let store = self.options.bucket.open(env)?;
         for id in &self.id {
             // A mark without its block would wait for one that may come.
             read_meta(&*store, *id).await.with_context(|| format!("block {id}"))?;
@@ -265,17 +274,40 @@ impl BlockTool {
     }
 }
 
-fn open_bucket(options: &Options, env: &Env) -> anyhow::Result<Arc<dyn ObjectStore>> {
-    let text = match (&options.config, &options.config_file) {
-        (Some(text), _) => text.expose().to_owned(),
-        (None, Some(path)) => reload::read(env, path)?,
-        (None, None) => return Ok(bucket::open_own(&options.data_dir, env)?.store),
-    };
-    Ok(bucket::open_document(&text, env)?.store)
+impl Location {
+    pub(super) fn open(&self, env: &Env) -> anyhow::Result<Arc<dyn ObjectStore>> {
+        let text = match (&self.config, &self.config_file) {
+            (Some(text), _) => text.expose().to_owned(),
+            (None, Some(path)) => reload::read(env, path)?,
+            (None, None) => return Ok(bucket::open_own(&self.data_dir, env)?.store),
+        };
+        Ok(bucket::open_document(&text, env)?.store)
+    }
+}
+
+/// A temporary directory that is removed when dropped.
+pub(super) struct TempDir {
+    fs: Arc<dyn Fs>,
+    pub(super) path: PathBuf,
+}
+
+impl TempDir {
+    pub(super) fn new(env: &Env) -> Self {
+        Self {
+            fs: Arc::clone(&env.fs),
+            path: std::env::temp_dir().join(format!("narthex-{:016x}", env.rng.next_u64())),
+        }
+    }
+}
+
+impl Drop for TempDir {
+    fn drop(&mut self) {
+        let _ = self.fs.remove_dir(&self.path);
+    }
 }
 
 async fn find(options: &Options, env: &Env) -> anyhow::Result<(Arc<dyn ObjectStore>, Vec<Found>)> {
-    let store = open_bucket(options, env)?;
+    let store = options.bucket.open(env)?;
     let listed = list_blocks(&*store).await?;
     let reads = listed.into_values().map(|listing| async {
         let meta = match listing.is_complete() {
@@ -394,103 +426,81 @@ fn print(output: Output, rows: &[Value]) {
 
 impl Verify {
     async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
-        let (store, blocks) = find(&self.options, env).await?;
-        let mut rows = Vec::new();
-        let mut broken = 0;
+        let (store, mut blocks) = find(&self.options, env).await?;
+        for id in &self.id {
+            ensure!(
+                blocks.iter().any(|block| block.listing.ulid == *id),
+                "block {id} is not in the bucket"
+            );
+        }
+        blocks.retain(|block| self.id.is_empty() || self.id.contains(&block.listing.ulid));
+        let dir = TempDir::new(env);
+        let editor = match self.deep || self.repair {
+            true => Some(BlockEditor::open(env.clone(), store, &dir.path).await?),
+            false => None,
+        };
+        let (mut rows, mut code) = (Vec::new(), ExitCode::SUCCESS);
         for block in &blocks {
-            let mut problems = problems(block);
-            if self.deep && problems.is_empty() {
-                problems.extend(read_all(&*store, block, env).await?.err());
-            }
-            broken += usize::from(!problems.is_empty());
-            let result = if problems.is_empty() {
-                "ok".to_owned()
-            } else {
-                problems.join("; ")
-            };
+            let result = self.check(block, editor.as_ref()).await;
+            let result = result.with_context(|| format!("verify block {}", block.listing.ulid))?;
+            let result = result.unwrap_or_else(|problem| {
+                code = ExitCode::FAILURE;
+                problem
+            });
             rows.push(json!({"ulid": block.listing.ulid.to_string(), "result": result}));
         }
         print(self.options.output, &rows);
-        Ok(if broken == 0 {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::FAILURE
+        Ok(code)
+    }
+
+    /// The inner error is a problem that remains.
+    async fn check(&self, block: &Found, editor: Option<&BlockEditor>) -> anyhow::Result<Result<String, String>> {
+        let ulid = block.listing.ulid;
+        let mut problems = match &block.meta {
+            Ok(meta) => check_files(&block.listing.files, meta),
+            Err(reason) => return Ok(Err(reason.clone())),
+        };
+        if let Some(editor) = editor.filter(|_| problems.is_empty()) {
+            match editor.verify(&block.listing).await {
+                Err(CompactError::Damaged { reason, .. }) => problems.push(reason),
+                verified => verified?,
+            }
+        }
+        let problem = problems.join("; ");
+        let Some(editor) = editor.filter(|_| self.repair) else {
+            return Ok(if problems.is_empty() {
+                Ok("ok".to_owned())
+            } else {
+                Err(problem)
+            });
+        };
+        if problems.is_empty() {
+            let released = editor.release(ulid).await?;
+            return Ok(Ok(if released { "ok; quarantine lifted" } else { "ok" }.to_owned()));
+        }
+        if block.listing.is_marked_for_deletion() {
+            return Ok(Ok(format!("{problem}; already marked for deletion")));
+        }
+        Ok(match editor.repair(ulid).await {
+            Ok(Repair::Restored(parents)) => Ok(format!("{problem}; restored from its {parents} parents")),
+            Ok(Repair::Salvaged(Outcome::Written(meta))) => {
+                let (before, after) = (
+                    block.meta.as_ref().map_or(0, |old| old.stats.num_samples),
+                    meta.stats.num_samples,
+                );
+                Ok(format!(
+                    "{problem}; replaced by {} with {after} of {before} samples",
+                    meta.ulid
+                ))
+            }
+            Ok(_) => Ok(format!("{problem}; nothing was readable, marked for deletion")),
+            Err(error) => Err(format!("{problem}; repair failed: {error}")),
         })
     }
 }
 
-/// What is wrong with a block as far as names and sizes tell.
-fn problems(block: &Found) -> Vec<String> {
-    let meta = match &block.meta {
-        Ok(meta) => meta,
-        Err(reason) => return vec![reason.clone()],
-    };
-    let mut problems = Vec::new();
-    if !block.listing.files.contains_key("index") {
-        problems.push("the index is missing".to_owned());
-    }
-    let files = meta.thanos.iter().flat_map(|thanos| &thanos.files);
-    for file in files.filter(|file| file.rel_path != META_FILE) {
-        match block.listing.files.get(&file.rel_path) {
-            None => problems.push(format!("{} is missing", file.rel_path)),
-            Some(size) if *size != file.size_bytes => {
-                problems.push(format!(
-                    "{} has {size} bytes instead of {}",
-                    file.rel_path, file.size_bytes
-                ));
-            }
-            Some(_) => {}
-        }
-    }
-    problems
-}
-
-/// Fetches a block into a folder of its own and reads every sample; the inner error says what is damaged.
-async fn read_all(store: &dyn ObjectStore, block: &Found, env: &Env) -> anyhow::Result<Result<(), String>> {
-    let ulid = block.listing.ulid;
-    let scratch = std::env::temp_dir().join(format!("narthex-verify-{}-{ulid}", std::process::id()));
-    let dir = scratch.join(ulid.to_string());
-    let fetched = fetch(store, block, &dir, &*env.fs).await;
-    let read = match &fetched {
-        Ok(()) => count_samples(&*env.fs, &dir).map(drop),
-        Err(_) => Ok(()),
-    };
-    let _ = env.fs.remove_dir(&scratch);
-    fetched.with_context(|| format!("fetch block {ulid}"))?;
-    Ok(read)
-}
-
-async fn fetch(store: &dyn ObjectStore, block: &Found, dir: &Path, fs: &dyn Fs) -> anyhow::Result<()> {
-    for name in block.listing.files.keys().filter(|name| !name.contains("..")) {
-        let path = dir.join(name);
-        if let Some(folder) = path.parent() {
-            fs.create_dir(folder)?;
-        }
-        let mut file = fs.create(&path)?;
-        let mut bytes = store.get(&block_object(block.listing.ulid, name)).await?.into_stream();
-        while let Some(part) = bytes.try_next().await? {
-            file.append(&part)?;
-        }
-    }
-    Ok(())
-}
-
-/// Reads a local block to its last sample; gives series and samples.
-fn count_samples(fs: &dyn Fs, dir: &Path) -> Result<(usize, usize), String> {
-    let block = Arc::new(Block::open(fs, dir).map_err(|error| error.to_string())?);
-    let read = async {
-        let mut set = block.select(SelectRequest::new(Vec::new(), TimeRange::ALL)).await?;
-        let (mut series, mut samples) = (0, 0);
-        while let Some(batch) = set.next().await {
-            for one in batch? {
-                let mut buffer = SampleBuffer::default();
-                one.samples.read(TimeRange::ALL, &mut buffer)?;
-                series += 1;
-                samples += buffer.len();
-            }
-        }
-        Ok((series, samples))
-    };
-    let counted: Result<(usize, usize), model::select::SelectError> = futures::executor::block_on(read);
-    counted.map_err(|error| error.to_string())
+/// Decodes every sample of a local block. Returns the number of series and samples.
+fn count_samples(fs: &dyn Fs, dir: &Path) -> Result<(u64, u64), String> {
+    let block = Block::open(fs, dir).map_err(|error| error.to_string())?;
+    verify_local(fs, dir, block.meta().clone()).map_err(|error| error.to_string())
 }

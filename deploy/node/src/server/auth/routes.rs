@@ -100,6 +100,7 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
         Permission::ReadCluster,
         &[
             "/metrics",
+            "/api/v1/blocks",
             "/api/v1/status/self_metrics",
             "/api/v1/status/flags",
             "/api/v1/status/config",

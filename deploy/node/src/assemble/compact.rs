@@ -1,0 +1,158 @@
+//! Wiring of the compactor: inside a receiver, or as a process of its own.
+
+use super::{Build, local::Local, warn_if_exposed};
+use crate::{
+    ops::{
+        blocks,
+        metrics::{self, Shown, classic},
+    },
+    server::{Front, auth::Web, tenancy},
+    settings::{ServerSettings, is_compactor_flag},
+};
+use anyhow::ensure;
+use axum::{http::StatusCode, routing::get};
+use config::{reload::SettingsFiles, role::Role};
+use model::env::Env;
+use object_store::ObjectStore;
+use prometheus_client::registry::Registry;
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+use storage::{
+    bucket::MeteredBucket,
+    compact::{Compactor, CompactorSettings, Report},
+};
+use tokio_util::sync::CancellationToken;
+
+/// An embedded compactor waits this long at most before its first pass, which leaves the disk to the WAL replay.
+const START_DELAY: Duration = Duration::from_secs(60);
+
+/// The settings of the embedded compactor; `None` if the process runs none.
+pub(super) fn embedded(role: Role, settings: &ServerSettings, env: &Env) -> anyhow::Result<Option<CompactorSettings>> {
+    if !role.ingests() {
+        return Ok(None);
+    }
+    let mut compactor = settings.compactor(env)?;
+    let has_own_bucket = settings.objstore_config.is_none() && settings.objstore_config_file.is_none();
+    if !settings.compact.compact_enable.unwrap_or(has_own_bucket) {
+        let given = settings.given.iter();
+        for flag in given.filter(|flag| is_compactor_flag(flag) && *flag != "compact.enable") {
+            tracing::warn!(
+                "--{flag} does not change the bucket: set --compact.enable, or give it to `narthex compact`"
+            );
+        }
+        return Ok(None);
+    }
+    let served = settings.marked_blocks_served();
+    if compactor.delete_delay < served {
+        ensure!(
+            !settings.given.iter().any(|flag| flag == "delete-delay"),
+            "--delete-delay must be at least {served:?} (--store.ignore-deletion-marks-delay plus --store.sync-interval), \
+             or queries would read deleted blocks"
+        );
+        compactor.delete_delay = served;
+    }
+    compactor.stand_down = settings.compact.compact_enable.is_none();
+    Ok(Some(compactor))
+}
+
+impl Build<'_> {
+    /// Tells the ingester the retention, and starts the embedded compactor if the process has one.
+    pub(super) fn start_compactor(&mut self, local: &Local) -> anyhow::Result<()> {
+        if let Some(ingester) = &local.ingester {
+            let retention = self.settings.compact.retention(&self.env)?;
+            ingester.set_retention(move |tenant| retention.periods(tenant.as_str()).longest());
+        }
+        let (Some(settings), Some(store)) = (embedded(self.role, self.settings, &self.env)?, &local.bucket) else {
+            return Ok(());
+        };
+        let compactor = Compactor::new(self.env.clone(), Arc::clone(store), settings, &mut self.registry);
+        let interval = self.settings.compact.wait_interval;
+        keep_compacting(
+            compactor,
+            interval.min(START_DELAY),
+            interval,
+            &self.env,
+            self.stop.clone(),
+        );
+        Ok(())
+    }
+}
+
+/// Starts a compactor that runs until `stop`, and returns what its HTTP listener serves.
+pub(crate) fn assemble_compactor(
+    settings: &ServerSettings,
+    store: Arc<dyn ObjectStore>,
+    address: SocketAddr,
+    env: &Env,
+    stop: &CancellationToken,
+) -> anyhow::Result<(Front, Arc<Web>)> {
+    let mut registry = Registry::default();
+    metrics::register(&mut registry, env.clock.now() as f64 / 1000.0);
+    let files = SettingsFiles::new(env.clone(), stop.clone(), &mut registry);
+    let web = tenancy::open_web(&settings.tenancy, &files)?;
+    let authenticates = web.access().protections.authenticates();
+    warn_if_exposed("HTTP", address, authenticates, "add credentials to --web.config.file");
+    web.register_metrics(&mut registry);
+    let store: Arc<dyn ObjectStore> = MeteredBucket::wrap(store, env.clock.clone(), &mut registry);
+    let compactor = Compactor::new(env.clone(), Arc::clone(&store), settings.compactor(env)?, &mut registry);
+    let shown = Shown::default();
+    shown.complete(registry);
+    let metrics = async move || {
+        let text = shown.text().map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
+        Ok::<_, StatusCode>([("content-type", "text/plain; version=0.0.4; charset=utf-8")])
+            .map(|kind| (kind, classic(&text)))
+    };
+    let router = blocks::routes(Some(store), env)
+        .route(
+            "/",
+            get("Narthex compacts a bucket.\n\nSee: /metrics, /api/v1/blocks\n"),
+        )
+        .route("/-/healthy", get("Narthex is healthy.\n"))
+        .route("/-/ready", get("Narthex is ready.\n"))
+        .route("/metrics", get(metrics));
+    let front = Front {
+        router: tenancy::guard(router, &settings.tenancy, &web, env)?,
+        writes: None,
+    };
+    keep_compacting(
+        compactor,
+        Duration::ZERO,
+        settings.compact.wait_interval,
+        env,
+        stop.clone(),
+    );
+    Ok((front, web))
+}
+
+fn keep_compacting(mut compactor: Compactor, delay: Duration, interval: Duration, env: &Env, stop: CancellationToken) {
+    let clock = Arc::clone(&env.clock);
+    let passes = async move {
+        clock.sleep(delay).await;
+        let mut last = Report::default();
+        loop {
+            match compactor.run_once(&|line| tracing::info!("{line}")).await {
+                Ok(report) => {
+                    log_pass(&report, &last);
+                    last = report;
+                }
+                Err(error) => tracing::warn!(%error, "compaction pass failed; retrying in {interval:?}"),
+            }
+            clock.sleep(interval).await;
+        }
+    };
+    let task = async move {
+        stop.run_until_cancelled(passes).await;
+    };
+    env.spawn.task("compactor", Box::pin(task));
+}
+
+fn log_pass(report: &Report, last: &Report) {
+    match (report.stood_down, last.stood_down) {
+        (Some(block), None) => tracing::warn!(
+            %block,
+            "another compactor works on this bucket, so this one stands down and applies no retention; \
+             set --compact.enable to run it anyway, or --compact.enable=false to silence this"
+        ),
+        (None, _) if report != last && *report != Report::default() => tracing::info!("compaction pass: {report}"),
+        _ => {}
+    }
+}

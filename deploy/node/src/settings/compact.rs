@@ -1,0 +1,251 @@
+//! Settings of the compactor and of retention.
+
+use super::{
+    ServerSettings,
+    values::{duration, some_time},
+};
+use anyhow::Context;
+use clap::Args;
+use config::{Error, Node, reload};
+use model::{env::Env, tenant::Tenant};
+use querier::replica::ReplicaSamples;
+use std::{path::PathBuf, time::Duration};
+use storage::compact::{CompactorSettings, Deduplication, Periods, Retention, SeriesRule};
+
+/// The compactor's directory inside the data directory.
+const WORK_DIR: &str = "compact";
+
+/// Flags of the compactor.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Compaction and retention")]
+#[non_exhaustive]
+pub struct CompactSettings {
+    /// Run the compactor in this process; by default only on the embedded bucket
+    #[arg(long = "compact.enable", env = "NARTHEX_COMPACT_ENABLE", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub compact_enable: Option<bool>,
+
+    /// Pause between two passes of the compactor
+    #[arg(long = "wait-interval", env = "NARTHEX_WAIT_INTERVAL", value_name = "DURATION", default_value = "5m", value_parser = some_time)]
+    pub wait_interval: Duration,
+
+    /// Leave a new block alone for this long, so that its other copies can arrive
+    #[arg(long = "consistency-delay", env = "NARTHEX_CONSISTENCY_DELAY", value_name = "DURATION", default_value = "30m", value_parser = duration)]
+    pub consistency_delay: Duration,
+
+    /// Keep a block this long after marking it for deletion, so that readers can switch to its successor
+    #[arg(long = "delete-delay", env = "NARTHEX_DELETE_DELAY", value_name = "DURATION", default_value = "48h", value_parser = duration)]
+    pub delete_delay: Duration,
+
+    /// Do not write the 5m and 1h resolutions
+    #[arg(long = "downsampling.disable", env = "NARTHEX_DOWNSAMPLING_DISABLE", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
+    pub downsampling_disable: bool,
+
+    /// Merge HA replicas that differ in this label, and remove the label (repeatable). This cannot be undone
+    #[arg(long = "deduplication.replica-label", env = "NARTHEX_DEDUPLICATION_REPLICA_LABEL", value_name = "NAME", value_delimiter = ',', value_parser = replica_label)]
+    pub deduplication_replica_labels: Vec<String>,
+
+    /// Keep samples this long at every resolution, such as 90d; 0s keeps them forever
+    #[arg(long = "retention", env = "NARTHEX_RETENTION", value_name = "DURATION", default_value = "0s", value_parser = period)]
+    pub retention: Duration,
+
+    /// Retention of raw samples; default: --retention
+    #[arg(long = "retention.resolution-raw", env = "NARTHEX_RETENTION_RESOLUTION_RAW", value_name = "DURATION", value_parser = period)]
+    pub retention_raw: Option<Duration>,
+
+    /// Retention of the 5m resolution; default: --retention
+    #[arg(long = "retention.resolution-5m", env = "NARTHEX_RETENTION_RESOLUTION_5M", value_name = "DURATION", value_parser = period)]
+    pub retention_5m: Option<Duration>,
+
+    /// Retention of the 1h resolution; default: --retention
+    #[arg(long = "retention.resolution-1h", env = "NARTHEX_RETENTION_RESOLUTION_1H", value_name = "DURATION", value_parser = period)]
+    pub retention_1h: Option<Duration>,
+
+    /// YAML file with retention per tenant and per series selector
+    #[arg(
+        long = "retention.config-file",
+        env = "NARTHEX_RETENTION_CONFIG_FILE",
+        value_name = "FILE",
+        conflicts_with = "retention_config"
+    )]
+    pub retention_config_file: Option<PathBuf>,
+
+    /// The same YAML inline
+    #[arg(
+        long = "retention.config",
+        env = "NARTHEX_RETENTION_CONFIG",
+        value_name = "YAML",
+        allow_hyphen_values = true
+    )]
+    pub retention_config: Option<String>,
+}
+
+/// Whether `flag` is one of [`CompactSettings`].
+pub(crate) fn is_compactor_flag(flag: &str) -> bool {
+    let prefixes = ["compact.", "retention", "downsampling.", "deduplication."];
+    prefixes.iter().any(|prefix| flag.starts_with(prefix))
+        || ["wait-interval", "consistency-delay", "delete-delay"].contains(&flag)
+}
+
+/// A retention period. A bare number would be seconds, and `--retention 90` would delete nearly everything.
+fn period(text: &str) -> Result<Duration, String> {
+    match text.parse::<f64>() {
+        Ok(number) if number != 0.0 => Err(format!("a retention period needs a unit, such as {text}d")),
+        _ => duration(text),
+    }
+}
+
+fn replica_label(name: &str) -> Result<String, String> {
+    match name {
+        "" | "__name__" | model::external::TENANT_LABEL => Err(format!("{name:?} cannot be a replica label")),
+        name => Ok(name.to_owned()),
+    }
+}
+
+impl CompactSettings {
+    /// The retention policy of the flags and the rules.
+    pub(crate) fn retention(&self, env: &Env) -> anyhow::Result<Retention> {
+        let mut retention = Retention::default();
+        retention.default = Periods {
+            raw: self.retention_raw.unwrap_or(self.retention),
+            five_minutes: self.retention_5m.unwrap_or(self.retention),
+            one_hour: self.retention_1h.unwrap_or(self.retention),
+        };
+        let (text, flag) = match (&self.retention_config, &self.retention_config_file) {
+            (Some(text), _) => (text.clone(), "--retention.config"),
+            (None, Some(path)) => (reload::read(env, path)?, "--retention.config-file"),
+            (None, None) => return Ok(retention),
+        };
+        add_rules(&mut retention, &text).context(flag)?;
+        Ok(retention)
+    }
+}
+
+impl ServerSettings {
+    /// The settings of a compactor that works in this process's data directory.
+    pub(crate) fn compactor(&self, env: &Env) -> anyhow::Result<CompactorSettings> {
+        let flags = &self.compact;
+        let mut settings = CompactorSettings::new(self.data_dir.join(WORK_DIR));
+        settings.default_tenant = self.tenancy.default_tenant()?;
+        settings.consistency_delay = flags.consistency_delay;
+        settings.delete_delay = flags.delete_delay;
+        settings.retention = flags.retention(env)?;
+        settings.downsample = !flags.downsampling_disable;
+        settings.deduplication = (!flags.deduplication_replica_labels.is_empty()).then(|| Deduplication {
+            labels: flags.deduplication_replica_labels.clone(),
+            merge: |replicas| Box::new(ReplicaSamples::new(replicas)),
+        });
+        Ok(settings)
+    }
+
+    /// How long readers with these settings may use a block after it was marked for deletion.
+    pub(crate) fn marked_blocks_served(&self) -> Duration {
+        let delay = self.store.store_ignore_deletion_marks_delay;
+        delay.saturating_add(self.store_sync_interval)
+    }
+}
+
+fn add_rules(retention: &mut Retention, text: &str) -> Result<(), Error> {
+    let root = Node::parse(text)?;
+    root.check_keys(&["tenants", "series"])?;
+    for (id, rule) in root.get("tenants").entries()? {
+        rule.check_keys(&["retention", "raw", "5m", "1h"])?;
+        let all = optional_period(&rule.get("retention"))?;
+        let period = |key, default| Ok::<_, Error>(optional_period(&rule.get(key))?.or(all).unwrap_or(default));
+        let periods = Periods {
+            raw: period("raw", retention.default.raw)?,
+            five_minutes: period("5m", retention.default.five_minutes)?,
+            one_hour: period("1h", retention.default.one_hour)?,
+        };
+        retention.tenants.insert(tenant(id)?, periods);
+    }
+    for rule in root.get("series").items()? {
+        let series = series_rule(rule)?;
+        let limits = match &series.tenant {
+            Some(tenant) => vec![retention.periods(tenant)],
+            None => retention.tenants.values().copied().chain([retention.default]).collect(),
+        };
+        let is_shorter = |limit: &Periods| limit.longest().is_none_or(|longest| series.period < longest);
+        if !limits.iter().any(is_shorter) {
+            return Err(rule.error(
+                "a series rule can only shorten retention; raise the general retention and add a rule for the other series",
+            ));
+        }
+        retention.series.push(series);
+    }
+    Ok(())
+}
+
+fn series_rule(rule: &Node) -> Result<SeriesRule, Error> {
+    rule.check_keys(&["selector", "tenant", "retention"])?;
+    let (selector, id) = (rule.get("selector"), rule.get("tenant"));
+    let period = optional_period(&rule.get("retention"))?.filter(|period| !period.is_zero());
+    let Some(period) = period.filter(|_| !selector.is_blank()) else {
+        return Err(rule.error("a series rule needs a selector and a retention above 0s"));
+    };
+    let matchers = promql::parse::parse_selector(selector.text()?).map_err(|error| selector.error(error))?;
+    if matchers.is_empty() {
+        return Err(selector.error("the selector matches every series; set the tenant's retention instead"));
+    }
+    Ok(SeriesRule {
+        tenant: (!id.is_blank()).then(|| tenant(&id)).transpose()?,
+        selector: matchers,
+        period,
+    })
+}
+
+fn tenant(id: &Node) -> Result<String, Error> {
+    let tenant = Tenant::new(id.text()?).map_err(|error| id.error(error))?;
+    Ok(tenant.as_str().to_owned())
+}
+
+fn optional_period(node: &Node) -> Result<Option<Duration>, Error> {
+    let parse = || period(node.text()?).map_err(|message| node.error(message));
+    (!node.is_blank()).then(parse).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn days(days: u64) -> Duration {
+        Duration::from_secs(days * 86_400)
+    }
+
+    fn parse(text: &str) -> Result<Retention, String> {
+        let mut retention = Retention::default();
+        retention.default = Periods {
+            raw: days(30),
+            five_minutes: days(90),
+            one_hour: days(90),
+        };
+        add_rules(&mut retention, text).map_err(|error| error.to_string())?;
+        Ok(retention)
+    }
+
+    #[test]
+    fn tenants_inherit_what_they_do_not_set() {
+        let text = "tenants: {a: {raw: 7d}, b: {retention: 10d, 1h: 0}}\n\
+                    series: [{selector: '{__name__!~\"slo_.*\"}', tenant: b, retention: 1y}]";
+        let retention = parse(text).unwrap();
+        let periods = |tenant| retention.periods(tenant);
+        assert_eq!((periods("a").raw, periods("a").one_hour), (days(7), days(90)));
+        assert_eq!((periods("b").five_minutes, periods("b").longest()), (days(10), None));
+        assert_eq!(periods("c"), retention.default);
+        assert_eq!(retention.series[0].period, days(365));
+    }
+
+    #[test]
+    fn dangerous_or_ineffective_rules_are_errors() {
+        for (text, message) in [
+            ("tenants: {a: {raw: 90}}", "needs a unit"),
+            ("tenants: {a: {row: 7d}}", "did you mean"),
+            ("series: [{retention: 7d}]", "needs a selector"),
+            ("series: [{selector: up}]", "needs a selector"),
+            ("series: [{selector: '{}', retention: 7d}]", "every series"),
+            ("series: [{selector: up, retention: 1y}]", "can only shorten"),
+        ] {
+            let error = parse(text).unwrap_err();
+            assert!(error.contains(message), "{text}: {error}");
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! `narthex compact`, and the bucket tools that run a part of it.
+
+use crate::{
+    ops::banner::say,
+    settings::{ServerSettings, bucket, is_compactor_flag},
+};
+use clap::Args;
+use model::env::Env;
+use prometheus_client::registry::Registry;
+use std::process::ExitCode;
+use storage::compact::{Compactor, Scope};
+
+/// Flags of `narthex compact`.
+#[derive(Debug, Args)]
+pub(crate) struct Compact {
+    /// Keep running: repeat after --wait-interval, and serve /metrics and /api/v1/blocks
+    #[arg(long, short, conflicts_with = "dry_run")]
+    pub(crate) wait: bool,
+
+    #[command(flatten)]
+    pub(crate) pass: Pass,
+}
+
+/// Flags of a single pass.
+#[derive(Debug, Args)]
+pub(crate) struct Pass {
+    /// Print what would be done, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+
+    #[command(flatten)]
+    pub(crate) settings: ServerSettings,
+}
+
+/// Whether a flag affects the subcommand `tool`. The other server settings are accepted with a warning.
+pub(crate) fn uses(tool: &str, flag: &str) -> bool {
+    let among = |prefixes: &[&str]| prefixes.iter().any(|prefix| flag.starts_with(prefix));
+    among(&[
+        "objstore.",
+        "config.file",
+        "data.dir",
+        "dry-run",
+        "tenant.default",
+        "help",
+    ]) || match tool {
+        "compact" => {
+            (is_compactor_flag(flag) && flag != "compact.enable")
+                || among(&["wait", "log.", "http.address", "web.config.file"])
+        }
+        "cleanup" => flag == "delete-delay",
+        "retention" => among(&["retention", "downsampling.", "consistency-delay"]),
+        _ => among(&["retention", "consistency-delay"]),
+    }
+}
+
+impl Pass {
+    /// Opens the bucket, which must exist.
+    pub(crate) fn open_bucket(&self, env: &Env) -> anyhow::Result<bucket::Bucket> {
+        let settings = &self.settings;
+        let served = settings.marked_blocks_served();
+        if settings.compact.delete_delay < served {
+            tracing::warn!(
+                "--delete-delay is below {served:?}: running readers may fail on deleted blocks until their next sync"
+            );
+        }
+        let existing = match settings.objstore_config.is_some() || settings.objstore_config_file.is_some() {
+            true => bucket::open_to_read(settings, env)?,
+            false => bucket::open_own(&settings.data_dir, env)?,
+        };
+        // Opened again as a writer, a directory bucket links new blocks instead of copying them.
+        match existing.shown.contains("://") {
+            true => Ok(existing),
+            false => bucket::open(settings, env),
+        }
+    }
+
+    /// Works until nothing is left. The exit code is 1 if something failed.
+    pub(crate) async fn run(self, scope: Scope, env: &Env) -> anyhow::Result<ExitCode> {
+        let mut settings = self.settings.compactor(env)?;
+        settings.scope = scope;
+        let mut compactor = Compactor::new(
+            env.clone(),
+            self.open_bucket(env)?.store,
+            settings,
+            &mut Registry::default(),
+        );
+        if self.dry_run {
+            let steps = compactor.preview().await?;
+            steps.iter().for_each(|step| say(format_args!("would {step}")));
+            say(format_args!("dry run: {} steps, nothing changed", steps.len()));
+            return Ok(ExitCode::SUCCESS);
+        }
+        let report = compactor.run_once(&|line| say(line)).await?;
+        say(&report);
+        Ok(if report.failed == 0 {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::FAILURE
+        })
+    }
+}

@@ -1,0 +1,54 @@
+//! The subcommands of `narthex tools bucket` that change blocks. [`super::bucket::BucketTool`] is a released enum that
+//! cannot grow, so these are attached to the same command here.
+
+use super::{
+    compact::Pass,
+    rewrite::Rewrite,
+    transfer::{Replicate, UploadBlocks},
+};
+use clap::{ArgMatches, Command, FromArgMatches as _, Subcommand};
+use model::env::Env;
+use std::process::ExitCode;
+use storage::compact::Scope;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Maintenance {
+    /// Delete or relabel series in chosen blocks
+    Rewrite(Rewrite),
+    /// Apply retention and deletion requests once
+    Retention(Box<Pass>),
+    /// Delete marked blocks whose delay has passed, and abandoned uploads
+    Cleanup(Box<Pass>),
+    /// Write the missing 5m and 1h blocks once
+    Downsample(Box<Pass>),
+    /// Copy blocks and deletion requests to another bucket
+    Replicate(Replicate),
+    /// Upload local blocks
+    UploadBlocks(UploadBlocks),
+}
+
+impl Maintenance {
+    /// Adds the subcommands to the root command.
+    pub(crate) fn attach(root: Command) -> Command {
+        root.mut_subcommand("tools", |tools| {
+            tools.mut_subcommand("bucket", Self::augment_subcommands)
+        })
+    }
+
+    /// The subcommand that the root command's `matches` name, if it is one of these.
+    pub(crate) fn chosen(matches: &ArgMatches) -> Option<Result<Self, clap::Error>> {
+        let bucket = matches.subcommand_matches("tools")?.subcommand_matches("bucket")?;
+        Self::has_subcommand(bucket.subcommand_name()?).then(|| Self::from_arg_matches(bucket))
+    }
+
+    pub(crate) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
+        match self {
+            Self::Rewrite(tool) => tool.run(env).await.map(|()| ExitCode::SUCCESS),
+            Self::Retention(pass) => pass.run(Scope::Retention, env).await,
+            Self::Cleanup(pass) => pass.run(Scope::Cleanup, env).await,
+            Self::Downsample(pass) => pass.run(Scope::Downsample, env).await,
+            Self::Replicate(tool) => tool.run(env).await,
+            Self::UploadBlocks(tool) => tool.run(env).await,
+        }
+    }
+}

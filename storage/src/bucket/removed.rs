@@ -1,0 +1,57 @@
+//! Records of raw blocks that were deleted without a successor, so that ingesters do not upload their local copies again.
+//!
+//! `narthex-compactor/removed/<ULID>.json` holds the block's `compaction.sources` as a JSON array.
+
+use super::BucketError;
+use futures::TryStreamExt as _;
+use model::time::Timestamp;
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, path::Path};
+use std::collections::BTreeSet;
+use ulid::Ulid;
+
+const REMOVED_DIR: &str = "narthex-compactor/removed";
+
+/// How long a record is kept. A node that was down for longer may upload an expired block, which then expires again.
+const KEPT_MS: i64 = 30 * 86_400_000;
+
+/// Larger records are ignored.
+const RECORD_BYTES_MAX: u64 = 16 << 20;
+
+/// Records that the block `ulid` with these sources is deleted on purpose.
+pub(crate) async fn record_removal(store: &dyn ObjectStore, ulid: Ulid, sources: &[Ulid]) -> Result<(), BucketError> {
+    let path = Path::from(format!("{REMOVED_DIR}/{ulid}.json"));
+    let json = serde_json::to_vec(sources).map_err(|error| BucketError::invalid(&path, error.to_string()))?;
+    let put = store.put(&path, json.into()).await;
+    put.map(drop).map_err(BucketError::store(format!("write {path}")))
+}
+
+/// The level-1 blocks whose raw samples were recently removed on purpose.
+pub async fn removed_blocks(store: &dyn ObjectStore) -> Result<BTreeSet<Ulid>, BucketError> {
+    let mut blocks = BTreeSet::new();
+    for record in list(store).await? {
+        if record.size > RECORD_BYTES_MAX {
+            continue;
+        }
+        let json = match async { store.get(&record.location).await?.bytes().await }.await {
+            Err(object_store::Error::NotFound { .. }) => continue,
+            json => json.map_err(BucketError::store(format!("read {}", record.location)))?,
+        };
+        blocks.extend(serde_json::from_slice::<Vec<Ulid>>(&json).unwrap_or_default());
+    }
+    Ok(blocks)
+}
+
+/// Deletes old records.
+pub(crate) async fn prune_removals(store: &dyn ObjectStore, now: Timestamp) -> Result<(), BucketError> {
+    for record in list(store).await? {
+        if now.saturating_sub(record.last_modified.timestamp_millis()) > KEPT_MS {
+            super::mark::delete_object(store, &record.location).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn list(store: &dyn ObjectStore) -> Result<Vec<ObjectMeta>, BucketError> {
+    let records = store.list(Some(&Path::from(REMOVED_DIR))).try_collect().await;
+    records.map_err(BucketError::store("list the records of removed blocks"))
+}

@@ -1,0 +1,322 @@
+//! Writes one local block from others, series by series, and verifies it.
+
+use super::{
+    error::CompactError,
+    input::{Input, LocalBlock, View},
+    series::{Part, check_chunk, merge_aggregates, merge_raw},
+    settings::Deduplication,
+};
+use crate::{
+    block::{BlockMeta, BlockWriter},
+    bucket::remove_intervals,
+    downsample::downsample,
+    index::ChunkRef,
+    merge::SeriesMerge,
+};
+use model::{env::Fs, label::Labels, select::Chunk, time::TimeRange};
+use std::{
+    borrow::Cow,
+    collections::BTreeSet,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+/// The inputs are mapped anew after about this many bytes were read.
+const BATCH_BYTES: usize = 4 << 20;
+
+/// What a series entry is assumed to occupy, apart from its chunks.
+const ENTRY_BYTES: usize = 64;
+
+/// Changes the labels of a series, or drops it by returning `None`.
+pub type Relabel = Arc<dyn Fn(&Labels) -> Option<Labels> + Send + Sync>;
+
+/// Everything needed to write a block.
+pub(super) struct Build {
+    pub(super) fs: Arc<dyn Fs>,
+    /// The block is written to a subdirectory named by its ULID.
+    pub(super) dir: PathBuf,
+    /// All of one resolution. The inputs are downsampled if `meta` has a coarser one.
+    pub(super) inputs: Vec<LocalBlock>,
+    pub(super) meta: BlockMeta,
+    pub(super) deduplication: Option<Deduplication>,
+    pub(super) relabel: Option<Relabel>,
+    /// Leave out damaged series and chunks instead of failing.
+    pub(super) salvage: bool,
+    pub(super) cancelled: Arc<AtomicBool>,
+}
+
+/// A series of one input whose chunks have not been read.
+struct Entry {
+    input: usize,
+    replica: Vec<String>,
+    chunks: Vec<ChunkRef>,
+    removed: Vec<TimeRange>,
+}
+
+/// The ids of the series of an input that are still to be read.
+type Ids = std::vec::IntoIter<u32>;
+
+impl Build {
+    /// Returns the `meta.json` of the new block, or `None` if no sample is left.
+    pub(super) fn run(&self) -> Result<Option<BlockMeta>, CompactError> {
+        let written = self.write()?;
+        if let Some(meta) = &written {
+            let verified = self.verify(meta);
+            verified.map_err(|error| match error {
+                CompactError::Damaged { reason, .. } => CompactError::Verification(reason),
+                other => other,
+            })?;
+        }
+        Ok(written)
+    }
+
+    fn write(&self) -> Result<Option<BlockMeta>, CompactError> {
+        let inputs = self.inputs.iter().map(|block| Input::open(&*self.fs, block));
+        let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
+        let mut symbols = BTreeSet::new();
+        let ids = inputs.iter().map(|input| self.prepare(input, &mut symbols));
+        let mut ids = ids.collect::<Result<Vec<Ids>, _>>()?;
+        let mut writer = BlockWriter::create(Arc::clone(&self.fs), &self.dir, self.meta.clone(), symbols)?;
+        let may_repeat = self.relabel.is_some() || self.deduplication.is_some() || self.inputs_overlap();
+        let mut merge: Option<SeriesMerge<Entry>> = None;
+        loop {
+            self.check_cancelled()?;
+            let entries = inputs.iter().map(Input::map_entries).collect::<Result<Vec<_>, _>>()?;
+            let views = inputs.iter().zip(&entries).map(|(input, entries)| input.view(entries));
+            let mut views: Vec<View<'_>> = views.collect();
+            let merge = match &mut merge {
+                Some(merge) => merge,
+                None => merge.insert(self.start(&views, &mut ids)?),
+            };
+            let mut bytes = 0;
+            while bytes < BATCH_BYTES {
+                let advance =
+                    |input: usize, last: &Labels| self.next(input, &views[input], &mut ids[input], Some(last));
+                let Some((labels, entries)) = merge.next(advance)? else {
+                    return Ok(writer.finish()?);
+                };
+                let mut parts = Vec::with_capacity(entries.len());
+                for entry in entries {
+                    let view = &mut views[entry.input];
+                    parts.push(self.read_part(entry, view, &mut bytes)?);
+                }
+                let chunks = self.merge(&parts, may_repeat);
+                let chunks =
+                    chunks.map_err(|reason| self.blame(&labels, &parts, CompactError::Verification(reason)))?;
+                let added = writer.add_series(&labels, &chunks);
+                added.map_err(|error| self.blame(&labels, &parts, error.into()))?;
+            }
+        }
+    }
+
+    fn check_cancelled(&self) -> Result<(), CompactError> {
+        match self.cancelled.load(Ordering::Relaxed) {
+            true => Err(CompactError::Obsolete),
+            false => Ok(()),
+        }
+    }
+
+    fn inputs_overlap(&self) -> bool {
+        let mut ranges: Vec<TimeRange> = self.inputs.iter().map(|block| block.meta.range()).collect();
+        ranges.sort_by_key(|range| range.min);
+        !ranges.is_sorted_by(|a, b| a.max < b.min)
+    }
+
+    fn replica_labels(&self) -> &[String] {
+        self.deduplication.as_ref().map_or(&[], |pairs| &pairs.labels)
+    }
+
+    /// Adds the symbols that an input contributes, and returns its series in the order of their new labels.
+    fn prepare<'a>(&self, input: &'a Input<'_>, symbols: &mut BTreeSet<Cow<'a, str>>) -> Result<Ids, CompactError> {
+        let ids = input.series_ids()?.into_iter();
+        let is_replica_label = |name: &str| self.replica_labels().iter().any(|replica| replica == name);
+        let changes_labels = self.relabel.is_some() || input.index.label_names().any(is_replica_label);
+        let sorts = changes_labels || self.salvage;
+        if !sorts && input.block.filter.is_empty() {
+            symbols.extend(input.index.symbols().map(Cow::Borrowed));
+            return Ok(ids);
+        }
+        // The label values of deleted series must not survive as symbols.
+        let (all, entries) = (ids.clone(), input.map_entries()?);
+        let (view, mut order) = (input.view(&entries), Vec::new());
+        for id in ids {
+            self.check_cancelled()?;
+            let Some((labels, _)) = self.read_entry(0, &view, id)? else {
+                continue;
+            };
+            for symbol in labels.iter().flat_map(|(name, value)| [name, value]) {
+                if !symbols.contains(symbol) {
+                    symbols.insert(Cow::Owned(symbol.to_owned()));
+                }
+            }
+            order.extend(sorts.then_some((labels, id)));
+        }
+        order.sort_unstable();
+        let sorted = order.into_iter().map(|(_, id)| id).collect::<Vec<_>>();
+        Ok(if sorts { sorted.into_iter() } else { all })
+    }
+
+    fn start(&self, views: &[View<'_>], ids: &mut [Ids]) -> Result<SeriesMerge<Entry>, CompactError> {
+        let mut merge = SeriesMerge::default();
+        for (input, (view, ids)) in views.iter().zip(ids).enumerate() {
+            if let Some((labels, entry)) = self.next(input, view, ids, None)? {
+                merge.push(input, labels, entry);
+            }
+        }
+        Ok(merge)
+    }
+
+    /// The next series of an input that is not removed as a whole.
+    fn next(
+        &self,
+        input: usize,
+        view: &View<'_>,
+        ids: &mut Ids,
+        last: Option<&Labels>,
+    ) -> Result<Option<(Labels, Entry)>, CompactError> {
+        for id in ids {
+            match self.read_entry(input, view, id)? {
+                Some((labels, _)) if last.is_some_and(|last| *last > labels) => {
+                    return Err(view.input.damaged(format!("series {labels} is out of order")));
+                }
+                Some(series) => return Ok(Some(series)),
+                None => {}
+            }
+        }
+        Ok(None)
+    }
+
+    fn read_entry(&self, input: usize, view: &View<'_>, id: u32) -> Result<Option<(Labels, Entry)>, CompactError> {
+        let Some((mut labels, mut chunks)) = self.tolerate(view.series(id))? else {
+            return Ok(None);
+        };
+        let block = view.input.block;
+        let removed = block.filter.intervals(&labels);
+        chunks.retain(|chunk| {
+            !removed
+                .iter()
+                .any(|range| range.min <= chunk.min_time && chunk.max_time <= range.max)
+        });
+        let value = |name| {
+            block
+                .visible
+                .get(name)
+                .or_else(|| labels.get(name))
+                .unwrap_or("")
+                .to_owned()
+        };
+        let replica: Vec<String> = self.replica_labels().iter().map(|name| value(name.as_str())).collect();
+        if !replica.is_empty() {
+            labels = labels.without(|name| self.replica_labels().iter().any(|replica| replica == name));
+        }
+        let labels = match &self.relabel {
+            Some(relabel) => relabel(&labels).filter(|labels| !labels.is_empty()),
+            None => Some(labels),
+        };
+        let labels = labels.filter(|_| !chunks.is_empty());
+        let entry = Entry {
+            input,
+            replica,
+            chunks,
+            removed,
+        };
+        Ok(labels.map(|labels| (labels, entry)))
+    }
+
+    fn read_part(&self, entry: Entry, view: &mut View<'_>, bytes: &mut usize) -> Result<Part, CompactError> {
+        let mut chunks = Vec::with_capacity(entry.chunks.len());
+        *bytes += ENTRY_BYTES;
+        for reference in &entry.chunks {
+            let chunk = view.chunk(reference).and_then(|chunk| match self.salvage {
+                true => check_chunk(&chunk)
+                    .map(|()| chunk)
+                    .map_err(|reason| view.input.damaged(reason)),
+                false => Ok(chunk),
+            });
+            if let Some(chunk) = self.tolerate(chunk)? {
+                *bytes += chunk.data.len();
+                remove_intervals(chunk, &entry.removed, &mut chunks).map_err(|error| view.input.damaged(error))?;
+            }
+        }
+        Ok(Part {
+            input: entry.input,
+            replica: entry.replica,
+            chunks,
+        })
+    }
+
+    fn tolerate<T>(&self, read: Result<T, CompactError>) -> Result<Option<T>, CompactError> {
+        match read {
+            Err(error @ CompactError::Damaged { .. }) if self.salvage => {
+                tracing::warn!(%error, "dropping a damaged series or chunk");
+                Ok(None)
+            }
+            read => read.map(Some),
+        }
+    }
+
+    fn merge(&self, parts: &[Part], may_repeat: bool) -> Result<Vec<Chunk>, String> {
+        let (from, to) = (self.inputs[0].meta.resolution(), self.meta.resolution());
+        let merged = match from {
+            0 => merge_raw(parts, self.deduplication.as_ref().map(|pairs| pairs.merge))?,
+            _ => merge_aggregates(parts, from, may_repeat)?,
+        };
+        match to > from {
+            true => downsample(&merged, to).map_err(|error| error.to_string()),
+            false => Ok(merged),
+        }
+    }
+
+    /// Attributes a failure to the input that has an undecodable chunk, if there is one.
+    fn blame(&self, labels: &Labels, parts: &[Part], otherwise: CompactError) -> CompactError {
+        let damage = |part: &Part| {
+            let reason = part.chunks.iter().try_for_each(check_chunk).err()?;
+            let ulid = self.inputs[part.input].meta.ulid;
+            Some(CompactError::damaged(ulid, format!("series {labels}: {reason}")))
+        };
+        parts.iter().find_map(damage).unwrap_or(otherwise)
+    }
+
+    fn verify(&self, meta: &BlockMeta) -> Result<(), CompactError> {
+        let block = LocalBlock::unfiltered(self.dir.join(meta.ulid.to_string()), meta.clone());
+        let (series, chunks) = read_all(&*self.fs, &block, |_| Ok(()))?;
+        match (series, chunks) == (meta.stats.num_series, meta.stats.num_chunks) {
+            true => Ok(()),
+            false => Err(CompactError::Verification(format!(
+                "it has {series} series and {chunks} chunks"
+            ))),
+        }
+    }
+}
+
+/// Verifies the checksum of every series entry and chunk, and passes each chunk to `check`. Returns their numbers.
+pub(super) fn read_all(
+    fs: &dyn Fs,
+    block: &LocalBlock,
+    mut check: impl FnMut(&Chunk) -> Result<(), String>,
+) -> Result<(u64, u64), CompactError> {
+    let input = Input::open(fs, block)?;
+    let mut ids = input.series_ids()?.into_iter().peekable();
+    let (mut series, mut chunks, mut last) = (0, 0, None);
+    while ids.peek().is_some() {
+        let entries = input.map_entries()?;
+        let (mut view, mut bytes) = (input.view(&entries), 0);
+        while let Some(id) = ids.next_if(|_| bytes < BATCH_BYTES) {
+            let (labels, references) = view.series(id)?;
+            if last.as_ref().is_some_and(|last| *last > labels) {
+                return Err(input.damaged(format!("series {labels} is out of order")));
+            }
+            for reference in &references {
+                let chunk = view.chunk(reference)?;
+                check(&chunk).map_err(|reason| input.damaged(format!("series {labels}: {reason}")))?;
+                bytes += chunk.data.len();
+            }
+            (series, chunks, bytes) = (series + 1, chunks + references.len() as u64, bytes + ENTRY_BYTES);
+            last = Some(labels);
+        }
+    }
+    Ok((series, chunks))
+}

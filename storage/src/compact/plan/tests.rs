@@ -1,0 +1,145 @@
+use super::*;
+use proptest::prelude::*;
+use std::time::Duration;
+
+const DAY: i64 = 24 * HOUR;
+
+fn block(number: u128, window: i64) -> Candidate {
+    let ulid = Ulid::from_parts(1, number);
+    Candidate {
+        ulid,
+        min_time: window * 2 * HOUR,
+        max_time: (window + 1) * 2 * HOUR,
+        level: 1,
+        sources: vec![ulid],
+        bytes: 1,
+        ..Candidate::default()
+    }
+}
+
+fn history(days: i64, copies: i64) -> Vec<Candidate> {
+    (0..days * 12 * copies)
+        .map(|number| block(number as u128, number / copies))
+        .collect()
+}
+
+fn policy(now: Timestamp, [raw, five_minutes, one_hour]: [u64; 3]) -> Policy {
+    let days = |days: u64| Duration::from_secs(days * 86_400);
+    Policy {
+        now,
+        retention: Periods {
+            raw: days(raw),
+            five_minutes: days(five_minutes),
+            one_hour: days(one_hour),
+        },
+        merge: true,
+        downsample: true,
+        bytes_max: u64::MAX,
+    }
+}
+
+/// Start and length in hours of the blocks of one resolution.
+fn spans(blocks: &[Candidate], resolution: i64) -> Vec<(i64, i64)> {
+    let blocks = blocks.iter().filter(|block| block.resolution == resolution);
+    let mut spans: Vec<_> = blocks
+        .map(|block| (block.min_time / HOUR, (block.max_time - block.min_time) / HOUR))
+        .collect();
+    spans.sort_unstable();
+    spans
+}
+
+#[test]
+fn blocks_grow_to_the_largest_complete_range() {
+    let mut blocks = history(17, 3);
+    blocks.truncate(blocks.len() - 6);
+    let (_, blocks) = forecast(blocks, &policy(17 * DAY - 3 * HOUR, [0; 3]));
+    let complete = [(0, 336), (336, 48)];
+    assert_eq!(
+        spans(&blocks, 0),
+        [&complete[..], &[(384, 8), (392, 8), (400, 2), (402, 2)]].concat()
+    );
+    assert_eq!(spans(&blocks, RESOLUTION_5M), complete);
+    assert_eq!(spans(&blocks, RESOLUTION_1H), complete);
+}
+
+#[test]
+fn a_fresh_copy_defers_only_the_ranges_around_it() {
+    let mut blocks = history(2, 2);
+    blocks[0].fresh = true;
+    let (_, blocks) = forecast(blocks, &policy(20 * DAY, [0; 3]));
+    assert_eq!(spans(&blocks, 0)[..6], [(0, 2), (0, 2), (2, 2), (4, 2), (6, 2), (8, 8)]);
+}
+
+#[test]
+fn raw_data_expires_only_after_it_was_downsampled() {
+    let policy = policy(400 * DAY, [1, 30, 0]);
+    let (rounds, blocks) = forecast(vec![block(0, 0)], &policy);
+    assert!(rounds[0].expired.is_empty());
+    assert_eq!((blocks.len(), spans(&blocks, RESOLUTION_1H)), (1, vec![(0, 2)]));
+    let damaged = [Candidate {
+        quarantined: true,
+        ..block(0, 0)
+    }];
+    assert_eq!(plan(&damaged, &policy), Plan::default());
+    assert_eq!(plan(&damaged, &self::policy(400 * DAY, [1, 30, 90])).expired.len(), 1);
+}
+
+#[test]
+fn short_retention_and_a_small_disk_keep_blocks_small() {
+    let (_, blocks) = forecast(history(14, 1), &policy(14 * DAY, [7, 0, 0]));
+    assert_eq!(spans(&blocks, 0), [(144, 48), (192, 48), (240, 48), (288, 48)]);
+    assert_eq!(spans(&blocks, RESOLUTION_5M), [(0, 336)]);
+    let small = Policy {
+        bytes_max: 10,
+        ..policy(2 * DAY, [0; 3])
+    };
+    let plan = plan(&history(2, 1), &small);
+    assert_eq!((plan.jobs.len(), plan.oversized), (6, 1));
+}
+
+#[test]
+fn of_two_results_of_one_job_exactly_one_stays() {
+    let mut blocks = history(1, 2)[..2].to_vec();
+    let job = plan(&blocks, &policy(HOUR, [0; 3])).jobs.remove(0);
+    let results = [7, 8].map(|number| result_of(&job, &[&blocks[0], &blocks[1]], Ulid::from_parts(2, number)));
+    blocks.extend(results);
+    let ids = |blocks: &[Candidate]| blocks.iter().map(|block| block.ulid).collect::<Vec<_>>();
+    assert_eq!(plan(&blocks, &policy(HOUR, [0; 3])).superseded, ids(&blocks[..3]));
+    blocks[3].quarantined = true;
+    assert_eq!(plan(&blocks, &policy(HOUR, [0; 3])).superseded, ids(&blocks[..2]));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn every_source_ends_in_one_block_of_each_wanted_resolution(
+        uploads in proptest::collection::vec((-20i64..400, 0u8..20), 1..80),
+        retention in proptest::array::uniform3(prop_oneof![Just(0u64), 1u64..60]),
+    ) {
+        let policy = policy(40 * DAY, retention);
+        let uploaded: Vec<Candidate> = (0..).zip(uploads).map(|(number, (window, mark))| Candidate {
+            no_compact: mark == 0,
+            needs_rewrite: mark == 1,
+            ..block(number, window)
+        }).collect();
+        // In two batches, so that the second arrives late.
+        let mut blocks = Vec::new();
+        for (batch, late) in uploaded.chunks(uploaded.len().div_ceil(2)).enumerate() {
+            blocks.extend_from_slice(late);
+            blocks = forecast(blocks, &policy).1;
+            for block in blocks.iter_mut().filter(|block| block.ulid.timestamp_ms() == 0) {
+                block.ulid = Ulid::from_parts(2 + batch as u64, block.ulid.random());
+            }
+        }
+        for upload in &uploaded {
+            for resolution in [0, RESOLUTION_5M, RESOLUTION_1H] {
+                let holds = |block: &&Candidate| block.resolution == resolution && block.sources.contains(&upload.ulid);
+                let holders = blocks.iter().filter(holds).count();
+                let is_wanted = !has_expired(policy.retention.of(resolution), upload.max_time, policy.now);
+                prop_assert!(holders == 1 || (holders == 0 && !is_wanted), "{holders} at {resolution}: {upload:?}");
+            }
+        }
+        prop_assert!(blocks.iter().all(|block| !block.needs_rewrite));
+    }
+}

@@ -1,0 +1,30 @@
+//! The compactor's own section of `meta.json`. Thanos drops the key when it derives a block, so the section is never
+//! inherited by another compactor's work.
+
+use crate::block::BlockMeta;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+const KEY: &str = "narthex";
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Provenance {
+    /// The id of the compactor that wrote the block; empty for a manual rewrite.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) compactor: String,
+    /// Fingerprints of the series retention rules that no series of the block matches.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) retention_applied: BTreeSet<String>,
+}
+
+impl Provenance {
+    pub(super) fn of(meta: &BlockMeta) -> Self {
+        let section = meta.unknown.get(KEY).and_then(|value| Self::deserialize(value).ok());
+        section.unwrap_or_default()
+    }
+
+    pub(super) fn store(&self, meta: &mut BlockMeta) {
+        meta.unknown.insert(KEY.to_owned(), serde_json::json!(self));
+    }
+}

@@ -1,0 +1,99 @@
+//! Retention policy: how long blocks and series are kept.
+
+use crate::chunk::aggregate::{RESOLUTION_1H, RESOLUTION_5M};
+use model::{matcher::Matcher, time::Timestamp};
+use std::{collections::BTreeMap, time::Duration};
+
+/// Retention periods by resolution. Zero keeps data forever.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Periods {
+    /// Raw samples.
+    pub raw: Duration,
+    /// The 5m resolution.
+    pub five_minutes: Duration,
+    /// The 1h resolution.
+    pub one_hour: Duration,
+}
+
+impl Periods {
+    /// The period of blocks with this resolution. Unknown resolutions are kept forever.
+    pub fn of(&self, resolution: i64) -> Duration {
+        match resolution {
+            0 => self.raw,
+            RESOLUTION_5M => self.five_minutes,
+            RESOLUTION_1H => self.one_hour,
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// The longest of the periods; `None` if some resolution is kept forever.
+    pub fn longest(&self) -> Option<Duration> {
+        let all = [self.raw, self.five_minutes, self.one_hour];
+        all.into_iter().max().filter(|_| !all.contains(&Duration::ZERO))
+    }
+}
+
+/// Removes matching series from every resolution after a period.
+///
+/// A rule can only shorten retention. Readers choose a resolution per block, so a series must not outlive its block or
+/// exist at one resolution only.
+#[derive(Debug, Clone)]
+pub struct SeriesRule {
+    /// The tenant; `None` for all.
+    pub tenant: Option<String>,
+    /// Matched against the labels that queries show.
+    pub selector: Vec<Matcher>,
+    /// Must be positive.
+    pub period: Duration,
+}
+
+impl SeriesRule {
+    /// Identifies the selector in the `meta.json` of blocks that it was applied to.
+    pub(super) fn fingerprint(&self) -> String {
+        let matchers = self.selector.iter();
+        let matchers = matchers.map(|matcher| (&*matcher.name, matcher.op.as_str(), &*matcher.value));
+        digest(&serde_json::json!(matchers.collect::<Vec<_>>()).to_string())
+    }
+}
+
+/// The retention policy of a bucket. The default keeps everything.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Retention {
+    /// For tenants without an entry in `tenants`.
+    pub default: Periods,
+    /// By tenant id.
+    pub tenants: BTreeMap<String, Periods>,
+    /// Shorter periods for some series.
+    pub series: Vec<SeriesRule>,
+}
+
+impl Retention {
+    /// The periods of a tenant.
+    pub fn periods(&self, tenant: &str) -> Periods {
+        self.tenants.get(tenant).copied().unwrap_or(self.default)
+    }
+
+    /// The series rules whose period has passed for a block that ends at `max_time`.
+    pub(super) fn due_rules(&self, tenant: &str, max_time: Timestamp, now: Timestamp) -> Vec<&SeriesRule> {
+        let applies = |rule: &&SeriesRule| rule.tenant.as_ref().is_none_or(|only| only == tenant);
+        let rules = self.series.iter().filter(applies);
+        rules.filter(|rule| has_expired(rule.period, max_time, now)).collect()
+    }
+}
+
+/// Whether everything before `max_time` is older than a non-zero `period`.
+pub(super) fn has_expired(period: Duration, max_time: Timestamp, now: Timestamp) -> bool {
+    !period.is_zero() && max_time.saturating_add(millis(period)) <= now
+}
+
+pub(super) fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// A short name for `text` that is the same in every process.
+pub(super) fn digest(text: &str) -> String {
+    use md5::{Digest as _, Md5};
+    let digest = Md5::digest(text.as_bytes());
+    digest[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+}

@@ -1,0 +1,76 @@
+//! Settings of the compactor.
+
+use super::retention::Retention;
+use model::{select::Samples, tenant::Tenant};
+use std::{path::PathBuf, time::Duration};
+
+/// Merges the samples that the replicas of an HA pair have of one series. Replicas come in order of preference.
+pub type ReplicaMerge = fn(Vec<Box<dyn Samples>>) -> Box<dyn Samples>;
+
+/// Which labels tell HA replicas apart, and how their series are merged.
+#[derive(Debug, Clone)]
+pub struct Deduplication {
+    /// External or series labels. Merged blocks do not have them.
+    pub labels: Vec<String>,
+    /// The merge.
+    pub merge: ReplicaMerge,
+}
+
+/// The part of the work that a compactor does. Every scope marks blocks whose samples are all in another block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Scope {
+    /// Everything.
+    All,
+    /// Only downsampling.
+    Downsample,
+    /// Only retention and deletion requests.
+    Retention,
+    /// Only the deletion of marked blocks and abandoned uploads.
+    Cleanup,
+}
+
+/// Settings of a compactor.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct CompactorSettings {
+    /// Local directory for the blocks of the current job and the compactor's id.
+    pub work_dir: PathBuf,
+    /// The tenant of blocks without a tenant label.
+    pub default_tenant: Tenant,
+    /// How long a new block is left alone, so that its other copies can arrive.
+    pub consistency_delay: Duration,
+    /// How long a block stays in the bucket after it was marked for deletion.
+    pub delete_delay: Duration,
+    /// How long data is kept.
+    pub retention: Retention,
+    /// Whether to write the 5m and 1h resolutions.
+    pub downsample: bool,
+    /// Merges HA pairs if set.
+    pub deduplication: Option<Deduplication>,
+    /// Do nothing while the bucket has recent blocks of another compactor.
+    pub stand_down: bool,
+    /// Which work to do.
+    pub scope: Scope,
+}
+
+impl CompactorSettings {
+    /// The defaults.
+    pub fn new(work_dir: impl Into<PathBuf>) -> Self {
+        Self {
+            work_dir: work_dir.into(),
+            default_tenant: Tenant::default(),
+            consistency_delay: Duration::from_secs(30 * 60),
+            delete_delay: Duration::from_secs(48 * 3600),
+            retention: Retention::default(),
+            downsample: true,
+            deduplication: None,
+            stand_down: false,
+            scope: Scope::All,
+        }
+    }
+
+    pub(super) fn replica_labels(&self) -> &[String] {
+        self.deduplication.as_ref().map_or(&[], |pairs| &pairs.labels)
+    }
+}

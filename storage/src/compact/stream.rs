@@ -1,0 +1,53 @@
+//! Streams: the blocks that may be merged because readers show their series with the same tenant and labels.
+
+use crate::block::BlockMeta;
+use model::{
+    external::{COPY_LABELS, TENANT_LABEL},
+    label::Labels,
+};
+use std::{collections::BTreeMap, fmt};
+
+/// The external labels and the source of blocks written for a stream.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Stream {
+    pub(super) tenant: String,
+    /// The visible labels, and the tenant label if the blocks have it.
+    labels: BTreeMap<String, String>,
+    source: &'static str,
+}
+
+impl Stream {
+    /// The stream of a block whose series show the external labels `visible`, with `replica_labels` removed.
+    pub(super) fn new(meta: &BlockMeta, tenant: &str, visible: &Labels, replica_labels: &[String]) -> Self {
+        let is_kept =
+            |name: &String| name == TENANT_LABEL || (visible.get(name).is_some() && !replica_labels.contains(name));
+        let all = meta.thanos.iter().flat_map(|thanos| thanos.labels.clone());
+        let labels: BTreeMap<String, String> = all.filter(|(name, _)| is_kept(name)).collect();
+        // Readers tell a copy label from an HA label of the same name by the source, which must therefore survive.
+        let is_ambiguous = COPY_LABELS.iter().any(|name| labels.contains_key(*name));
+        let source = match meta.thanos.as_ref().map(|thanos| &*thanos.source) {
+            Some("import") if is_ambiguous => "import",
+            _ if is_ambiguous && labels.contains_key(TENANT_LABEL) => "sidecar",
+            _ => "compactor",
+        };
+        let tenant = tenant.to_owned();
+        Self { tenant, labels, source }
+    }
+
+    /// Gives a new block the labels and source of this stream.
+    pub(super) fn label(&self, meta: BlockMeta) -> BlockMeta {
+        if self.labels.is_empty() {
+            // A block in a bucket needs a label. Readers hide this one.
+            let hidden = [(COPY_LABELS[1].to_owned(), "merged".to_owned())];
+            return meta.with_thanos(hidden.into(), "receive");
+        }
+        meta.with_thanos(self.labels.clone(), self.source)
+    }
+}
+
+impl fmt::Display for Stream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let pairs = self.labels.iter().map(|(name, value)| format!("{name}={value:?}"));
+        write!(f, "{{{}}}", pairs.collect::<Vec<_>>().join(", "))
+    }
+}
