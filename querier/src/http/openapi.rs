@@ -9,7 +9,6 @@ use axum::{
 };
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
-use serde_saphyr::DoubleQuoted;
 use std::sync::Arc;
 
 pub(super) async fn document(State(querier): State<Arc<Querier>>) -> Response {
@@ -17,9 +16,19 @@ pub(super) async fn document(State(querier): State<Arc<Querier>>) -> Response {
         (header::CONTENT_TYPE, "application/yaml; charset=utf-8"),
         (header::CACHE_CONTROL, "no-cache"),
     ];
-    match serde_saphyr::to_string(&describe(&querier.status.version(), &querier.status.other_calls())) {
-        Ok(yaml) => (headers, yaml).into_response(),
+    let document = describe(&querier.status.version(), &querier.status.other_calls());
+    let options = serde_saphyr::ser_options! { prefer_block_scalars: false };
+    match serde_saphyr::to_string_with_options(&document, options) {
+        Ok(yaml) => (headers, yaml.lines().map(quote_path).collect::<String>()).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+    }
+}
+
+/// Keeps the keys of `paths` quoted, as earlier versions wrote them, for scripts that search the text.
+fn quote_path(line: &str) -> String {
+    match line.strip_prefix("  /").and_then(|rest| rest.strip_suffix(':')) {
+        Some(path) => format!("  \"/{path}\":\n"),
+        None => format!("{line}\n"),
     }
 }
 
@@ -34,7 +43,7 @@ struct Document {
 }
 
 fn in_catalogue_order<S: Serializer>(paths: &[(&str, Value)], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_map(paths.iter().map(|(path, item)| (DoubleQuoted(path), item)))
+    serializer.collect_map(paths.iter().map(|(path, item)| (path, item)))
 }
 
 fn describe(version: &str, others: &[OtherCall]) -> Document {
