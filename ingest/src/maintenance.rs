@@ -60,6 +60,9 @@ const TOGETHER_MIN: usize = 8;
 /// Pause after a bucket did not answer whether it has a block.
 const BUCKET_PAUSE: Duration = Duration::from_secs(5 * 60);
 
+/// How often the bucket is listed while a compactor may change blocks that have local copies.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Why not everything was cut and uploaded.
 #[derive(Debug, thiserror::Error)]
 pub enum CutError {
@@ -89,6 +92,8 @@ pub(crate) struct Maintenance {
     image_not_before: Mutex<Duration>,
     /// After a failure, the bucket is not looked at before this moment of the monotonic clock.
     bucket_not_before: Mutex<Duration>,
+    /// When [`Self::follow_bucket`] is due, by the monotonic clock.
+    follow_at: Mutex<Duration>,
     /// Whether the loop runs; it ends before its owner may go.
     running: watch::Sender<bool>,
 }
@@ -103,6 +108,7 @@ impl Maintenance {
             has_looked: AtomicBool::new(false),
             image_not_before: Mutex::default(),
             bucket_not_before: Mutex::default(),
+            follow_at: Mutex::default(),
             running: watch::Sender::new(true),
         })
     }
@@ -121,6 +127,10 @@ impl Maintenance {
 
     /// Rounds until closed. Runs as a task of its own.
     pub(crate) async fn run(self: Arc<Self>) {
+        if self.core.wal().is_some() {
+            let _turn = self.turn.lock().await;
+            self.follow_bucket(true).await;
+        }
         while !self.core.is_closing() {
             self.pause().await;
             if !self.core.is_closing() {
@@ -248,6 +258,7 @@ impl Maintenance {
             return Err(CutError::NotReady(self.core.not_ready()));
         };
         let mut failures = self.cut(everything, wal).await;
+        self.follow_bucket(everything).await;
         let is_quiet = !everything && self.unshipped().is_empty() && local_retention::expired(&self.core).is_empty();
         let confirmed = match is_quiet {
             true => Ok(Vec::new()),
@@ -397,12 +408,7 @@ impl Maintenance {
                 .filter(|local| !local.state().forgotten)
                 .filter(|local| core.blocks.is_known_to_readers(local) || waited_enough(local))
                 .collect();
-            for local in core.blocks.all() {
-                local.leave_to_bucket(
-                    &core.external_labels(&local.tenant),
-                    now.saturating_sub(millis(FOUND_WITHIN)),
-                );
-            }
+            leave_to_bucket(&core);
             cut::forget(&core, &safe);
             series_gc::drop_idle_series(&core, is_first || !safe.is_empty());
             spill::spill(&core);
@@ -420,14 +426,51 @@ impl Maintenance {
         image.err().into_iter().collect()
     }
 
+    /// Stops serving local copies of blocks that a compactor replaced, and deletes those that it removed.
+    async fn follow_bucket(&self, now: bool) {
+        let (core, time) = (Arc::clone(&self.core), self.core.env.clock.monotonic());
+        let due = (*self.follow_at.lock()).max(*self.bucket_not_before.lock());
+        let blocks = (now || time >= due).then(|| local_retention::watched(&core));
+        let Some(blocks) = blocks.filter(|blocks| !blocks.is_empty()) else {
+            return;
+        };
+        let followed = local_retention::follow_bucket(&core, &*self.bucket, blocks);
+        let pause = match self.unless_closed(followed).await {
+            None => return,
+            Some(Ok(removed)) => {
+                let work = move || {
+                    local_retention::remove(&core, &removed);
+                    leave_to_bucket(&core);
+                };
+                self.background("retention", work).await;
+                FOLLOW_INTERVAL
+            }
+            Some(Err(error)) => {
+                tracing::warn!(%error, "cannot check the bucket for compacted blocks; serving the local copies");
+                BUCKET_PAUSE
+            }
+        };
+        *self.follow_at.lock() = self.core.env.clock.monotonic() + pause;
+    }
+
+    async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        match future::select(Box::pin(work), Box::pin(self.core.closed())).await {
+            Either::Left((result, _)) => Some(result),
+            Either::Right(_) => None,
+        }
+    }
+
     /// Asks the bucket whether it has what we think it has; gives the blocks whose copies here may go.
     async fn confirm(&self, everything: bool) -> Result<Vec<Arc<LocalBlock>>, String> {
         let core = &self.core;
         if !everything && core.env.clock.monotonic() < *self.bucket_not_before.lock() {
             return Ok(Vec::new());
         }
-        let confirming = local_retention::confirm(core, &*self.bucket, everything);
-        let Either::Left((confirmed, _)) = future::select(Box::pin(confirming), Box::pin(core.closed())).await else {
+        let confirming = async {
+            local_retention::skip_superseded(core, &*self.bucket).await?;
+            local_retention::confirm(core, &*self.bucket, everything).await
+        };
+        let Some(confirmed) = self.unless_closed(confirming).await else {
             return Ok(Vec::new());
         };
         confirmed.map_err(|error| {
@@ -515,6 +558,14 @@ impl Maintenance {
             .await;
         let mut result = result.lock();
         result.take()
+    }
+}
+
+/// Hides local blocks from queries that must be read from the bucket, once its readers have had time to find them.
+fn leave_to_bucket(core: &Core) {
+    let before = core.env.clock.now().saturating_sub(millis(FOUND_WITHIN));
+    for local in core.blocks.all() {
+        local.leave_to_bucket(&core.external_labels(&local.tenant), before);
     }
 }
 

@@ -74,8 +74,9 @@ impl TenantSelect {
         }
     }
 
-    async fn select_series(&self, request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
+    async fn select_series(&self, mut request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
         self.check_ready()?;
+        request.range = self.core.retained(&self.tenant, request.range);
         let (mut blocks, pin) = self.core.blocks.read(&self.tenant, request.range);
         blocks.retain(|local| request.asks_block(&local.ulid.to_string()));
         if !blocks.is_empty() && !request.sorted {
@@ -114,6 +115,7 @@ impl TenantSelect {
 
     async fn names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Result<LabelList, SelectError> {
         self.check_ready()?;
+        let range = self.core.retained(&self.tenant, range);
         let mut items = FirstTexts::new(limit);
         if self.head_reaches(range) {
             let emptied = self.core.head.emptied_series(&self.tenant);
@@ -124,7 +126,7 @@ impl TenantSelect {
             names.for_each(|name| items.add(index.text(name)));
         }
         let mut warnings = Vec::new();
-        for local in self.core.blocks.of(&self.tenant, range) {
+        for local in self.core.blocks.served(&self.tenant, range) {
             match local.block.label_names(matchers.clone(), range, limit).await {
                 Ok(list) => list.items.iter().for_each(|item| items.add(item)),
                 Err(error) => warnings.push(damaged(&error)),
@@ -141,6 +143,7 @@ impl TenantSelect {
         limit: usize,
     ) -> Result<LabelList, SelectError> {
         self.check_ready()?;
+        let range = self.core.retained(&self.tenant, range);
         let mut items = FirstTexts::new(limit);
         if self.head_reaches(range) {
             let emptied = self.core.head.emptied_series(&self.tenant);
@@ -162,7 +165,7 @@ impl TenantSelect {
             }
         }
         let mut warnings = Vec::new();
-        for local in self.core.blocks.of(&self.tenant, range) {
+        for local in self.core.blocks.served(&self.tenant, range) {
             let list = local.block.label_values(name.clone(), matchers.clone(), range, limit);
             match list.await {
                 Ok(list) => list.items.iter().for_each(|item| items.add(item)),
@@ -176,6 +179,7 @@ impl TenantSelect {
         self.check_ready()?;
         let tenant = self.core.head.index.read().tenant_id(&self.tenant);
         let Some(tenant) = tenant else { return Ok(Vec::new()) };
+        let range = self.core.retained(&self.tenant, range);
         let all = self.core.extras.lock().exemplars(tenant, range);
         let index = self.core.head.index.read();
         let mut found: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -215,7 +219,8 @@ impl Select for TenantSelect {
         request: &SelectRequest,
         key: u64,
     ) -> Option<BoxFuture<'_, Result<Box<dyn IdentifiedSet>, SelectError>>> {
-        let request = request.clone();
+        let mut request = request.clone();
+        request.range = self.core.retained(&self.tenant, request.range);
         Some(Box::pin(async move {
             self.check_ready()?;
             let (mut blocks, pin) = self.core.blocks.read(&self.tenant, request.range);

@@ -1,11 +1,12 @@
 //! Deletes a local block after checking again that the bucket has it.
 //!
 //! An earlier upload is no proof: the bucket may have been an unmounted directory or a misconfigured name. A missing
-//! block is uploaded again.
+//! block is uploaded again, unless it is past retention or a compactor removed it on purpose.
 
 use crate::state::{Core, local_blocks::LocalBlock, millis};
+use model::time::BLOCK_RANGE_MS;
 use std::{collections::BTreeSet, sync::Arc};
-use storage::bucket::{BucketError, ObjectStore, missing_blocks};
+use storage::bucket::{BucketError, ObjectStore, list_blocks, missing_blocks, removed_blocks};
 use ulid::Ulid;
 
 /// Blocks that are in the bucket, as far as we know, and long enough for its readers to have found them.
@@ -18,9 +19,76 @@ pub(crate) fn expired(core: &Core) -> Vec<Arc<LocalBlock>> {
         let window = millis(core.settings.out_of_order.of(&local.tenant));
         let is_behind = local.range().max < now.saturating_sub(window);
         let is_old = is_behind && state.shipped.is_some_and(|at| now.saturating_sub(at) >= retention);
-        is_old && state.absorbed
+        (is_old || is_past_retention(core, local)) && state.absorbed
     };
     core.blocks.all().into_iter().filter(is_expired).collect()
+}
+
+fn is_past_retention(core: &Core, local: &LocalBlock) -> bool {
+    let before = core.expired_before(&local.tenant, core.env.clock.now());
+    local.state().shipped.is_some() && local.range().max < before
+}
+
+/// Uploaded blocks that a compactor may change while their copies are here: backfill, and those that a long out-of-order
+/// window keeps. Under live writes and default settings there are none.
+pub(crate) fn watched(core: &Core) -> Vec<Arc<LocalBlock>> {
+    let before = core.env.clock.now().saturating_sub(BLOCK_RANGE_MS);
+    let mut blocks = core.blocks.all();
+    blocks.retain(|local| local.state().shipped.is_some() && local.range().max < before);
+    blocks
+}
+
+/// Records which of `blocks` are superseded in the bucket. Returns those that were removed without a successor, whose
+/// copies can go now.
+pub(crate) async fn follow_bucket(
+    core: &Core,
+    bucket: &dyn ObjectStore,
+    mut blocks: Vec<Arc<LocalBlock>>,
+) -> Result<Vec<Arc<LocalBlock>>, BucketError> {
+    let listed = list_blocks(bucket).await?;
+    let find = |local: &LocalBlock| listed.get(&local.ulid).filter(|block| block.is_complete());
+    let vanished = blocks
+        .iter()
+        .filter(|local| find(local).is_none() && !local.state().superseded);
+    let missing = missing_blocks(bucket, &ids(vanished)).await?;
+    let mut changed = false;
+    for local in &blocks {
+        let superseded = find(local).map_or(!missing.contains(&local.ulid), |block| block.is_marked_for_deletion());
+        local.change(|state| changed |= std::mem::replace(&mut state.superseded, superseded) != superseded);
+    }
+    if changed && let Err(error) = core.blocks.save_shipped() {
+        tracing::warn!(%error, "cannot record which local blocks are superseded in the bucket");
+    }
+    blocks.retain(|local| local.state().superseded && local.state().absorbed);
+    if !blocks.is_empty() {
+        let removed = removed_blocks(bucket).await?;
+        blocks.retain(|local| removed.contains(&local.ulid));
+    }
+    Ok(blocks)
+}
+
+/// Finds blocks whose upload completed without being recorded, as before a crash, and that a compactor has since
+/// replaced or removed. They count as uploaded.
+pub(crate) async fn skip_superseded(core: &Core, bucket: &dyn ObjectStore) -> Result<(), BucketError> {
+    let mut blocks = core.blocks.all();
+    blocks.retain(|local| local.state().shipped.is_none() && local.state().inherited);
+    if blocks.is_empty() {
+        return Ok(());
+    }
+    let listed = list_blocks(bucket).await?;
+    // A block that is still there goes through the upload, which verifies it.
+    let is_absent = |local: &&Arc<LocalBlock>| !listed.get(&local.ulid).is_some_and(|block| block.is_complete());
+    let absent = ids(blocks.iter().filter(is_absent));
+    let missing = missing_blocks(bucket, &absent).await?;
+    for local in blocks {
+        local.change(|state| {
+            state.inherited = false;
+            if absent.contains(&local.ulid) && !missing.contains(&local.ulid) {
+                (state.shipped, state.superseded) = (Some(core.env.clock.now()), true);
+            }
+        });
+    }
+    Ok(())
 }
 
 /// Asks the bucket for the expired blocks and gives those that it has. When it lacks the one that was uploaded last it was another one then,
@@ -31,15 +99,16 @@ pub(crate) async fn confirm(
     everything: bool,
 ) -> Result<Vec<Arc<LocalBlock>>, BucketError> {
     let mut shipped = core.blocks.all();
-    shipped.retain(|local| local.state().shipped.is_some());
-    let Some(last) = shipped.iter().max_by_key(|local| local.state().shipped) else {
-        return Ok(Vec::new());
-    };
+    let is_wanted = |local: &LocalBlock| !local.state().superseded && !is_past_retention(core, local);
+    shipped.retain(|local| local.state().shipped.is_some() && is_wanted(local));
     let mut expired = expired(core);
+    let Some(last) = shipped.iter().max_by_key(|local| local.state().shipped) else {
+        return Ok(expired);
+    };
     let is_another = !everything && !missing_blocks(bucket, &ids([last])).await?.is_empty();
     let asked = match everything || is_another {
         true => ids(&shipped),
-        false => ids(&expired),
+        false => ids(expired.iter().filter(|local| is_wanted(local))),
     };
     let missing = missing_blocks(bucket, &asked).await?;
     if !missing.is_empty() {

@@ -185,7 +185,7 @@ async fn set_damaged_aside(core: &Core, bucket: &dyn ObjectStore) -> Vec<String>
 /// Whether the bucket has a block that was uploaded. It may have been another bucket then; what it lacks waits for its upload from now on.
 async fn is_in(bucket: &dyn ObjectStore, local: &LocalBlock) -> bool {
     match missing_blocks(bucket, &BTreeSet::from([local.ulid])).await {
-        Ok(missing) if missing.is_empty() => true,
+        Ok(missing) if missing.is_empty() || local.state().superseded => true,
         Ok(_) => {
             local.change(|state| state.shipped = None);
             false

@@ -45,6 +45,9 @@ struct ShippedFile {
     version: u32,
     /// When each was found complete in the bucket.
     blocks: BTreeMap<Ulid, Timestamp>,
+    /// Those with [`BlockState::superseded`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    superseded: BTreeSet<Ulid>,
 }
 
 /// A block of this node.
@@ -75,6 +78,10 @@ pub(crate) struct BlockState {
     pub(crate) not_before: std::time::Duration,
     /// Whether it is read from the bucket alone.
     pub(crate) elsewhere: bool,
+    /// Whether the uploaded block was seen marked for deletion, or replaced by a compactor. It is never uploaded again.
+    pub(crate) superseded: bool,
+    /// Whether an earlier process may have uploaded it, and the bucket was not asked about that yet.
+    pub(crate) inherited: bool,
     /// Whether every byte was compared since the start, or written since.
     pub(crate) verified: bool,
     /// Whether it is damaged and the next start takes its samples from the log, so that it must not be uploaded.
@@ -110,13 +117,13 @@ impl LocalBlock {
         change(&mut self.state.lock());
     }
 
-    /// Leaves a block that was in the bucket `before` some moment to the readers of the bucket, if it has other labels there than here, since
-    /// its samples would count twice, or if the copy here is damaged.
+    /// Leaves a block that was uploaded `before` some moment to the bucket's readers if the local copy is damaged, is
+    /// superseded, or has other labels than today's, so that its samples would count twice.
     pub(crate) fn leave_to_bucket(&self, labels: &BTreeMap<String, String>, before: Timestamp) {
         let mut state = self.state.lock();
         let was = state.elsewhere;
         let relabelled = self.block.meta().thanos.as_ref().map(|thanos| &thanos.labels) != Some(labels);
-        let is_wanted = relabelled || self.block.is_damaged();
+        let is_wanted = relabelled || state.superseded || self.block.is_damaged();
         state.elsewhere = is_wanted && state.shipped.is_some_and(|at| was || at <= before);
     }
 
@@ -219,6 +226,8 @@ impl LocalBlocks {
                     let opened = blocks.add(block, tenant);
                     opened.change(|state| {
                         state.shipped = shipped.blocks.get(&ulid).copied();
+                        state.superseded = state.shipped.is_some() && shipped.superseded.contains(&ulid);
+                        state.inherited = state.shipped.is_none();
                         state.forgotten = true;
                     });
                 }
@@ -292,6 +301,22 @@ impl LocalBlocks {
         of_tenant(&self.blocks.read(), tenant, range)
     }
 
+    /// Those of them that label queries read: not the superseded ones that are left to the bucket.
+    pub(crate) fn served(&self, tenant: &Tenant, range: TimeRange) -> Vec<Arc<LocalBlock>> {
+        let mut found = self.of(tenant, range);
+        found.retain(|local| {
+            !matches!(
+                *local.state.lock(),
+                BlockState {
+                    superseded: true,
+                    elsewhere: true,
+                    ..
+                }
+            )
+        });
+        found
+    }
+
     /// The same for one who copies from the head afterwards: it forgets nothing that only other blocks hold until the pin is dropped.
     pub(crate) fn read(&self, tenant: &Tenant, range: TimeRange) -> (Vec<Arc<LocalBlock>>, Arc<Pin>) {
         let blocks = self.blocks.read();
@@ -310,9 +335,12 @@ impl LocalBlocks {
     /// that are gone does no harm.
     pub(crate) fn save_shipped(&self) -> io::Result<()> {
         let shipped = |block: &Arc<LocalBlock>| Some((block.ulid, block.state().shipped?));
+        let blocks = self.all();
+        let superseded = blocks.iter().filter(|block| block.state().superseded);
         let file = ShippedFile {
             version: 1,
-            blocks: self.blocks.read().iter().filter_map(shipped).collect(),
+            blocks: blocks.iter().filter_map(shipped).collect(),
+            superseded: superseded.map(|block| block.ulid).collect(),
         };
         let bytes = serde_json::to_vec_pretty(&file).map_err(io::Error::other)?;
         file::replace(&*self.fs, &self.folder.join(SHIPPED_FILE), &bytes)

@@ -17,6 +17,7 @@ mod many_tenants;
 mod memory;
 mod out_of_order;
 mod refusals;
+mod retention;
 mod scattered;
 #[path = "../support/mod.rs"]
 mod support;

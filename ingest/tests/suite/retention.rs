@@ -1,0 +1,144 @@
+//! Local copies neither serve nor bring back blocks that expired, or that a compactor replaced.
+
+use crate::{backfill::with_backfill, support::*};
+use ingest::{Ingester, OutOfOrderWindows};
+use model::{
+    env::{Fs as _, memory::MemoryFs},
+    select::SelectTenants as _,
+    tenant::Tenant,
+    time::{TimeRange, Timestamp},
+};
+use object_store::ObjectStoreExt as _;
+use std::{path::Path, sync::Arc, time::Duration};
+use storage::{
+    block::BlockMeta,
+    bucket::{block_object, delete_block, list_blocks, mark_for_deletion},
+};
+use ulid::Ulid;
+
+const DAY: i64 = 86_400_000;
+const OLD: Timestamp = NOW - 10 * DAY;
+
+/// A node that keeps local blocks for a year, with series 0 at present and an uploaded old block of series 1.
+async fn with_old_block(fs: &MemoryFs) -> (World, Arc<Ingester>, Ulid) {
+    let mut world = World::in_memory(fs);
+    world.settings.out_of_order = OutOfOrderWindows::all(Duration::from_secs(365 * 86_400));
+    world.settings.maintenance_interval = Duration::from_secs(15);
+    let ingester = world.open().await;
+    push(
+        &ingester,
+        &batch(&[(series(0), &[(NOW, 1.0)]), (series(1), &[(OLD, 1.0)])]),
+    )
+    .await;
+    let blocks = ingester.cut_now().await.unwrap();
+    assert_eq!((blocks.len(), served(&ingester).await.len()), (2, 2));
+    (world, ingester, blocks[0].ulid)
+}
+
+/// The numbers of the series that queries return. Label queries must agree.
+async fn served(ingester: &Ingester) -> Vec<String> {
+    let select = ingester.tenant(&Tenant::default());
+    let values = select.label_values("series".into(), Vec::new(), TimeRange::ALL, 0);
+    let values = values.await.unwrap().items;
+    assert_eq!(content(ingester, "default-tenant").await.len(), values.len());
+    values
+}
+
+async fn restart(world: &World, ingester: Arc<Ingester>) -> Arc<Ingester> {
+    ingester.shutdown().await;
+    world.open().await
+}
+
+async fn assert_stays_away(world: &World, ingester: &Ingester, block: Ulid) {
+    ingester.cut_now().await.unwrap();
+    assert!(!list_blocks(&*world.bucket).await.unwrap().contains_key(&block));
+}
+
+/// What the compactor leaves behind when retention removes a block.
+async fn expire(world: &World, block: Ulid) {
+    let record = format!("narthex-compactor/removed/{block}.json").into();
+    let sources = format!("[\"{block}\"]");
+    world.bucket.put(&record, sources.into()).await.unwrap();
+    delete_block(&*world.bucket, block).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_block_past_retention_is_hidden_at_once_and_not_uploaded_again() {
+    let (world, ingester, block) = with_old_block(&MemoryFs::new()).await;
+    ingester.set_retention(|_| Some(Duration::from_secs(7 * 86_400)));
+    assert_eq!(served(&ingester).await, ["0"]);
+    // Thanos's compactor leaves no record.
+    delete_block(&*world.bucket, block).await.unwrap();
+    assert_stays_away(&world, &ingester, block).await;
+    assert_eq!(ingester.blocks(&Tenant::default()).len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn samples_in_the_head_expire_too() {
+    let world = with_backfill(World::in_memory(&MemoryFs::new()));
+    let ingester = world.open().await;
+    push(&ingester, &batch(&[(series(0), &[(NOW, 1.0)])])).await;
+    push(&ingester, &batch(&[(series(0), &[(OLD, 1.0)])])).await;
+    ingester.set_retention(|_| Some(Duration::from_secs(7 * 86_400)));
+    let left = expected(&[(series(0), &[(NOW, 1.0)])]);
+    assert_eq!(content(&ingester, "default-tenant").await, left);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_block_that_another_process_expired_is_dropped() {
+    let (world, ingester, block) = with_old_block(&MemoryFs::new()).await;
+    expire(&world, block).await;
+    tokio::time::sleep(Duration::from_secs(80)).await;
+    assert_eq!(served(&ingester).await, ["0"]);
+    assert_stays_away(&world, &ingester, block).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_marked_block_stays_away_after_its_mark_is_gone() {
+    let (world, ingester, block) = with_old_block(&MemoryFs::new()).await;
+    mark_for_deletion(&*world.bucket, block, "", NOW / 1000).await.unwrap();
+    ingester.cut_now().await.unwrap();
+    assert_eq!(
+        served(&ingester).await,
+        ["0", "1"],
+        "readers may not have listed the bucket yet"
+    );
+    world.clock.set(NOW + 6 * 60_000);
+    ingester.cut_now().await.unwrap();
+    assert_eq!(served(&ingester).await, ["0"]);
+    delete_block(&*world.bucket, block).await.unwrap();
+    let ingester = restart(&world, ingester).await;
+    assert_eq!(served(&ingester).await, ["0"]);
+    assert_stays_away(&world, &ingester, block).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unrecorded_upload_is_not_repeated_after_compaction_or_expiry() {
+    for is_expired in [false, true] {
+        let fs = MemoryFs::new();
+        let (world, ingester, block) = with_old_block(&fs).await;
+        ingester.shutdown().await;
+        fs.remove_file(Path::new("/data/blocks/shipped.json")).unwrap();
+        if is_expired {
+            expire(&world, block).await;
+        } else {
+            let mut successor = BlockMeta::new(Ulid::from_parts(NOW as u64 + 1, 1), OLD, OLD + 1);
+            successor.compaction.sources = vec![block];
+            let path = block_object(successor.ulid, "meta.json");
+            world.bucket.put(&path, successor.to_json().into()).await.unwrap();
+            delete_block(&*world.bucket, block).await.unwrap();
+        }
+        assert_stays_away(&world, &*world.open().await, block).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_block_that_is_simply_lost_is_served_and_uploaded_again() {
+    let (world, ingester, block) = with_old_block(&MemoryFs::new()).await;
+    delete_block(&*world.bucket, block).await.unwrap();
+    world.clock.set(NOW + DAY);
+    tokio::time::sleep(Duration::from_secs(80)).await;
+    assert_eq!(served(&ingester).await, ["0", "1"]);
+    ingester.cut_now().await.unwrap();
+    assert!(list_blocks(&*world.bucket).await.unwrap()[&block].is_complete());
+}
