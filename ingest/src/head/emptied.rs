@@ -3,7 +3,7 @@
 //!
 //! Nothing is persisted: a tenant's first lookup examines all of its series, and later ones only the candidates.
 
-use super::Head;
+use super::{Head, shard::Shard};
 use model::{tenant::Tenant, time::TimeRange};
 use roaring::RoaringBitmap;
 
@@ -21,8 +21,11 @@ impl Head {
         let all = (!is_known).then(|| self.find(tenant, &[]).exact(self).0);
         let mut emptied = self.emptied.lock();
         let candidates = emptied.entry(tenant.clone()).or_insert_with(|| all.unwrap_or_default());
-        let is_empty =
-            |slot: &u32| self.with(*slot, |shard, place| shard.has_samples(place, TimeRange::ALL)) == Some(false);
+        // A candidate may have left the head, and its shard may have shrunk since.
+        let is_empty = |slot: &u32| {
+            let check = |shard: &mut Shard, place| place < shard.hot.len() && !shard.has_samples(place, TimeRange::ALL);
+            self.with(*slot, check) == Some(true)
+        };
         *candidates = candidates.iter().filter(is_empty).collect();
         candidates.clone()
     }
