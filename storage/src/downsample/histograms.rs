@@ -33,6 +33,9 @@ struct Window {
     count: f64,
     sum: Histogram,
     last: Arc<Histogram>,
+    /// The sample after a reset gets a chunk of its own. Its window alone could hide the reset if the counter recovers,
+    /// and readers infer the resolution from the first timestamps of a chunk.
+    follows_reset: bool,
 }
 
 impl HistogramWindows {
@@ -73,7 +76,7 @@ impl HistogramWindows {
             is_reset = !is_gauge(last) && last.is_reset_since(&open.last);
             let is_compatible = same_layout(last, &open.last) && same_layout(sum, &open.sum);
             let is_full = at > open.end && ends_chunk(self.counts.count(), open.last_at, at);
-            if is_reset || is_full || !is_compatible || is_gauge(last) != is_gauge(&open.last) {
+            if is_reset || open.follows_reset || is_full || !is_compatible || is_gauge(last) != is_gauge(&open.last) {
                 self.finish_chunk(out)?;
             }
         }
@@ -87,12 +90,12 @@ impl HistogramWindows {
             }
             None => {
                 self.open = Some(Window {
-                    // The sample after a reset gets its own point: the counter may recover before the window ends.
-                    end: if is_reset { at } else { window_end(at, self.resolution) },
+                    end: window_end(at, self.resolution),
                     last_at: at,
                     count,
                     sum: sum.clone(),
                     last: Arc::clone(last),
+                    follows_reset: is_reset,
                 });
             }
         }

@@ -151,6 +151,15 @@ proptest! {
 }
 
 #[test]
+fn readers_recognise_the_resolution_after_a_histogram_reset() {
+    let raw = (0..600).map(|minute| (minute * 60_000, histogram(0, ((minute + 800) % 997) as f64)));
+    for (resolution, chunks) in levels(&histograms(raw)) {
+        let found: Vec<i64> = chunks.iter().map(crate::chunk::windows::resolution_of).collect();
+        assert_eq!((found.len(), found[0], found[2]), (3, resolution, resolution));
+    }
+}
+
+#[test]
 fn a_series_that_changes_type_keeps_both_kinds() {
     let gauge = |count| Histogram {
         reset_hint: ResetHint::Gauge,
