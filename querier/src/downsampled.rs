@@ -9,6 +9,7 @@ mod overlap;
 mod counter;
 mod narrow;
 
+use counter::Spacing;
 use model::{
     sample::SampleBuffer,
     select::{Chunk, Hints, Resolution, Samples, SelectError, WindowReader, WindowedSamples},
@@ -52,14 +53,14 @@ pub(crate) fn project(
     let view: Box<dyn Fn(Projection) -> Arc<dyn Samples>> = match *join {
         Replicas::ByWindow(join) => {
             let source = Source::new(join(replicas), chunks, on_use);
-            Box::new(move |projection| Arc::new(View(Arc::clone(&source), projection)))
+            Box::new(move |projection| Arc::new(View(Arc::clone(&source), projection, Spacing::Even)))
         }
         Replicas::ByChunk(join) => Box::new(move |projection| {
             let on_use = Arc::clone(on_use);
             let read = move |chunks: Vec<Chunk>| {
                 let aggregates = AggregateChunk::all(&chunks, 0);
                 let raw = Box::new(ChunkSamples::new(chunks, "replica".into()));
-                Box::new(View(Source::new(raw, aggregates, &on_use), projection)) as Box<dyn Samples>
+                Box::new(View(Source::new(raw, aggregates, &on_use), projection, Spacing::Stored)) as Box<dyn Samples>
             };
             join(stored.clone(), Box::new(read)).into()
         }),
@@ -98,11 +99,11 @@ impl Source {
 }
 
 /// One aggregate of a series as ordinary samples.
-struct View(Arc<Source>, Projection);
+struct View(Arc<Source>, Projection, Spacing);
 
 impl Samples for View {
     fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
-        let Self(source, projection) = self;
+        let Self(source, projection, spacing) = self;
         let mut raw = SampleBuffer::default();
         source.raw.read(range, &mut raw)?;
         let chunks: Vec<_> = source
@@ -118,7 +119,7 @@ impl Samples for View {
                 .filter_map(|piece| piece.chunk);
             (source.on_use)(used.map(|chunk| chunks[chunk].resolution).max().unwrap_or(0));
             if *projection == Projection::Counter {
-                return counter::read(&chunks, &raw, &pieces, range, buffer);
+                return counter::read(&chunks, &raw, &pieces, (range, *spacing), buffer);
             }
             for piece in pieces {
                 let span = piece.span.intersect(range);

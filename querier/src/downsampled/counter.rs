@@ -11,13 +11,14 @@ use super::{
 use model::{
     histogram::{Histogram, ResetHint},
     sample::{HistogramSample, SampleBuffer, is_stale},
-    time::TimeRange,
+    time::{TimeRange, Timestamp},
 };
 use std::{borrow::Cow, ops::Range, sync::Arc};
 use storage::chunk::{
     ChunkError, ENCODING_XOR,
     aggregate::{Aggregate, decode_counter},
     decode,
+    windows::window_of,
 };
 
 /// The totals of one chunk, or the raw samples.
@@ -82,6 +83,15 @@ impl<'a> Run<'a> {
     }
 }
 
+/// Which samples to keep where two chunks meet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Spacing {
+    /// One for each window. `rate` extrapolates by the average distance of samples, so an extra one causes a dip.
+    Even,
+    /// All, as Thanos does.
+    Stored,
+}
+
 /// The last sample that was written, as a run and an index in it, and what was added to it.
 struct Last<'a, T> {
     run: &'a Run<'a>,
@@ -94,7 +104,7 @@ pub(super) fn read(
     chunks: &[&AggregateChunk],
     raw: &SampleBuffer,
     pieces: &[Piece],
-    range: TimeRange,
+    (range, spacing): (TimeRange, Spacing),
     out: &mut SampleBuffer,
 ) -> Result<(), ChunkError> {
     let runs = chunks
@@ -110,10 +120,46 @@ pub(super) fn read(
     for piece in pieces {
         let run = piece.chunk.map_or(&raw, |chunk| &runs[chunk]);
         let (floats, histograms) = within(&run.samples, piece.span.intersect(range));
+        let (first_float, first_histogram) = (out.timestamps.len(), out.histograms.len());
         append_floats(run, floats, &mut last_float, out);
         append_histograms(run, histograms, &mut last_histogram, out)?;
+        let Some(chunk) = run.chunk.filter(|_| spacing == Spacing::Even) else {
+            continue;
+        };
+        // The first raw sample of this chunk, and the end of the previous one if it stops inside a window.
+        for index in [first_float, first_float.saturating_sub(1)] {
+            if is_surplus(index, chunk.resolution, |index| out.timestamps.get(index).copied())
+                && out.values[index] >= out.values[index - 1]
+            {
+                out.timestamps.remove(index);
+                out.values.remove(index);
+            }
+        }
+        for index in [first_histogram, first_histogram.saturating_sub(1)] {
+            let continues = |index: usize| {
+                !out.histograms[index]
+                    .histogram
+                    .is_reset_since(&out.histograms[index - 1].histogram)
+            };
+            if is_surplus(index, chunk.resolution, |index| Some(out.histograms.get(index)?.at))
+                && continues(index)
+                && continues(index + 1)
+            {
+                out.histograms.remove(index);
+            }
+        }
     }
     Ok(())
+}
+
+/// Whether a sample shares its window with the next one, and the one before it is at most a window earlier.
+fn is_surplus(index: usize, resolution: i64, time: impl Fn(usize) -> Option<Timestamp>) -> bool {
+    let (Some(before), Some(at), Some(after)) = (index.checked_sub(1).and_then(&time), time(index), time(index + 1))
+    else {
+        return false;
+    };
+    let window = window_of(at, resolution);
+    after <= window.max && before >= window.min.saturating_sub(resolution)
 }
 
 fn append_floats<'a>(
@@ -225,7 +271,11 @@ fn histogram_offset(
     // but the averages of the two windows still show whether the counter went on.
     let (earlier, later) = (last.run.average(before)?, run.average(first)?);
     if last.run.chunk.is_none() || later.count < earlier.count {
-        return Ok(None);
+        // A real reset. It is folded into the total, unless that would merge different bucket layouts.
+        let (old, new) = (&before.histogram, &first.histogram);
+        let is_same_layout = (old.schema, old.zero_threshold, &old.custom_values)
+            == (new.schema, new.zero_threshold, &new.custom_values);
+        return Ok(combined(old, carried()).filter(|_| is_same_layout && run.chunk.is_some()));
     }
     let increase = [(&*later, 1.0), (&*earlier, -1.0), (&*first.histogram, -1.0)];
     Ok(combined(&before.histogram, carried().chain(increase)))

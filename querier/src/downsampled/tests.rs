@@ -220,3 +220,16 @@ fn a_deletion_removes_whole_windows_and_keeps_the_rest() {
         );
     }
 }
+
+#[test]
+fn a_counter_has_one_sample_for_each_window_where_chunks_meet() {
+    let points = counter([10; 1440]);
+    // Cut at the end of a window, and inside one.
+    let chunks = [&points[..300], &points[300..630], &points[630..]].map(|block| stored(block, HOUR));
+    let hours: Vec<_> = read(&[chunks.concat()], "rate")
+        .timestamps
+        .iter()
+        .map(|at| at / HOUR)
+        .collect();
+    assert_eq!(hours[1..], Vec::from_iter(0..24));
+}

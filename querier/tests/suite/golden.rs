@@ -43,6 +43,15 @@ const KEPT: &[(&str, &str)] = &[
 /// raw data where the two are comparable, and why.
 const KEPT_DOWNSAMPLED: &[(&[&str], Option<f64>, &str)] = &[
     (
+        &[
+            "range-rate-14d-dedup_false",
+            "range-increase-14d-dedup_false",
+            "range-counter-double-reset-dedup_false",
+        ],
+        None,
+        "Thanos's extra sample at the start of a chunk shortens the extrapolation, and the rate dips",
+    ),
+    (
         &["instant-long-count"],
         Some(0.01),
         "count_over_time counts samples, not windows",

@@ -28,18 +28,20 @@ pub fn with_neighbours(range: TimeRange, resolution: i64) -> TimeRange {
 
 /// The window width of a chunk in milliseconds; 0 for raw samples.
 ///
-/// Neither the chunk nor StoreAPI states it, so it is inferred: every timestamp but the last is the end of a window.
-/// A chunk that fits both levels counts as 5m, which then describes it correctly.
+/// Neither the chunk nor StoreAPI states it, so it is inferred. Every timestamp is the end of a window, except the last
+/// and, after the reset of a histogram, the first. A chunk that fits both levels counts as 5m.
 pub fn resolution_of(chunk: &Chunk) -> i64 {
     if chunk.encoding != ENCODING_AGGREGATE {
         return 0;
     }
-    let ends_hour = |at: Timestamp| window_of(at, RESOLUTION_1H).max == at;
-    let is_hourly = if chunk.min_time == chunk.max_time {
-        first_raw_time(chunk).is_some_and(|first| first < window_of(chunk.min_time, RESOLUTION_5M).min)
+    let ends = |at: Timestamp, resolution| window_of(at, resolution).max == at;
+    let (first, last) = (chunk.min_time, chunk.max_time);
+    let is_hourly = if first == last {
+        first_raw_time(chunk).is_some_and(|raw| raw < window_of(first, RESOLUTION_5M).min)
     } else {
-        let inner = || times(chunk, Aggregate::Count).take_while(|at| *at < chunk.max_time);
-        ends_hour(chunk.min_time) && inner().take(INSPECTED_WINDOWS).all(ends_hour)
+        let follows_reset = !ends(first, RESOLUTION_5M) && last.saturating_sub(first) > 2 * RESOLUTION_5M;
+        let inner = times(chunk, Aggregate::Count).skip(1).take_while(|at| *at < last);
+        (follows_reset || ends(first, RESOLUTION_1H)) && inner.take(INSPECTED_WINDOWS).all(|at| ends(at, RESOLUTION_1H))
     };
     if is_hourly { RESOLUTION_1H } else { RESOLUTION_5M }
 }
