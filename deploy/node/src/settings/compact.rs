@@ -238,7 +238,7 @@ mod tests {
     fn dangerous_or_ineffective_rules_are_errors() {
         for (text, message) in [
             ("tenants: {a: {raw: 90}}", "needs a unit"),
-            ("tenants: {a: {row: 7d}}", "did you mean"),
+            ("tenants: {a: {row: 7d}}", "unknown key \"row\""),
             ("series: [{retention: 7d}]", "needs a selector"),
             ("series: [{selector: up}]", "needs a selector"),
             ("series: [{selector: '{}', retention: 7d}]", "every series"),
