@@ -4,7 +4,7 @@
 use futures::future::BoxFuture;
 use model::env::testing::{TestClock, TestSpawn};
 use model::{
-    env::{Clock, Env, Rng, memory::MemoryFs},
+    env::{Env, Rng, memory::MemoryFs},
     label::Labels,
     push::{Push, PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome, conformance, memory::MemoryTaker},
     sample::FloatSample,

@@ -8,7 +8,7 @@ mod wire;
 use crate::common::{NOW, Stand};
 use model::env::testing::{TestClock, TestSpawn};
 use model::{
-    env::{Clock, Env},
+    env::Env,
     label::Labels,
     push::{Push, PushError, SeriesId, WriteBatch, memory::MemoryTaker},
     sample::FloatSample,
