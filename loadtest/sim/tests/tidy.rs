@@ -28,9 +28,15 @@ const HOUSE: &[(&str, &str, &[&str])] = &[
         ],
     ),
     (
+        "querier/rules",
+        "rules",
+        &["model", "config", "proto", "storage", "objstore", "promql", "querier"],
+    ),
+    (
         "deploy/node",
         "node",
         &[
+            "rules",
             "model",
             "proto",
             "storage",
@@ -60,7 +66,7 @@ const RESERVED: &[(&str, &[&str], &str)] = &[
     ("flate2", &["proto"], "only proto knows compression"),
     (
         "object_store",
-        &["storage", "objstore", "membership", "node"],
+        &["storage", "objstore", "membership", "rules", "node"],
         "the write and query paths reach the object store only through storage",
     ),
     ("memmap2", &["storage"], "only storage maps files"),

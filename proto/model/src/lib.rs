@@ -23,6 +23,7 @@ pub mod verdict;
 pub mod push;
 pub mod select;
 pub mod admin;
+pub mod rules;
 pub mod slots;
 pub mod memory;
 pub mod admission;

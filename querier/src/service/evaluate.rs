@@ -3,7 +3,11 @@
 //! Series are loaded on async threads and evaluated on blocking ones. A disconnect or timeout cancels the evaluation,
 //! and the slot is freed only when it has stopped.
 
-use super::gate::{Full, Gate, Permit};
+use super::{
+    Querier,
+    gate::{Full, Gate, Permit},
+};
+use crate::{dedup::Reading, settings::QuerierSettings};
 use futures::future::{Either, select};
 use hashbrown::HashMap;
 use model::{
@@ -257,6 +261,31 @@ impl Evaluator {
             Either::Left((output, _)) => Some(output),
             Either::Right(_) => None,
         }
+    }
+}
+
+impl Querier {
+    /// Evaluates a query for another component of this process, with the server's deduplication, limits and timeout.
+    /// Unless `partial` is set, a possibly incomplete result is an error.
+    pub async fn evaluate(&self, tenant: &Tenant, query: Query, partial: bool) -> Result<QueryResult, QueryError> {
+        let reading = Reading {
+            partial,
+            replica_labels: self.settings.replica_labels.clone().into(),
+            dedup: self.settings.dedup,
+        };
+        let source = self.select_of(tenant, &reading);
+        match self.evaluator.run(tenant, &*source, query, self.settings.timeout).await {
+            Ok(evaluated) => Ok(evaluated.result),
+            Err(EvaluateError::Query(error)) => Err(error),
+            Err(EvaluateError::Full(full)) => Err(QueryError::PoolExhausted(full.to_string())),
+        }
+    }
+}
+
+impl QuerierSettings {
+    /// The options of the PromQL engine that these settings give.
+    pub fn engine_options(&self) -> promql::engine::EngineOptions {
+        super::engine_options(self)
     }
 }
 

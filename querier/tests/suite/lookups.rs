@@ -316,6 +316,8 @@ async fn the_ui_explains_a_query_by_its_tree() {
         "name": "up",
         "range": 300_000,
         "offset": 60_000,
+        "rangeExpr": null,
+        "offsetExpr": null,
         "matchers": [
             {"name": "job", "value": "n.*", "type": "=~"},
             {"name": "__name__", "value": "up", "type": "="},

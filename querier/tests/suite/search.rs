@@ -228,7 +228,7 @@ async fn mistakes_and_failures_are_ordinary_errors() {
         (
             &format!("label_names?{}", "search[]=a&".repeat(21)),
             "search[]",
-            "more than 20 texts",
+            "more than 20 search terms",
         ),
     ];
     for (uri, name, text) in cases {

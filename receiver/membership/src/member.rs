@@ -84,6 +84,8 @@ pub(crate) const NO_RING: &str = "this process has not joined a ring yet; see it
 /// The warning of a process that follows a ring from outside and has lost contact.
 pub(crate) const STALE_RING: &str = "no member of the ring responds, so the list of members may be out of date";
 
+type Served = (&'static [u8], Box<dyn Fn() -> bytes::Bytes + Send>);
+
 /// What the process knows of its ring.
 pub struct Membership {
     /// Takes writes for the ring.
@@ -117,6 +119,8 @@ pub struct Membership {
     /// Why this process has lost its place in the ring for good, if it has.
     shut_out: OnceLock<&'static str>,
     usage: Arc<Usage>,
+    /// Requests of other components that share the ring's gRPC method, and their responses.
+    served: Arc<Mutex<Vec<Served>>>,
     /// Deletes series for another member.
     deleter: Answerer,
     env: Env,
@@ -220,6 +224,7 @@ impl Membership {
             gate,
             shut_out: OnceLock::new(),
             usage: Arc::default(),
+            served: Arc::default(),
             deleter,
             env: env.clone(),
         });
@@ -258,7 +263,11 @@ impl Membership {
         let routes = Routes::default().add_service(push);
         let has_ring = self.has_ring();
         let asked = (self.group.clone(), self.bucket.clone(), self.gossip.clone());
+        let served = self.served.clone();
         let answerer: Answerer = Arc::new(move |question| {
+            if let Some((_, respond)) = served.lock().iter().find(|(request, _)| **request == question) {
+                return Box::pin(std::future::ready(Ok(respond())));
+            }
             let asked = has_ring.then(|| asked.clone());
             Box::pin(async move {
                 let (group, bucket, gossip) = asked.ok_or(alone)?;
@@ -284,6 +293,16 @@ impl Membership {
             custody::start(self, settings, stop.clone());
             lifecycle::start(self, settings, stop);
         }
+    }
+
+    /// Responds to members that send exactly `request` to the ring's gRPC method. Older versions refuse it.
+    pub fn serve(&self, request: &'static [u8], respond: impl Fn() -> bytes::Bytes + Send + 'static) {
+        self.served.lock().push((request, Box::new(respond)));
+    }
+
+    /// Whether this node currently stores samples, as a member or standalone.
+    pub fn is_storing(&self) -> bool {
+        self.is_placed() && !self.gate.shut.load(Ordering::Acquire)
     }
 
     fn has_ring(&self) -> bool {

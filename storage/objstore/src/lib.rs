@@ -17,6 +17,8 @@ mod gcs;
 mod s3;
 
 use anyhow::{Context, bail};
+pub use tls::TlsConfig;
+
 use config::Node;
 use model::env::Env;
 use object_store::ObjectStore;

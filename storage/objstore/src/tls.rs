@@ -20,9 +20,10 @@ use std::sync::{Arc, LazyLock};
 static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> =
     LazyLock::new(|| rustls_native_certs::load_native_certs().certs);
 
+/// The `tls_config` section of an HTTP client, with the keys of Prometheus.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct TlsConfig {
+pub struct TlsConfig {
     ca_file: String,
     cert_file: String,
     key_file: String,
@@ -32,7 +33,7 @@ pub(super) struct TlsConfig {
 
 impl TlsConfig {
     /// `for_store` is false for credential services, to which `server_name` does not apply.
-    pub(super) fn load(&self, skip_verify: bool, for_store: bool, env: &Env) -> anyhow::Result<ClientConfig> {
+    pub fn load(&self, skip_verify: bool, for_store: bool, env: &Env) -> anyhow::Result<ClientConfig> {
         let Self {
             ca_file,
             cert_file,

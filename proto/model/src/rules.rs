@@ -1,0 +1,114 @@
+//! The state of rule groups, as `/api/v1/rules` and Thanos's Rules API report it.
+
+use crate::{
+    label::Labels,
+    select::{Listed, SelectError},
+    tenant::Tenant,
+    time::Timestamp,
+};
+use futures::future::BoxFuture;
+use std::time::Duration;
+
+/// The state of an alert, in ascending order of severity.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AlertState {
+    /// The condition does not hold.
+    #[default]
+    Inactive,
+    /// The condition has not held for the rule's `for` duration yet.
+    Pending,
+    /// Alertmanager is being notified.
+    Firing,
+}
+
+impl AlertState {
+    /// The value of the label `alertstate`.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Inactive => "inactive",
+            Self::Pending => "pending",
+            Self::Firing => "firing",
+        }
+    }
+}
+
+/// One alert of a rule.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Alert {
+    /// Its identity, with `alertname`.
+    pub labels: Labels,
+    /// Expanded annotations.
+    pub annotations: Labels,
+    /// Its state.
+    pub state: AlertState,
+    /// When the condition began to hold.
+    pub active_at: Timestamp,
+    /// When the condition ended, while `keep_firing_for` keeps the alert firing.
+    pub keep_firing_since: Option<Timestamp>,
+    /// The last value of the expression.
+    pub value: f64,
+}
+
+/// What only an alerting rule has.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct AlertingStatus {
+    /// The rule's `for`.
+    pub hold: Duration,
+    /// The rule's `keep_firing_for`.
+    pub keep_firing_for: Duration,
+    /// Annotation templates.
+    pub annotations: Labels,
+    /// Pending and firing alerts.
+    pub alerts: Vec<Alert>,
+}
+
+/// A rule and the outcome of its last evaluation.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct RuleStatus {
+    /// The value of `record` or `alert`.
+    pub name: String,
+    /// The expression.
+    pub query: String,
+    /// The labels of the rule and its group.
+    pub labels: Labels,
+    /// Why the last evaluation failed.
+    pub last_error: Option<String>,
+    /// When the last evaluation began; `None` before the first, when health is unknown.
+    pub last_evaluation: Option<Timestamp>,
+    /// How long it took.
+    pub evaluation_time: Duration,
+    /// `None` for a recording rule.
+    pub alerting: Option<AlertingStatus>,
+}
+
+/// A group and the outcome of its last evaluation.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct GroupStatus {
+    /// Unique within its file.
+    pub name: String,
+    /// The file, or the namespace in the rules API.
+    pub file: String,
+    /// The time between evaluations.
+    pub interval: Duration,
+    /// The most series or alerts per rule; 0 for no limit.
+    pub limit: usize,
+    /// Whether rules are evaluated on partial responses.
+    pub partial_response: bool,
+    /// When the last evaluation began.
+    pub last_evaluation: Option<Timestamp>,
+    /// How long it took.
+    pub evaluation_time: Duration,
+    /// In evaluation order.
+    pub rules: Vec<RuleStatus>,
+}
+
+/// Reports the rule groups that a process evaluates.
+pub trait RuleSource: Send + Sync {
+    /// The groups of one tenant.
+    fn groups<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Listed<GroupStatus>, SelectError>>;
+
+    /// The URLs to which alerts are sent, without credentials.
+    fn alertmanagers(&self) -> Vec<String> {
+        Vec::new()
+    }
+}

@@ -1,0 +1,151 @@
+//! The state machine of one alerting rule: pending, firing and resolved alerts. It does no I/O.
+
+use crate::{backend::float, spec::AlertingSpec};
+use model::{
+    label::{Labels, METRIC_NAME},
+    rules::{Alert, AlertState},
+    time::Timestamp,
+};
+use promql::value::VectorSample;
+use std::collections::BTreeMap;
+
+pub(crate) const FOR_STATE: &str = "ALERTS_FOR_STATE";
+
+/// A resolved alert is sent again for this long, in case Alertmanager missed it.
+const RESOLVED_RETENTION_MS: i64 = 15 * 60_000;
+
+/// A firing alert must outlast a takeover by another node, however short its interval.
+const VALIDITY_MIN_MS: i64 = 60_000;
+
+/// An alert as Alertmanager gets it.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Notification {
+    /// Its identity.
+    pub labels: Labels,
+    /// Expanded annotations.
+    pub annotations: Labels,
+    /// When it began to fire.
+    pub starts_at: Timestamp,
+    /// When it was resolved or, while it fires, when Alertmanager should expire it.
+    pub ends_at: Timestamp,
+    /// The path of the query page with the rule's expression.
+    pub link: String,
+}
+
+struct Tracked {
+    alert: Alert,
+    fired_at: Timestamp,
+    resolved_at: Option<Timestamp>,
+    sent_at: Option<Timestamp>,
+}
+
+#[derive(Default)]
+pub(crate) struct Alerts {
+    tracked: BTreeMap<Labels, Tracked>,
+}
+
+impl Alerts {
+    /// Applies the result of the evaluation at `at`. Each alert in it has its labels, annotations, value and the
+    /// `active_at` that applies if it is new.
+    pub(crate) fn update(&mut self, spec: &AlertingSpec, mut found: BTreeMap<Labels, Alert>, at: Timestamp) {
+        self.tracked.retain(|labels, tracked| {
+            let alert = &mut tracked.alert;
+            match (alert.state, found.contains_key(labels)) {
+                (AlertState::Inactive, true) | (AlertState::Pending, false) => return false,
+                (AlertState::Inactive, false) => {
+                    return tracked
+                        .resolved_at
+                        .is_some_and(|resolved| at - resolved <= RESOLVED_RETENTION_MS);
+                }
+                (_, true) => {
+                    let new = found.remove(labels).unwrap_or_default();
+                    (alert.value, alert.annotations, alert.keep_firing_since) = (new.value, new.annotations, None);
+                }
+                (AlertState::Firing, false) => {
+                    if at - *alert.keep_firing_since.get_or_insert(at) >= spec.keep_firing_ms {
+                        (alert.state, tracked.resolved_at) = (AlertState::Inactive, Some(at));
+                    }
+                }
+            }
+            true
+        });
+        for (labels, alert) in found {
+            let alert = Alert {
+                state: AlertState::Pending,
+                ..alert
+            };
+            self.tracked.insert(
+                labels,
+                Tracked {
+                    alert,
+                    fired_at: at,
+                    resolved_at: None,
+                    sent_at: None,
+                },
+            );
+        }
+        for tracked in self.tracked.values_mut() {
+            let alert = &mut tracked.alert;
+            match (alert.state, at - alert.active_at >= spec.hold_ms) {
+                (AlertState::Pending, true) => (alert.state, tracked.fired_at) = (AlertState::Firing, at),
+                // A reload raised `for`.
+                (AlertState::Firing, false) => {
+                    (alert.state, alert.keep_firing_since, tracked.sent_at) = (AlertState::Pending, None, None)
+                }
+                _ => {}
+            }
+        }
+    }
+
+    pub(crate) fn active(&self) -> impl Iterator<Item = &Alert> {
+        self.tracked
+            .values()
+            .map(|tracked| &tracked.alert)
+            .filter(|alert| alert.state != AlertState::Inactive)
+    }
+
+    /// The series `ALERTS` and `ALERTS_FOR_STATE`.
+    pub(crate) fn samples(&self, at: Timestamp) -> Vec<VectorSample> {
+        let both = |alert: &Alert| {
+            let state = alert
+                .labels
+                .with(METRIC_NAME, "ALERTS")
+                .with("alertstate", alert.state.as_str());
+            let since = alert.active_at.div_euclid(1000) as f64;
+            [
+                float(state, at, 1.0),
+                float(alert.labels.with(METRIC_NAME, FOR_STATE), at, since),
+            ]
+        };
+        self.active().flat_map(both).collect()
+    }
+
+    /// The firing and resolved alerts that are due to be sent at `at`.
+    pub(crate) fn due(
+        &mut self,
+        at: Timestamp,
+        resend_ms: i64,
+        interval_ms: i64,
+        link: impl Fn() -> String,
+    ) -> Vec<Notification> {
+        let is_due = |tracked: &&mut Tracked| {
+            let is_stale = tracked
+                .sent_at
+                .is_none_or(|sent| tracked.resolved_at > Some(sent) || sent + resend_ms < at);
+            tracked.alert.state != AlertState::Pending && is_stale
+        };
+        let send = |tracked: &mut Tracked| {
+            tracked.sent_at = Some(at);
+            Notification {
+                labels: tracked.alert.labels.clone(),
+                annotations: tracked.alert.annotations.clone(),
+                starts_at: tracked.fired_at,
+                ends_at: tracked
+                    .resolved_at
+                    .unwrap_or(at + VALIDITY_MIN_MS.max(4 * resend_ms.max(interval_ms))),
+                link: link(),
+            }
+        };
+        self.tracked.values_mut().filter(is_due).map(send).collect()
+    }
+}

@@ -1,0 +1,135 @@
+//! Where rules read from and write to.
+
+use futures::future::BoxFuture;
+use model::{
+    label::Labels,
+    sample::{FloatSample, HistogramSample},
+    select::SelectError,
+    tenant::Tenant,
+    time::Timestamp,
+};
+use promql::{
+    engine::{Query, QueryError, Times},
+    value::{Point, Value, VectorSample},
+};
+use proto::remote_write::encode::{Points, V1Encoder};
+use querier::Querier;
+
+/// Series per remote write request.
+const REQUEST_SERIES_MAX: usize = 2000;
+
+/// Why a query or a write failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Failure {
+    /// Repeating it may succeed.
+    #[error("{0}")]
+    Temporary(String),
+    /// Repeating it would fail again.
+    #[error("{0}")]
+    Permanent(String),
+}
+
+impl From<QueryError> for Failure {
+    fn from(error: QueryError) -> Self {
+        match error {
+            QueryError::PoolExhausted(_) | QueryError::Select(SelectError::Unavailable(_)) => {
+                Self::Temporary(error.to_string())
+            }
+            _ => Self::Permanent(error.to_string()),
+        }
+    }
+}
+
+/// Evaluates instant queries.
+pub trait Source: Send + Sync {
+    /// The value of `expr` at `at`. Unless `partial` is set, a possibly incomplete result is a failure.
+    fn query<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        expr: &'a str,
+        at: Timestamp,
+        partial: bool,
+    ) -> BoxFuture<'a, Result<Value, Failure>>;
+}
+
+/// Stores the output of rules.
+pub trait Sink: Send + Sync {
+    /// Stores the samples durably. Repeating a write is safe.
+    fn write<'a>(&'a self, tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>>;
+}
+
+impl Source for Querier {
+    fn query<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        expr: &'a str,
+        at: Timestamp,
+        partial: bool,
+    ) -> BoxFuture<'a, Result<Value, Failure>> {
+        Box::pin(async move { Ok(self.evaluate(tenant, instant(expr, at), partial).await?.value) })
+    }
+}
+
+pub(crate) fn instant(expr: &str, at: Timestamp) -> Query {
+    Query {
+        text: expr.to_owned(),
+        times: Times::Instant(at),
+        lookback_ms: None,
+        samples_max: None,
+        stats_by_step: false,
+    }
+}
+
+/// A scalar counts as one sample without labels.
+pub(crate) fn vector(value: Value) -> Result<Vec<VectorSample>, Failure> {
+    match value {
+        Value::Vector(samples) => Ok(samples),
+        Value::Scalar { at, value } => Ok(vec![float(Labels::empty(), at, value)]),
+        _ => Err(Failure::Permanent("rule result is not a vector or scalar".to_owned())),
+    }
+}
+
+pub(crate) fn float(labels: Labels, at: Timestamp, value: f64) -> VectorSample {
+    VectorSample {
+        labels,
+        at,
+        value: Point::Float(value),
+    }
+}
+
+/// The samples as uncompressed remote write 1.0 requests.
+pub fn requests(samples: &[VectorSample]) -> impl Iterator<Item = Vec<u8>> + Send {
+    samples.chunks(REQUEST_SERIES_MAX).map(|samples| {
+        let mut encoder = V1Encoder::default();
+        for VectorSample { labels, at, value } in samples {
+            let (at, start) = (*at, 0);
+            let (floats, histograms) = match value {
+                Point::Float(value) => (
+                    Some(FloatSample {
+                        at,
+                        start,
+                        value: *value,
+                    }),
+                    None,
+                ),
+                Point::Histogram(histogram) => (
+                    None,
+                    Some(HistogramSample {
+                        at,
+                        start,
+                        histogram: histogram.clone(),
+                    }),
+                ),
+            };
+            encoder.series(
+                labels.iter(),
+                Points {
+                    floats: floats.as_slice(),
+                    histograms: histograms.as_slice(),
+                    exemplars: &[],
+                },
+            );
+        }
+        encoder.finish()
+    })
+}

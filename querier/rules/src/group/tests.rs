@@ -1,0 +1,239 @@
+//! Restarts, outages and reloads of a group. One step is one minute.
+
+use super::*;
+use crate::{spec::parse_file, unit_test::Storage};
+use futures::future::BoxFuture;
+use model::{env::testing::TestClock, rules::AlertState};
+use parking_lot::Mutex;
+use promql::value::Value;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+const MINUTE: i64 = 60_000;
+const ALERT: &str = "{alert: Down, expr: up == 0, for: 5m, labels: {severity: page}}";
+const RECORD: &str = "{record: copy, expr: up + 1}";
+
+struct World {
+    storage: Arc<Storage>,
+    reads_fail: AtomicBool,
+    writes_fail: AtomicBool,
+    sent: Arc<Mutex<Vec<Notification>>>,
+}
+
+fn unless<'a, T: Send + 'a>(
+    fails: &AtomicBool,
+    work: BoxFuture<'a, Result<T, Failure>>,
+) -> BoxFuture<'a, Result<T, Failure>> {
+    match fails.load(Relaxed) {
+        true => Box::pin(async { Err(Failure::Temporary("unavailable".to_owned())) }),
+        false => work,
+    }
+}
+
+impl Source for World {
+    fn query<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        expr: &'a str,
+        at: Timestamp,
+        partial: bool,
+    ) -> BoxFuture<'a, Result<Value, Failure>> {
+        unless(&self.reads_fail, self.storage.query(tenant, expr, at, partial))
+    }
+}
+
+impl Sink for World {
+    fn write<'a>(&'a self, tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
+        unless(&self.writes_fail, self.storage.write(tenant, samples))
+    }
+}
+
+fn spec(rules: &str) -> Arc<GroupSpec> {
+    Arc::new(
+        parse_file(
+            "f",
+            &format!("groups: [{{name: g, rules: [{rules}]}}]"),
+            Default::default(),
+        )
+        .unwrap()
+        .remove(0),
+    )
+}
+
+impl World {
+    async fn new(up: &str) -> Arc<Self> {
+        let storage = Storage::new(Default::default());
+        storage.load(&format!("up {up}"), 0, MINUTE).await.unwrap();
+        Arc::new(Self {
+            storage,
+            reads_fail: false.into(),
+            writes_fail: false.into(),
+            sent: Arc::default(),
+        })
+    }
+
+    fn start(self: &Arc<Self>, rules: &str) -> Group {
+        let sent = self.sent.clone();
+        let notify: Notify = Arc::new(move |_, alerts| sent.lock().extend(alerts));
+        let context = Context {
+            source: self.clone(),
+            sink: self.clone(),
+            notify,
+            clock: TestClock::new(0),
+            options: Options::default(),
+        };
+        Group::resume(Tenant::default(), spec(rules), Arc::new(context))
+    }
+
+    async fn value(&self, expr: &str, minute: i64) -> Option<Point> {
+        let value = self
+            .storage
+            .query(&Tenant::default(), expr, minute * MINUTE, false)
+            .await
+            .unwrap();
+        backend::vector(value).unwrap().pop().map(|sample| sample.value)
+    }
+}
+
+/// Evaluates at each minute, and returns the first at which an alert fires.
+async fn run(group: &mut Group, minutes: std::ops::Range<i64>) -> Option<i64> {
+    let mut fired = None;
+    for minute in minutes {
+        group.evaluate(minute * MINUTE).await;
+        if group
+            .rules
+            .iter()
+            .flat_map(|rule| rule.alerts.active())
+            .any(|alert| alert.state == AlertState::Firing)
+        {
+            fired.get_or_insert(minute);
+        }
+    }
+    fired
+}
+
+#[tokio::test]
+async fn a_restart_keeps_the_for_state() {
+    // Stopped at, restarted at, and expected to fire at.
+    for (up, stop, restart, fires) in [
+        ("0x200", 3, 3, 5),
+        ("0x200", 3, 4, 5),
+        ("0x200", 3, 20, 25),
+        ("0x200", 8, 30, 30),
+        ("0x200", 8, 100, 105),
+        ("0x6 1 0x200", 8, 9, 14),
+        ("0x6 1 0x200", 8, 30, 35),
+    ] {
+        let world = World::new(up).await;
+        run(&mut world.start(ALERT), 0..stop).await;
+        assert_eq!(
+            run(&mut world.start(ALERT), restart..restart + 9).await,
+            Some(fires),
+            "{up}, {stop} to {restart}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn failing_queries_keep_an_alert_firing() {
+    let world = World::new("0x9 1x30").await;
+    let mut group = world.start(ALERT);
+    run(&mut group, 0..8).await;
+    world.reads_fail.store(true, Relaxed);
+    for minute in 8..20 {
+        run(&mut group, minute..minute + 1).await;
+        assert!(
+            world.sent.lock().last().unwrap().ends_at > (minute + 1) * MINUTE,
+            "{minute}"
+        );
+    }
+    world.reads_fail.store(false, Relaxed);
+    run(&mut group, 20..21).await;
+    assert_eq!(
+        world.sent.lock().last().map(|alert| (alert.starts_at, alert.ends_at)),
+        Some((5 * MINUTE, 20 * MINUTE))
+    );
+}
+
+#[tokio::test]
+async fn an_alert_on_a_failing_recording_is_not_resolved() {
+    let world = World::new("0x30").await;
+    let mut group = world.start(&format!("{RECORD}, {{alert: A, expr: copy > 0}}"));
+    run(&mut group, 0..2).await;
+    world.writes_fail.store(true, Relaxed);
+    run(&mut group, 2..20).await;
+    assert_eq!(run(&mut group, 20..21).await, Some(20));
+    world.writes_fail.store(false, Relaxed);
+    run(&mut group, 21..22).await;
+    assert_eq!(
+        world.value("count_over_time(copy[1h])", 21).await,
+        Some(Point::Float(22.0))
+    );
+}
+
+#[tokio::test]
+async fn missed_recordings_are_caught_up_within_the_bound() {
+    let world = World::new("0+1x300").await;
+    run(&mut world.start(RECORD), 0..3).await;
+    let mut group = world.start(RECORD);
+    run(&mut group, 40..41).await;
+    assert_eq!(
+        world.value("sum_over_time(copy[1d])", 40).await,
+        Some(Point::Float(41.0 * 42.0 / 2.0))
+    );
+    assert_eq!(
+        group.evaluate(200 * MINUTE).await,
+        Counts {
+            evaluations: 61,
+            failures: 0,
+            missed: 99
+        }
+    );
+}
+
+#[tokio::test]
+async fn series_that_end_during_a_restart_or_lose_their_rule_become_stale() {
+    let world = World::new("1 1 1 stale _ _ 1 1 1").await;
+    run(&mut world.start(RECORD), 0..3).await;
+    let mut group = world.start(RECORD);
+    run(&mut group, 4..7).await;
+    assert_eq!(
+        [world.value("copy", 3).await, world.value("copy", 6).await],
+        [None, Some(Point::Float(2.0))]
+    );
+    group.redefine(spec(ALERT));
+    run(&mut group, 7..8).await;
+    assert_eq!(world.value("copy", 7).await, None);
+}
+
+#[tokio::test]
+async fn a_reload_keeps_the_state_of_unchanged_alerts() {
+    let world = World::new("0x30").await;
+    let mut group = world.start(ALERT);
+    run(&mut group, 0..3).await;
+    group.redefine(spec(&format!("{RECORD}, {}", ALERT.replace("== 0", "< 1"))));
+    assert_eq!(run(&mut group, 3..9).await, Some(5));
+}
+
+#[test]
+fn an_invalid_file_names_line_and_cause() {
+    for (rule, cause) in [
+        ("{alert: A, expr: 'up =='}", "parse error"),
+        ("{alert: A, record: b, expr: up}", "exactly one"),
+        ("{record: b, expr: up, for: 5m}", "cannot have for"),
+        ("{alert: A, expr: up, for: 5}", "invalid duration"),
+        ("{alert: A, expr: up, lables: {}}", "did you mean"),
+        (
+            "{alert: A, expr: up, annotations: {a: '{{ $label.x }}'}}",
+            "undefined variable",
+        ),
+    ] {
+        let error = parse_file(
+            "f",
+            &format!("groups:\n- name: g\n  rules:\n  - {rule}\n"),
+            Default::default(),
+        )
+        .unwrap_err()
+        .to_string();
+        assert!(error.contains("line 4") && error.contains(cause), "{error}");
+    }
+}

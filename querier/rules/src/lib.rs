@@ -1,0 +1,23 @@
+//! The ruler: evaluates Prometheus recording and alerting rules, and notifies Alertmanager.
+//!
+//! [`group::Group`] is the evaluator. It reads and writes through the traits in [`backend`], so the server, the
+//! separate role and rule unit tests all run the same code. [`ruler::Ruler`] schedules the groups that this node owns.
+//!
+//! A module imports only from those above it.
+#![warn(missing_docs)]
+
+pub mod backend;
+mod template;
+pub mod spec;
+mod alerts;
+pub mod group;
+pub mod client;
+pub mod notifier;
+pub mod remote_query;
+pub mod remote_write;
+pub mod files;
+pub mod store;
+pub mod sharding;
+pub mod ruler;
+pub mod api;
+pub mod unit_test;

@@ -1,0 +1,290 @@
+//! Sends alerts to every Alertmanager through API v2.
+//!
+//! Each Alertmanager has its own bounded queue and retries by itself, so a slow one does not delay the others. A queue
+//! holds only the newest state of each alert.
+
+use crate::{
+    alerts::Notification,
+    client::{self, Client, DISCOVERY_INTERVAL, Endpoints},
+};
+use model::{env::Env, external::TENANT_LABEL, label::Labels, relabel::Relabel, tenant::Tenant, time::Timestamp};
+use parking_lot::Mutex;
+use prometheus_client::{
+    metrics::{counter::Counter, gauge::Gauge},
+    registry::Registry,
+};
+use serde_json::{Value, json};
+use std::{
+    collections::{BTreeMap, HashMap, VecDeque},
+    sync::Arc,
+};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+/// Alerts queued per Alertmanager. The oldest are dropped first; firing ones are sent again anyway.
+const QUEUE_MAX: usize = 10_000;
+const BATCH_MAX: usize = 256;
+
+/// How alerts are changed before they are sent, in this order.
+#[derive(Default)]
+pub struct NotifierSettings {
+    /// Added where an alert has no label of that name.
+    pub external_labels: Labels,
+    /// The alerts of any other tenant get the label `tenant_id`, so that Alertmanager keeps them apart.
+    pub default_tenant: Tenant,
+    /// Labels to remove.
+    pub drop_labels: Vec<String>,
+    /// Alert relabelling.
+    pub relabel: Relabel,
+    /// The base of each alert's `generatorURL`.
+    pub external_url: String,
+}
+
+/// Queues and sends alerts.
+pub struct Notifier {
+    settings: NotifierSettings,
+    targets: Mutex<BTreeMap<String, Arc<Target>>>,
+    metrics: Metrics,
+    env: Env,
+}
+
+#[derive(Default)]
+struct Metrics {
+    sent: Counter,
+    dropped: Counter,
+    errors: Counter,
+    queued: Gauge,
+    discovered: Gauge,
+}
+
+struct Target {
+    queue: Mutex<Queue>,
+    filled: Notify,
+    stop: CancellationToken,
+}
+
+type Key = (Tenant, Labels);
+
+#[derive(Default)]
+struct Queue {
+    order: VecDeque<Key>,
+    alerts: HashMap<Key, Arc<Value>>,
+}
+
+impl Queue {
+    /// Returns whether another alert was dropped for it.
+    fn push(&mut self, key: Key, alert: Arc<Value>) -> bool {
+        if self.alerts.insert(key.clone(), alert).is_none() {
+            self.order.push_back(key);
+        }
+        let oldest = (self.order.len() > QUEUE_MAX).then(|| self.order.pop_front()).flatten();
+        oldest.is_some_and(|oldest| self.alerts.remove(&oldest).is_some())
+    }
+
+    /// The oldest alerts, as far as they belong to one tenant. They stay queued until [`Self::confirm`].
+    fn batch(&self) -> Vec<(Key, Arc<Value>)> {
+        let keys = self
+            .order
+            .iter()
+            .take(BATCH_MAX)
+            .take_while(|key| key.0 == self.order[0].0);
+        keys.map(|key| (key.clone(), self.alerts[key].clone())).collect()
+    }
+
+    /// Removes the alerts of `batch`. One that changed meanwhile goes to the back.
+    fn confirm(&mut self, batch: &[(Key, Arc<Value>)]) {
+        for (key, sent) in batch {
+            let Some(key) = self.order.pop_front_if(|front| front == key) else {
+                continue;
+            };
+            match Arc::ptr_eq(&self.alerts[&key], sent) {
+                true => drop(self.alerts.remove(&key)),
+                false => self.order.push_back(key),
+            }
+        }
+    }
+}
+
+fn object(labels: &Labels) -> Value {
+    labels.iter().collect()
+}
+
+fn time(at: Timestamp) -> String {
+    jiff::Timestamp::from_millisecond(at)
+        .unwrap_or(jiff::Timestamp::MAX)
+        .to_string()
+}
+
+impl Notifier {
+    /// Resolves the Alertmanagers, and follows them in the background until `stop` is cancelled.
+    pub async fn start(
+        settings: NotifierSettings,
+        mut endpoints: Vec<Endpoints>,
+        env: &Env,
+        registry: &mut Registry,
+        stop: CancellationToken,
+    ) -> Arc<Self> {
+        let metrics = Metrics::default();
+        let registry = registry.sub_registry_with_prefix("narthex_notifier");
+        registry.register(
+            "alerts_sent",
+            "Alerts that an Alertmanager accepted",
+            metrics.sent.clone(),
+        );
+        registry.register(
+            "alerts_dropped",
+            "Alerts dropped from a full queue or rejected by an Alertmanager",
+            metrics.dropped.clone(),
+        );
+        registry.register("errors", "Failed requests to an Alertmanager", metrics.errors.clone());
+        registry.register("queue_length", "Alerts in the longest queue", metrics.queued.clone());
+        registry.register("alertmanagers", "Alertmanagers discovered", metrics.discovered.clone());
+        let notifier = Arc::new(Self {
+            settings,
+            targets: Mutex::default(),
+            metrics,
+            env: env.clone(),
+        });
+        notifier.refresh(&mut endpoints, &stop).await;
+        let this = notifier.clone();
+        client::spawn(env, "alertmanager-discovery", stop.clone(), async move {
+            loop {
+                this.env.clock.sleep(DISCOVERY_INTERVAL).await;
+                this.refresh(&mut endpoints, &stop).await;
+            }
+        });
+        notifier
+    }
+
+    async fn refresh(self: &Arc<Self>, endpoints: &mut [Endpoints], stop: &CancellationToken) {
+        let found = client::discover(endpoints, "/api/v2/alerts").await;
+        let mut targets = self.targets.lock();
+        let gone = targets.extract_if(.., |url, _| found.iter().all(|(other, _)| other != url));
+        gone.for_each(|(_, target)| target.stop.cancel());
+        for (url, client) in found {
+            targets.entry(url.clone()).or_insert_with(|| {
+                let target = Arc::new(Target {
+                    queue: Mutex::default(),
+                    filled: Notify::new(),
+                    stop: stop.child_token(),
+                });
+                client::spawn(
+                    &self.env,
+                    "alertmanager",
+                    target.stop.clone(),
+                    self.clone().deliver(url, client, target.clone()),
+                );
+                target
+            });
+        }
+        self.metrics.discovered.set(targets.len() as i64);
+        let longest = targets.values().map(|target| target.queue.lock().order.len()).max();
+        self.metrics.queued.set(longest.unwrap_or(0) as i64);
+    }
+
+    /// The URLs that alerts are sent to.
+    pub fn urls(&self) -> Vec<String> {
+        self.targets.lock().keys().cloned().collect()
+    }
+
+    /// Queues alerts for every Alertmanager.
+    pub fn send(&self, tenant: &Tenant, alerts: Vec<Notification>) {
+        let settings = &self.settings;
+        let targets: Vec<_> = self.targets.lock().values().cloned().collect();
+        for alert in alerts {
+            let mut labels = settings.external_labels.overridden_by(&alert.labels);
+            if *tenant != settings.default_tenant || labels.get(TENANT_LABEL).is_some() {
+                labels = labels.with(TENANT_LABEL, tenant.as_str());
+            }
+            let labels = labels.without(|name| settings.drop_labels.iter().any(|dropped| dropped == name));
+            let Some(labels) = settings.relabel.apply(labels) else {
+                continue;
+            };
+            let body = Arc::new(json!({
+                "labels": object(&labels),
+                "annotations": object(&alert.annotations),
+                "startsAt": time(alert.starts_at),
+                "endsAt": time(alert.ends_at),
+                "generatorURL": format!("{}{}", settings.external_url, alert.link),
+            }));
+            for target in &targets {
+                let dropped = target.queue.lock().push((tenant.clone(), labels.clone()), body.clone());
+                self.metrics.dropped.inc_by(dropped.into());
+            }
+        }
+        targets.iter().for_each(|target| target.filled.notify_one());
+    }
+
+    async fn deliver(self: Arc<Self>, url: String, client: Arc<Client>, target: Arc<Target>) {
+        let mut failures = 0;
+        loop {
+            let batch = target.queue.lock().batch();
+            let Some(((tenant, _), _)) = batch.first() else {
+                target.filled.notified().await;
+                continue;
+            };
+            let alerts: Vec<&Value> = batch.iter().map(|(_, alert)| &**alert).collect();
+            let tenant = Some(tenant).filter(|tenant| **tenant != self.settings.default_tenant);
+            let (is_final, error) = match client.post(&url, tenant, |request| request.json(&alerts)).await {
+                Ok(response) if response.status().is_success() => (true, None),
+                // Invalid alerts would block the queue.
+                Ok(response) => (
+                    [400, 413, 422].contains(&response.status().as_u16()),
+                    Some(client::refusal(response).await),
+                ),
+                Err(error) => (false, Some(error)),
+            };
+            if let Some(error) = &error {
+                self.metrics.errors.inc();
+                if failures == 0 {
+                    tracing::error!(url, ?error, retrying = !is_final, "cannot send alerts");
+                }
+            }
+            if is_final {
+                let counter = if error.is_none() {
+                    &self.metrics.sent
+                } else {
+                    &self.metrics.dropped
+                };
+                counter.inc_by(batch.len() as u64);
+                target.queue.lock().confirm(&batch);
+                failures = 0;
+            } else {
+                self.env.clock.sleep(client::backoff(failures)).await;
+                failures += 1;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(number: usize) -> Key {
+        (Tenant::default(), Labels::empty().with("n", &number.to_string()))
+    }
+
+    #[test]
+    fn a_change_during_a_request_is_sent_afterwards() {
+        let mut queue = Queue::default();
+        queue.push(key(0), Arc::new("firing".into()));
+        queue.push(key(1), Arc::new("firing".into()));
+        let batch = queue.batch();
+        queue.push(key(0), Arc::new("resolved".into()));
+        queue.confirm(&batch);
+        assert_eq!(queue.batch(), [(key(0), Arc::new("resolved".into()))]);
+    }
+
+    #[test]
+    fn a_full_queue_drops_the_oldest() {
+        let mut queue = Queue::default();
+        queue.push(key(0), Arc::default());
+        let batch = queue.batch();
+        let dropped = (1..QUEUE_MAX + 3)
+            .filter(|number| queue.push(key(*number), Arc::default()))
+            .count();
+        queue.confirm(&batch);
+        assert_eq!((dropped, queue.alerts.len(), &queue.order[0]), (3, QUEUE_MAX, &key(3)));
+    }
+}

@@ -1,0 +1,102 @@
+//! Decides which ring member evaluates a group.
+//!
+//! Members poll each other for the groups that they have loaded. Among those that respond and have a group, the one
+//! with the highest hash of address and group owns it (rendezvous hashing). So a member without the file, an older
+//! version or a Thanos receiver never owns a group. During a partition both sides evaluate it, at the same timestamps.
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, join_all};
+use model::{env::Clock, tenant::Tenant};
+use std::{
+    collections::{HashMap, HashSet},
+    time::Duration,
+};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// The request for a member's groups.
+pub const POLL_REQUEST: &[u8] = b"rule-groups-1";
+
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A member keeps its groups until it has not responded for this long.
+const EXPIRY: Duration = Duration::from_secs(6);
+
+/// The other members of the ring.
+pub trait Peers: Send + Sync {
+    /// The address of this member; `None` while it is not in the ring.
+    fn own_address(&self) -> Option<String>;
+
+    /// The addresses of the other members.
+    fn others(&self) -> Vec<String>;
+
+    /// Sends [`POLL_REQUEST`] to a member.
+    fn poll(&self, address: String) -> BoxFuture<'_, Option<Bytes>>;
+}
+
+/// Identifies a group on all members, and places it within its interval.
+pub(crate) fn group_id(tenant: &Tenant, file: &str, name: &str) -> u64 {
+    [tenant.as_str(), file, name]
+        .iter()
+        .fold(0, |seed, part| xxh3_64_with_seed(part.as_bytes(), seed))
+}
+
+pub(crate) fn encode(groups: impl Iterator<Item = u64>) -> Bytes {
+    groups.flat_map(u64::to_le_bytes).collect()
+}
+
+/// The groups of each member that responded recently, and when it did.
+#[derive(Clone, Default)]
+pub(crate) struct Members(HashMap<String, (Duration, HashSet<u64>)>);
+
+impl Members {
+    pub(crate) async fn poll(&mut self, peers: &dyn Peers, clock: &dyn Clock) {
+        let others = peers.others();
+        let poll = |address: String| async {
+            tokio::select! { response = peers.poll(address) => response, () = clock.sleep(POLL_TIMEOUT) => None }
+        };
+        let responses = join_all(others.iter().cloned().map(poll)).await;
+        let now = clock.monotonic();
+        for (address, response) in others.iter().zip(responses) {
+            if let Some(bytes) = response {
+                let groups = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
+                self.0.insert(address.clone(), (now, groups));
+            }
+        }
+        self.0
+            .retain(|address, (seen, _)| now.saturating_sub(*seen) < EXPIRY && others.contains(address));
+    }
+
+    pub(crate) fn is_owner(&self, own: &str, group: u64) -> bool {
+        let rank = |address: &str| xxh3_64_with_seed(address.as_bytes(), group);
+        self.0
+            .iter()
+            .all(|(address, (_, groups))| !groups.contains(&group) || rank(address) <= rank(own))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_group_has_one_owner_among_those_that_loaded_it() {
+        let loaded = [("a:1", 0..300), ("b:1", 0..300), ("c:1", 0..150)];
+        let mut owned = [0; 3];
+        for group in 0..300 {
+            let owners = (0..3).filter(|index| {
+                let others = loaded.iter().filter(|other| **other != loaded[*index]);
+                let members = Members(
+                    others
+                        .map(|(name, ids)| (name.to_string(), (Duration::ZERO, ids.clone().collect())))
+                        .collect(),
+                );
+                loaded[*index].1.contains(&group) && members.is_owner(loaded[*index].0, group)
+            });
+            let [owner] = owners.collect::<Vec<_>>()[..] else {
+                panic!("group {group}")
+            };
+            owned[owner] += 1;
+        }
+        assert!(owned.iter().all(|count| *count > 25), "{owned:?}");
+    }
+}

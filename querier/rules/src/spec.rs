@@ -1,0 +1,183 @@
+//! Parses and validates rule files.
+
+use crate::template::Template;
+use config::{Error, Node};
+use model::{
+    label::{Labels, METRIC_NAME},
+    time::parse_duration,
+};
+use promql::ast::ParserOptions;
+use std::sync::Arc;
+
+const GROUP_KEYS: &[&str] = &[
+    "name",
+    "interval",
+    "query_offset",
+    "limit",
+    "labels",
+    "rules",
+    "partial_response_strategy",
+];
+const RULE_KEYS: &[&str] = &[
+    "record",
+    "alert",
+    "expr",
+    "for",
+    "keep_firing_for",
+    "labels",
+    "annotations",
+];
+
+/// A validated rule group.
+#[derive(Debug, Clone, PartialEq)]
+pub struct GroupSpec {
+    /// The file or namespace that defines it.
+    pub file: String,
+    /// Unique within `file`.
+    pub name: String,
+    pub(crate) interval_ms: Option<i64>,
+    pub(crate) query_offset_ms: Option<i64>,
+    pub(crate) limit: usize,
+    pub(crate) partial_response: bool,
+    pub(crate) rules: Vec<Arc<RuleSpec>>,
+}
+
+#[derive(Debug, PartialEq)]
+pub(crate) struct RuleSpec {
+    pub(crate) name: String,
+    /// In canonical form.
+    pub(crate) expr: String,
+    /// Those of the group, overridden by those of the rule. An empty value removes the label.
+    pub(crate) labels: Pairs,
+    pub(crate) alerting: Option<AlertingSpec>,
+}
+
+#[derive(Debug, PartialEq)]
+pub(crate) struct AlertingSpec {
+    pub(crate) hold_ms: i64,
+    pub(crate) keep_firing_ms: i64,
+    pub(crate) annotations: Pairs,
+}
+
+pub(crate) type Pairs = std::collections::BTreeMap<String, String>;
+
+/// The pairs without those whose value is empty.
+pub(crate) fn labels_of(pairs: &Pairs) -> Labels {
+    pairs
+        .iter()
+        .fold(Labels::empty(), |labels, (name, value)| labels.with(name, value))
+}
+
+impl GroupSpec {
+    /// The number of rules.
+    pub fn rule_count(&self) -> usize {
+        self.rules.len()
+    }
+}
+
+/// The groups of a rule file. An error names the line and the cause.
+pub fn parse_file(file: &str, text: &str, options: ParserOptions) -> Result<Vec<GroupSpec>, Error> {
+    let root = Node::parse(text)?;
+    root.check_keys(&["groups"])?;
+    let mut groups: Vec<GroupSpec> = Vec::new();
+    for node in root.get("groups").items()? {
+        let group = parse_group(file, node, options)?;
+        if groups.iter().any(|other| other.name == group.name) {
+            return Err(node.error(format_args!("group name {:?} is repeated in the same file", group.name)));
+        }
+        groups.push(group);
+    }
+    Ok(groups)
+}
+
+pub(crate) fn parse_group(file: &str, node: &Node, options: ParserOptions) -> Result<GroupSpec, Error> {
+    node.check_keys(GROUP_KEYS)?;
+    let name = node.get("name").text()?.to_owned();
+    if name.is_empty() {
+        return Err(node.error("a group needs a name"));
+    }
+    let strategy = node.get("partial_response_strategy");
+    let partial_response = match strategy.text()?.to_ascii_lowercase().as_str() {
+        "" | "abort" => false,
+        "warn" => true,
+        _ => return Err(strategy.error("partial_response_strategy must be abort or warn")),
+    };
+    let labels = node.get("labels");
+    let rules = node.get("rules");
+    let rules = rules
+        .items()?
+        .iter()
+        .map(|rule| parse_rule(rule, &labels, options).map(Arc::new));
+    Ok(GroupSpec {
+        file: file.to_owned(),
+        name,
+        interval_ms: duration(&node.get("interval"))?.filter(|interval| *interval > 0),
+        query_offset_ms: duration(&node.get("query_offset"))?,
+        limit: node.get("limit").decode::<i64>()?.max(0) as usize,
+        partial_response,
+        rules: rules.collect::<Result<_, _>>()?,
+    })
+}
+
+fn parse_rule(node: &Node, group_labels: &Node, options: ParserOptions) -> Result<RuleSpec, Error> {
+    node.check_keys(RULE_KEYS)?;
+    let [record, alert, expr] = ["record", "alert", "expr"].map(|key| node.get(key));
+    let (name, is_alert) = match (record.text()?, alert.text()?) {
+        (name, "") if name.contains(['{', '}']) => {
+            return Err(record.error("the name of a recording rule has braces; do they belong in expr?"));
+        }
+        (name, "") if !name.is_empty() => (name, false),
+        ("", name) if !name.is_empty() => (name, true),
+        _ => return Err(node.error("a rule needs exactly one of record and alert")),
+    };
+    if expr.text()?.is_empty() {
+        return Err(node.error(format_args!("rule {name:?} needs an expr")));
+    }
+    let parsed = promql::parse::parse(expr.text()?, options);
+    let parsed = parsed.map_err(|error| expr.error(format_args!("rule {name:?}: {error}")))?;
+    let mut labels = pairs(group_labels, is_alert)?;
+    labels.extend(pairs(&node.get("labels"), is_alert)?);
+    if labels.contains_key(METRIC_NAME) {
+        return Err(node.error(format_args!("rule {name:?}: invalid label name {METRIC_NAME}")));
+    }
+    let alerting = AlertingSpec {
+        hold_ms: duration(&node.get("for"))?.unwrap_or(0),
+        keep_firing_ms: duration(&node.get("keep_firing_for"))?.unwrap_or(0),
+        annotations: pairs(&node.get("annotations"), is_alert)?,
+    };
+    if !is_alert && (alerting.hold_ms > 0 || alerting.keep_firing_ms > 0 || !alerting.annotations.is_empty()) {
+        return Err(node.error(format_args!(
+            "recording rule {name:?} cannot have for, keep_firing_for or annotations"
+        )));
+    }
+    Ok(RuleSpec {
+        name: name.to_owned(),
+        expr: parsed.to_string(),
+        labels,
+        alerting: is_alert.then_some(alerting),
+    })
+}
+
+pub(crate) fn pairs(node: &Node, are_templates: bool) -> Result<Pairs, Error> {
+    let pair = |(key, value): &(Node, Node)| {
+        let (name, text) = (key.text()?, value.text()?);
+        if name.is_empty() {
+            return Err(key.error("a label or annotation needs a name"));
+        }
+        if are_templates {
+            Template::parse(text).map_err(|error| value.error(format_args!("template of {name:?}: {error}")))?;
+        }
+        Ok((name.to_owned(), text.to_owned()))
+    };
+    node.entries()?.iter().map(pair).collect()
+}
+
+/// A Prometheus duration in milliseconds; `None` if blank.
+pub(crate) fn duration(node: &Node) -> Result<Option<i64>, Error> {
+    match node.text()? {
+        "" => Ok(None),
+        text => parse_duration(text)
+            .map(Some)
+            .map_err(|_| node.error("invalid duration; examples: 30s, 5m, 1h30m")),
+    }
+}
