@@ -66,7 +66,7 @@ impl<'a> Cursor<'a> {
 
     /// Text with its length in front.
     pub(crate) fn text(&mut self) -> Result<&'a str, Damage> {
-        std::str::from_utf8(self.bytes()?).map_err(|_| Damage("a text is not UTF-8"))
+        std::str::from_utf8(self.bytes()?).map_err(|_| Damage("a string is not UTF-8"))
     }
 
     /// How many things follow, of which each takes at least `bytes_min` bytes: a count that cannot be true is refused before
@@ -74,7 +74,7 @@ impl<'a> Cursor<'a> {
     pub(crate) fn count(&mut self, bytes_min: usize) -> Result<usize, Damage> {
         let count = self.uvarint()?;
         if count > (self.0.remaining() / bytes_min.max(1)) as u64 {
-            return Err(Damage("more things are announced than there are bytes"));
+            return Err(Damage("an element count exceeds the remaining data"));
         }
         Ok(count as usize)
     }

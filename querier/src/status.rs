@@ -49,6 +49,11 @@ pub trait StatusProvider: Send + Sync {
         String::new()
     }
 
+    /// Reports rules and alerts, if this process evaluates any.
+    fn rules(&self) -> Option<Arc<dyn model::rules::RuleSource>> {
+        None
+    }
+
     /// When the process started.
     fn started(&self) -> Timestamp;
 

@@ -11,11 +11,13 @@ mod receive;
 mod query;
 mod store;
 mod compact;
+mod rules;
 mod check;
 
 pub(crate) use check::check;
 pub(crate) use compact::assemble_compactor;
 
+use crate::ops::status::RuleSlot;
 use crate::{
     ops::{
         admin::{self, Admin},
@@ -57,6 +59,7 @@ pub struct Assembly {
     ready: watch::Receiver<bool>,
     ingester: Option<Arc<Ingester>>,
     membership: Option<Arc<Membership>>,
+    pub(crate) ruler: Option<Arc<::rules::ruler::Ruler>>,
 }
 
 /// Where a process listens.
@@ -129,6 +132,7 @@ pub async fn assemble_server(
         files,
         registry,
         metrics: Shown::default(),
+        rule_source: RuleSlot::default(),
         book,
     };
     let local = build
@@ -149,10 +153,19 @@ pub async fn assemble_server(
         router = router.merge(membership::member::http::routes(membership.clone()));
         receiver = Some(taking);
     }
+    let mut ruler = None;
     if role.queries() {
-        router = router.merge(build.querier(&local, &reading, membership.as_ref()));
+        let (querier, routes) = build.querier(&local, &reading, membership.as_ref());
+        router = router.merge(routes);
+        if let Some((membership, receiver)) = membership.as_ref().zip(receiver.clone()) {
+            let started = build
+                .ruler(&local, querier, receiver, membership, ready.clone())
+                .await?;
+            router = router.merge(::rules::api::routes(ruler.insert(started).clone()));
+        }
     }
-    build.finish(router, service, local, membership, receiver, ready)
+    let assembly = build.finish(router, service, local, membership, receiver, ready)?;
+    Ok(Assembly { ruler, ..assembly })
 }
 
 fn warn_if_exposed(listener: &str, address: SocketAddr, authenticates: bool, remedy: &str) {
@@ -174,6 +187,7 @@ struct Build<'a> {
     registry: Registry,
     /// What `registry` will hold, for the pages that show it.
     metrics: Shown,
+    rule_source: RuleSlot,
     book: Arc<LimitBook>,
     /// How nodes speak to each other.
     security: Security,
@@ -233,6 +247,7 @@ impl Build<'_> {
             ready,
             ingester: local.ingester,
             membership,
+            ruler: None,
         })
     }
 }

@@ -47,18 +47,32 @@ enum Command {
     Query(Box<ServerSettings>),
     /// Compact, downsample and expire the blocks of a bucket
     Compact(Box<Compact>),
+    /// Run a ruler: evaluate rules on other processes (--query), and store or remote-write the results
+    Rule(Box<ServerSettings>),
     /// Tools for operators and developers
     #[command(subcommand)]
-    Tools(tools::Tool),
+    Tools(Tool),
     /// Exit with 0 if a running process is ready (for container health checks)
     Healthcheck(tools::healthcheck::Healthcheck),
-    /// Check a settings file without starting
+    /// Validate settings or rules without starting
     #[command(subcommand)]
     Check(Check),
 }
 
+/// [`tools::Tool`] is released with a fixed set of variants, so further tools go here.
+#[derive(Debug, Subcommand)]
+enum Tool {
+    #[command(flatten)]
+    Released(tools::Tool),
+    /// Test rules
+    #[command(subcommand)]
+    Rules(tools::rules::RulesTool),
+}
+
 #[derive(Debug, Subcommand)]
 enum Check {
+    /// Validate rule files
+    Rules(tools::rules::Files),
     /// Validate a settings file and the files it refers to, as start-up would
     Config {
         /// The file
@@ -97,7 +111,13 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
             warn(&arguments.warnings);
             return runtime()?.block_on(run_compactor(*compact));
         }
-        Some(Command::Tools(tool)) => return tool.run(&start_tool()?),
+        Some(Command::Rule(mut settings)) => {
+            settings.rules.is_separate_role = true;
+            (Role::All, *settings)
+        }
+        Some(Command::Tools(Tool::Released(tool))) => return tool.run(&start_tool()?),
+        Some(Command::Tools(Tool::Rules(tool))) => return Ok(start_tool()?.block_on(tool.run())),
+        Some(Command::Check(Check::Rules(files))) => return Ok(start_tool()?.block_on(files.check())),
         Some(Command::Healthcheck(healthcheck)) => return start_tool()?.block_on(healthcheck.run()),
         Some(Command::Check(Check::Config { file, role })) => {
             let role = role.as_deref().and_then(Role::named).unwrap_or(Role::All);
@@ -119,7 +139,11 @@ fn effective(role: Role, mut settings: ServerSettings, arguments: &Arguments) ->
     warn(&arguments.warnings);
     warn(&settings::unknown_variables(&CommandLine::command()));
     for flag in &arguments.given {
-        if let Some(reason) = settings.why_unused(role, flag) {
+        let is_idle = !settings.rules.has_rules() && settings::rules::is_rule_flag(flag);
+        if let Some(reason) = settings
+            .why_unused(role, flag)
+            .or(is_idle.then_some("no rules are configured"))
+        {
             tracing::warn!("--{flag} has no effect: {reason}");
         }
     }
@@ -205,14 +229,12 @@ async fn run_server(role: Role, settings: ServerSettings, env: Env) -> anyhow::R
         grpc: rpc_address,
     };
     let assembly = assemble::assemble_server(role, &settings, addresses, env.clone(), stop.clone()).await?;
-    banner::say(banner::welcome(
-        role,
-        &settings,
-        address,
-        &assembly.web,
-        &assembly.bucket_shown,
-    ));
-    stop_on_signal(stop.clone())?;
+    let welcome = banner::welcome(role, &settings, address, &assembly.web, &assembly.bucket_shown);
+    banner::say(match settings.rules.is_separate_role {
+        true => welcome.replacen(&role.to_string(), "rule (ruler)", 1),
+        false => welcome,
+    });
+    stop_on_signal(stop.clone(), assembly.ruler.clone())?;
     server::serve_rpc(
         rpc_listener,
         assembly.readiness(),
@@ -239,7 +261,7 @@ async fn run_compactor(compact: Compact) -> anyhow::Result<ExitCode> {
     let address = listener.local_addr().context("read the listening address")?;
     let (front, web) = assemble::assemble_compactor(settings, bucket.store, address, &env, &stop)?;
     tracing::info!(bucket = bucket.shown, %address, "compactor started");
-    stop_on_signal(stop.clone())?;
+    stop_on_signal(stop.clone(), None)?;
     server::serve(listener, front, web, env, stop).await;
     Ok(ExitCode::SUCCESS)
 }
@@ -257,9 +279,9 @@ async fn listen(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> 
     })
 }
 
-/// Cancels `stop` at the first SIGTERM or SIGINT; a second one ends the process at once, which is as safe. SIGHUP asks other servers to
-/// read their settings again, which happens by itself here.
-fn stop_on_signal(stop: CancellationToken) -> anyhow::Result<()> {
+/// Cancels `stop` at the first SIGTERM or SIGINT; a second one ends the process at once, which is as safe. SIGHUP
+/// reloads the rule files.
+fn stop_on_signal(stop: CancellationToken, ruler: Option<std::sync::Arc<rules::ruler::Ruler>>) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("listen for SIGINT")?;
     let mut hangup = signal(SignalKind::hangup()).context("listen for SIGHUP")?;
@@ -272,9 +294,12 @@ fn stop_on_signal(stop: CancellationToken) -> anyhow::Result<()> {
             loop {
                 tokio::select! { _ = terminate.recv() => break, _ = interrupt.recv() => break, _ = hangup.recv() => {} }
                 tracing::info!(
-                    "SIGHUP is not needed: limits, credentials and relabel rules reload automatically, and other \
-                     settings need a restart"
+                    "SIGHUP reloads the rule files; limits, credentials and relabel rules reload automatically"
                 );
+                if let Some(ruler) = &ruler {
+                    // The error is logged.
+                    let _ = ruler.reload().await;
+                }
             }
             if again {
                 std::process::exit(130);

@@ -7,6 +7,7 @@ pub mod cut;
 pub mod healthcheck;
 pub mod import;
 pub mod ring;
+pub(crate) mod rules;
 pub(crate) mod compact;
 mod rewrite;
 mod transfer;

@@ -16,5 +16,7 @@ mod history;
 mod interop;
 mod ledger;
 mod long_term;
+mod metrics;
 mod released;
+mod rules;
 mod split;

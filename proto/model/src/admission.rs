@@ -58,7 +58,7 @@ pub struct Permit {
 
 /// Too many requests are waiting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("too many requests at once: {running} of kind {kind} may run and {waiting} may wait; try again later")]
+#[error("too many concurrent requests: {running} of kind {kind} may run and {waiting} may wait; try again later")]
 pub struct Full {
     kind: &'static str,
     running: usize,

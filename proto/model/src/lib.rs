@@ -24,10 +24,10 @@ pub mod push;
 pub mod select;
 pub mod admin;
 pub mod rules;
+pub mod cpu;
 pub mod slots;
 pub mod memory;
 pub mod admission;
-pub mod cpu;
 pub mod env;
 
 // Released module paths.

@@ -52,10 +52,7 @@ impl Relabel {
     /// Checks the rules; the error names the one that is wrong, counted from 1.
     pub fn new(rules: Vec<RuleConfig>) -> Result<Self, String> {
         if rules.len() > RULES_MAX {
-            return Err(format!(
-                "{} rules are more than the {RULES_MAX} that are allowed",
-                rules.len()
-            ));
+            return Err(format!("{} rules exceed the limit of {RULES_MAX}", rules.len()));
         }
         let numbered = rules.into_iter().enumerate();
         let checked = numbered.map(|(index, rule)| Rule::new(rule).map_err(|why| format!("rule {}: {why}", index + 1)));

@@ -274,7 +274,7 @@ fn contradictions_are_errors() {
     assert!(lie(&[(field::SERIES, &[0]), (field::TIMES, &[0]), (field::LENGTHS, &[9])]).contains("a missing value"));
     assert!(lie(&[(field::TIMES, &[0])]).contains("continues after"));
     assert!(lie(&[(field::SERIES, &[4])]).contains("out of range"));
-    assert!(lie(&[(field::SERIES, &[2, 0, 1, 0])]).contains("histograms"));
+    assert!(lie(&[(field::SERIES, &[2, 0, 1, 0])]).contains("histogram or exemplar count"));
     assert!(lie(&[(field::SERIES, &[2, 0xff, 0xff, 0xff, 0xff, 0x7f, 0, 0])]).contains("more samples"));
     assert!(lie(&[(field::LABELS, &[0])]).contains("labels without a series"));
     assert!(

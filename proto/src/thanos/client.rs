@@ -59,7 +59,7 @@ pub struct ClientTls {
 fn endpoint(scheme: &str, address: &str) -> Result<Endpoint, String> {
     let endpoint = Endpoint::from_shared(format!("{scheme}://{address}"));
     Ok(endpoint
-        .map_err(|_| format!("{address:?} is no HOST:PORT"))?
+        .map_err(|_| format!("invalid address {address:?}: expected HOST:PORT"))?
         .connect_timeout(CONNECT_TIME_MAX)
         .http2_keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIME_MAX)
@@ -382,7 +382,7 @@ fn tls_config(tls: &ClientTls) -> ClientTlsConfig {
 fn tagged<Q>(message: Q, tenant: &Tenant) -> Result<Request<Q>, SelectError> {
     let mut request = Request::new(message);
     let id = MetadataValue::try_from(tenant.as_str())
-        .map_err(|_| SelectError::Unavailable(format!("tenant {tenant} cannot be named in a call")))?;
+        .map_err(|_| SelectError::Unavailable(format!("tenant {tenant} is not a valid header value")))?;
     request.metadata_mut().insert(TENANT_KEY, id);
     request
         .metadata_mut()

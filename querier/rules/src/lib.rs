@@ -17,6 +17,7 @@ pub mod remote_query;
 pub mod remote_write;
 pub mod files;
 pub mod store;
+mod status;
 pub mod sharding;
 pub mod ruler;
 pub mod api;

@@ -7,6 +7,7 @@ use crate::{
     notifier::Notifier,
     sharding::{self, Members, Peers, group_id},
     spec::GroupSpec,
+    status,
     store::{Cache, RuleStore},
 };
 use anyhow::Context as _;
@@ -282,8 +283,11 @@ impl Ruler {
         }
     }
 
-    /// The response to [`sharding::POLL_REQUEST`]: the groups that this process is able to evaluate.
-    pub fn offered_groups(&self) -> Bytes {
+    /// Responds to another member. `request` is what follows [`sharding::REQUEST_PREFIX`].
+    pub fn respond(&self, request: &[u8]) -> Bytes {
+        if let Some(tenant) = str::from_utf8(request).ok().and_then(|id| Tenant::new(id).ok()) {
+            return status::encode(self.own_groups(&tenant)).into();
+        }
         let state = self.state.lock();
         let is_able = state.members.is_some() && self.peers.as_ref().is_none_or(|peers| peers.own_address().is_some());
         sharding::encode(state.loaded().filter(|_| is_able).map(|(id, ..)| id))
@@ -379,16 +383,41 @@ impl Ruler {
     }
 }
 
-impl RuleSource for Ruler {
-    fn groups<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Listed<GroupStatus>, SelectError>> {
+impl Ruler {
+    fn own_groups(&self, tenant: &Tenant) -> Vec<GroupStatus> {
         let state = self.state.lock();
         let running = state.running.values().filter(|running| running.tenant == *tenant);
-        let mut items: Vec<GroupStatus> = running.map(|running| running.status.lock().clone()).collect();
-        items.sort_by(|a, b| (&a.file, &a.name).cmp(&(&b.file, &b.name)));
-        Box::pin(std::future::ready(Ok(Listed {
-            items,
-            warnings: Vec::new(),
-        })))
+        running.map(|running| running.status.lock().clone()).collect()
+    }
+}
+
+impl RuleSource for Ruler {
+    fn groups<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Listed<GroupStatus>, SelectError>> {
+        Box::pin(async move {
+            let (mut items, mut warnings) = (self.own_groups(tenant), Vec::new());
+            if let Some(peers) = &self.peers {
+                let members = self
+                    .state
+                    .lock()
+                    .members
+                    .as_ref()
+                    .map(Members::addresses)
+                    .unwrap_or_default();
+                let responses = sharding::broadcast(&**peers, &members, tenant.as_str(), &*self.env.clock).await;
+                for (address, response) in members.iter().zip(responses) {
+                    match response.and_then(|bytes| status::decode(&bytes)) {
+                        Some(groups) => items.extend(groups),
+                        None => warnings.push(format!(
+                            "the rule groups of member {address} are missing: it did not respond"
+                        )),
+                    }
+                }
+            }
+            // During a handover two members report a group.
+            items.sort_by(|a, b| (&a.file, &a.name, b.last_evaluation).cmp(&(&b.file, &b.name, a.last_evaluation)));
+            items.dedup_by(|a, b| (&a.file, &a.name) == (&b.file, &b.name));
+            Ok(Listed { items, warnings })
+        })
     }
 
     fn alertmanagers(&self) -> Vec<String> {

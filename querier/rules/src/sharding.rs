@@ -13,8 +13,9 @@ use std::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The request for a member's groups.
-pub const POLL_REQUEST: &[u8] = b"rule-groups-1";
+/// Begins every request to a member. Alone it asks for the groups that the member has loaded; followed by a tenant, for
+/// the state of those that it evaluates.
+pub const REQUEST_PREFIX: &[u8] = b"rule-groups-1:";
 
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -29,8 +30,8 @@ pub trait Peers: Send + Sync {
     /// The addresses of the other members.
     fn others(&self) -> Vec<String>;
 
-    /// Sends [`POLL_REQUEST`] to a member.
-    fn poll(&self, address: String) -> BoxFuture<'_, Option<Bytes>>;
+    /// Sends a request to a member; `None` if it fails.
+    fn send(&self, address: String, request: Bytes) -> BoxFuture<'_, Option<Bytes>>;
 }
 
 /// Identifies a group on all members, and places it within its interval.
@@ -44,6 +45,20 @@ pub(crate) fn encode(groups: impl Iterator<Item = u64>) -> Bytes {
     groups.flat_map(u64::to_le_bytes).collect()
 }
 
+/// The response of each of `members` to the request for `tenant`.
+pub(crate) async fn broadcast(
+    peers: &dyn Peers,
+    members: &[String],
+    tenant: &str,
+    clock: &dyn Clock,
+) -> Vec<Option<Bytes>> {
+    let request = Bytes::from([REQUEST_PREFIX, tenant.as_bytes()].concat());
+    let send = |address: String| async {
+        tokio::select! { response = peers.send(address, request.clone()) => response, () = clock.sleep(POLL_TIMEOUT) => None }
+    };
+    join_all(members.iter().cloned().map(send)).await
+}
+
 /// The groups of each member that responded recently, and when it did.
 #[derive(Clone, Default)]
 pub(crate) struct Members(HashMap<String, (Duration, HashSet<u64>)>);
@@ -51,10 +66,7 @@ pub(crate) struct Members(HashMap<String, (Duration, HashSet<u64>)>);
 impl Members {
     pub(crate) async fn poll(&mut self, peers: &dyn Peers, clock: &dyn Clock) {
         let others = peers.others();
-        let poll = |address: String| async {
-            tokio::select! { response = peers.poll(address) => response, () = clock.sleep(POLL_TIMEOUT) => None }
-        };
-        let responses = join_all(others.iter().cloned().map(poll)).await;
+        let responses = broadcast(peers, &others, "", clock).await;
         let now = clock.monotonic();
         for (address, response) in others.iter().zip(responses) {
             if let Some(bytes) = response {
@@ -64,6 +76,10 @@ impl Members {
         }
         self.0
             .retain(|address, (seen, _)| now.saturating_sub(*seen) < EXPIRY && others.contains(address));
+    }
+
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        self.0.keys().cloned().collect()
     }
 
     pub(crate) fn is_owner(&self, own: &str, group: u64) -> bool {

@@ -1,7 +1,8 @@
 //! Go templates in the labels and annotations of alerts, on the `gotmpl` crate.
 //!
 //! That crate has no methods, and gives nil for a missing map key where Go gives the empty string. So every field
-//! access is rewritten into a call of [`functions::field`].
+//! access is rewritten into a call of [`functions::field`]. It also never prints floats with an
+//! exponent where Go does, so printed values pass [`functions::printable`].
 
 mod time;
 mod functions;
@@ -11,7 +12,7 @@ mod tests;
 use crate::backend::Failure;
 use gotmpl::{
     Value,
-    parse::{CommandNode, Expr, ListNode, Node, Parser, PipeNode, SmolStr},
+    parse::{CommandNode, Expr, ListNode, Node, Parser, PipeNode, Pos, SmolStr},
 };
 use model::{label::Labels, time::Timestamp};
 use promql::value::VectorSample;
@@ -21,6 +22,7 @@ const PRELUDE: &str =
     "{{$labels := .Labels}}{{$externalLabels := .ExternalLabels}}{{$externalURL := .ExternalURL}}{{$value := .Value}}";
 const BUILTINS: &str = "and call eq ge gt html index js le len lt ne not or print printf println slice urlquery";
 const FIELD: &str = "_field";
+const PRINTABLE: &str = "_printable";
 const BOUNDED: &str = "_bounded";
 const GROWING: &[&str] = &[
     "print",
@@ -162,13 +164,48 @@ struct Rewriter {
     used: HashMap<SmolStr, functions::Function>,
 }
 
+/// The positions in a command, the piped value included, that are printed in their default format.
+fn default_formatted(function: &str, command: &[Expr]) -> Vec<usize> {
+    match (function, command.get(1)) {
+        ("print" | "println" | "html" | "js" | "urlquery", _) => (1..=command.len()).collect(),
+        ("printf", Some(Expr::String(_, format))) => {
+            let format = format.replace("%%", "");
+            let verbs = format.split('%').skip(1).zip(2..);
+            verbs
+                .filter(|(verb, _)| verb.starts_with('v'))
+                .map(|(_, position)| position)
+                .collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
 impl Rewriter {
+    fn call(&mut self, name: &str, function: functions::Function, pos: Pos, argument: Option<Expr>) -> CommandNode {
+        self.used.insert(name.into(), function);
+        CommandNode {
+            pos,
+            args: [Expr::Identifier(pos, name.into())]
+                .into_iter()
+                .chain(argument)
+                .collect(),
+        }
+    }
+
     fn list(&mut self, list: &mut ListNode) -> Result<(), String> {
         let outer = self.variables.len();
         for node in &mut list.nodes {
             match node {
                 Node::List(list) => self.list(list)?,
-                Node::Action(action) => self.pipe(&mut action.pipe)?,
+                Node::Action(action) => {
+                    self.pipe(&mut action.pipe)?;
+                    if action.pipe.decl.is_empty() {
+                        action
+                            .pipe
+                            .commands
+                            .push(self.call(PRINTABLE, functions::printable, action.pos, None));
+                    }
+                }
                 Node::Template(call) => call.pipe.iter_mut().try_for_each(|pipe| self.pipe(pipe))?,
                 Node::If(branch) | Node::Range(branch) | Node::With(branch) => {
                     let outer = self.variables.len();
@@ -197,19 +234,34 @@ impl Rewriter {
                 command.args.splice(..1, call);
             }
         }
-        // A loop or a recursion could otherwise double a string without ever printing it.
-        for command in std::mem::take(&mut pipe.commands) {
-            let (pos, can_grow) = (
-                command.pos,
-                matches!(&command.args[0], Expr::Identifier(_, name) if GROWING.contains(&name.as_str())),
-            );
+        for mut command in std::mem::take(&mut pipe.commands) {
+            let (pos, written) = (command.pos, command.args.len() - 1);
+            let name = if let Expr::Identifier(_, name) = &command.args[0] {
+                name.clone()
+            } else {
+                SmolStr::default()
+            };
+            for index in default_formatted(&name, &command.args) {
+                if let Some(argument) = command.args.get_mut(index) {
+                    let commands = vec![self.call(PRINTABLE, functions::printable, pos, Some(argument.clone()))];
+                    *argument = Expr::Pipe(
+                        pos,
+                        PipeNode {
+                            pos,
+                            decl: Vec::new(),
+                            commands,
+                            is_assign: false,
+                        },
+                    );
+                } else if index == written + 1 && !pipe.commands.is_empty() {
+                    pipe.commands
+                        .push(self.call(PRINTABLE, functions::printable, pos, None));
+                }
+            }
             pipe.commands.push(command);
-            if can_grow {
-                self.used.insert(BOUNDED.into(), functions::bounded);
-                pipe.commands.push(CommandNode {
-                    pos,
-                    args: vec![Expr::Identifier(pos, BOUNDED.into())],
-                });
+            // A loop or a recursion could otherwise double a string without ever printing it.
+            if GROWING.contains(&name.as_str()) {
+                pipe.commands.push(self.call(BOUNDED, functions::bounded, pos, None));
             }
         }
         self.variables.extend(pipe.decl.iter().cloned());

@@ -21,6 +21,7 @@ mod stream;
 mod search;
 mod read;
 mod admin;
+mod rules;
 mod openapi;
 
 pub use params::WholeQuery;
@@ -69,9 +70,9 @@ fn calls(querier: &Arc<Querier>) -> Router {
     calls.add("/api/v1/search/label_values", search::label_values);
     calls.add("/api/v1/read", read::read);
     calls.add("/federate", federate::federate);
-    calls.add("/api/v1/rules", absent::rules);
-    calls.add("/api/v1/alerts", absent::alerts);
-    calls.add("/api/v1/alertmanagers", absent::alertmanagers);
+    calls.add("/api/v1/rules", rules::rules);
+    calls.add("/api/v1/alerts", rules::alerts);
+    calls.add("/api/v1/alertmanagers", rules::alertmanagers);
     calls.add("/api/v1/targets", absent::targets);
     calls.add("/api/v1/targets/metadata", absent::targets_metadata);
     calls.add("/api/v1/scrape_pools", absent::scrape_pools);

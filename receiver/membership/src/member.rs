@@ -84,7 +84,7 @@ pub(crate) const NO_RING: &str = "this process has not joined a ring yet; see it
 /// The warning of a process that follows a ring from outside and has lost contact.
 pub(crate) const STALE_RING: &str = "no member of the ring responds, so the list of members may be out of date";
 
-type Served = (&'static [u8], Box<dyn Fn() -> bytes::Bytes + Send>);
+type Served = (&'static [u8], Box<dyn Fn(&[u8]) -> bytes::Bytes + Send>);
 
 /// What the process knows of its ring.
 pub struct Membership {
@@ -265,8 +265,8 @@ impl Membership {
         let asked = (self.group.clone(), self.bucket.clone(), self.gossip.clone());
         let served = self.served.clone();
         let answerer: Answerer = Arc::new(move |question| {
-            if let Some((_, respond)) = served.lock().iter().find(|(request, _)| **request == question) {
-                return Box::pin(std::future::ready(Ok(respond())));
+            if let Some((prefix, respond)) = served.lock().iter().find(|(prefix, _)| question.starts_with(prefix)) {
+                return Box::pin(std::future::ready(Ok(respond(&question[prefix.len()..]))));
             }
             let asked = has_ring.then(|| asked.clone());
             Box::pin(async move {
@@ -295,9 +295,9 @@ impl Membership {
         }
     }
 
-    /// Responds to members that send exactly `request` to the ring's gRPC method. Older versions refuse it.
-    pub fn serve(&self, request: &'static [u8], respond: impl Fn() -> bytes::Bytes + Send + 'static) {
-        self.served.lock().push((request, Box::new(respond)));
+    /// Handles requests to the ring's gRPC method that begin with `prefix`. Older versions refuse them.
+    pub fn serve(&self, prefix: &'static [u8], respond: impl Fn(&[u8]) -> bytes::Bytes + Send + 'static) {
+        self.served.lock().push((prefix, Box::new(respond)));
     }
 
     /// Whether this node currently stores samples, as a member or standalone.

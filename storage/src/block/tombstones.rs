@@ -25,13 +25,13 @@ pub struct Tombstones {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TombstonesError {
     /// It does not begin as it should.
-    #[error("this is no tombstones file of version 1")]
+    #[error("not a version 1 tombstones file")]
     Header,
     /// It is not what was written.
     #[error("the tombstones fail their checksum")]
     Checksum,
     /// An entry is cut off or makes no sense.
-    #[error("a tombstone is cut off or names no series")]
+    #[error("a tombstone is truncated or names no series")]
     Entry,
 }
 

@@ -84,7 +84,7 @@ pub(super) fn is_large(lanes: &[Lane], settings: &GatewaySettings) -> Result<boo
     let candidates = candidates(lanes);
     let most = settings.query_series_max.saturating_mul(LOOKS_PER_SERIES);
     if candidates > most {
-        let what = format!("looks at more than {most} series");
+        let what = format!("scans more than {most} series");
         return Err(limit(&what, "--store.series-max"));
     }
     Ok(lanes.len() >= LARGE_BLOCKS && candidates > LARGE_SERIES)

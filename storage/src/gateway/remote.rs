@@ -231,7 +231,7 @@ impl RemoteBlock {
     /// What a query says of damage. The log is told once of each block, however much of it is damaged.
     pub(super) fn corrupt(&self, error: impl std::fmt::Display) -> SelectError {
         if !self.told.swap(true, Ordering::Relaxed) {
-            tracing::error!(block = %self.ulid(), %error, "a block is damaged: answers do without what it has lost, and say so");
+            tracing::error!(block = %self.ulid(), %error, "a block is damaged: responses omit the damaged data and carry a warning");
         }
         select_error(&self.ulid().to_string(), error)
     }

@@ -221,7 +221,7 @@ impl TenantBlocks {
                 Err(failure) => {
                     block.missing.store(true, Ordering::Relaxed);
                     let (ulid, reason) = (block.ulid(), failure.reason);
-                    warnings.push(format!("block {ulid} is missing from the answer: {reason}"));
+                    warnings.push(format!("block {ulid} is missing from the result: {reason}"));
                 }
             }
         }

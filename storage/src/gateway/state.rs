@@ -146,8 +146,8 @@ impl State {
         };
         // A tenant must not learn what another's block says, so a block of unknown owner is named without its reason.
         let tell = |(ulid, block): (&Ulid, &AsideBlock)| match block.tenant {
-            Some(_) => format!("block {ulid} is missing from the answer: {}", block.reason),
-            None => format!("block {ulid} cannot be read and may be missing from the answer"),
+            Some(_) => format!("block {ulid} is missing from the result: {}", block.reason),
+            None => format!("block {ulid} cannot be read and may be missing from the result"),
         };
         let mut warnings: Vec<String> = self
             .aside
@@ -158,14 +158,14 @@ impl State {
         let unreadable = |id| format!("deletion request {id} is unreadable; the result may include deleted samples");
         warnings.extend(self.unreadable_deletions.iter().map(unreadable));
         if self.is_unreached && !self.is_believed {
-            warnings.push("the bucket could not be listed since the start; what only it has is missing".to_owned());
+            warnings.push("the bucket could not be listed since start-up; its data is missing".to_owned());
         }
         if self.is_emptied && !self.overlapping(tenant, range).is_empty() {
-            let text = "the bucket is empty, although it had blocks of this time; what only it had may be missing";
+            let text = "the bucket is empty, although it had blocks in this time range; their data may be missing";
             warnings.push(text.to_owned());
         }
         if self.is_believed {
-            let text = "the bucket was not listed yet since the start; blocks newer than its manifest may be missing";
+            let text = "the bucket has not been listed since start-up; blocks newer than its manifest may be missing";
             warnings.push(text.to_owned());
         }
         warnings

@@ -196,8 +196,8 @@ impl Shared {
         if ledger.emptied.is_none() {
             tracing::error!(
                 blocks,
-                "the bucket is empty and had blocks before: see whether it is the right one, and mounted if it is a folder; \
-                 answers say that they lack these blocks until it has some, for a day at most"
+                "the bucket is empty but had blocks before: check that it is the right one and that it is mounted; \
+                 responses warn until it has blocks again, for at most a day"
             );
         }
         now.saturating_sub(*ledger.emptied.get_or_insert(now)) < EMPTY_DOUBTED_MS
@@ -214,7 +214,7 @@ impl Shared {
                 true
             }
             Err(error) => {
-                tracing::warn!(%error, "the manifest cannot be used; the bucket is listed");
+                tracing::warn!(%error, "cannot use the manifest; listing the bucket instead");
                 false
             }
         }
@@ -419,7 +419,7 @@ impl Shared {
         let told = self.state();
         for (ulid, block) in &state.aside {
             if told.aside.get(ulid).is_none_or(|known| known.reason != block.reason) {
-                tracing::warn!(block = %ulid, reason = block.reason, "block set aside");
+                tracing::warn!(block = %ulid, reason = block.reason, "skipping an unreadable block");
             }
         }
         self.tell(&state, &report);
@@ -499,7 +499,7 @@ impl Shared {
         };
         match write_manifest(&*self.bucket, &manifest).await {
             Ok(tag) => ledger.manifest = Some((manifest.blocks, tag)),
-            Err(error) => tracing::warn!(%error, "the manifest stays as it is; the next start takes longer"),
+            Err(error) => tracing::warn!(%error, "cannot update the manifest; the next start will be slower"),
         }
     }
 }
@@ -521,7 +521,7 @@ impl Shared {
                 ledger.known = blocks.map(|block| (block.meta.ulid, block)).collect();
                 ledger.saved = ledger.known.keys().copied().collect();
             }
-            Err(error) => tracing::warn!(%error, "the saved descriptions of blocks are damaged and are read anew"),
+            Err(error) => tracing::warn!(%error, "the cached block metadata is damaged; fetching it again"),
         }
     }
 
@@ -547,10 +547,7 @@ impl Shared {
             });
         match saved {
             Ok(()) => ledger.saved = ledger.known.keys().copied().collect(),
-            Err(error) => tracing::warn!(
-                error,
-                "descriptions of blocks are not saved; the next start takes longer"
-            ),
+            Err(error) => tracing::warn!(error, "cannot cache block metadata; the next start will be slower"),
         }
     }
 
@@ -566,7 +563,7 @@ impl Shared {
                 continue;
             }
             if let Err(error) = self.env.fs.remove_dir(&dir.join(&entry.name)) {
-                tracing::warn!(block = entry.name, %error, "the header of a vanished block stays behind");
+                tracing::warn!(block = entry.name, %error, "cannot remove the index header of a deleted block");
             }
         }
     }

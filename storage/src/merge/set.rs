@@ -29,7 +29,7 @@ pub trait OnFailure: Send + Sync {
 
     /// Decides like [`Self::failed`] about an input that was silent for too long.
     fn given_up(&mut self, input: usize) -> Result<(), SelectError> {
-        self.failed(input, SelectError::Unavailable("no answer in time".to_owned()))
+        self.failed(input, SelectError::Unavailable("timed out".to_owned()))
     }
 }
 

@@ -28,7 +28,7 @@ impl Gaps {
     pub(crate) fn note(&self, part: &str, error: &SelectError) {
         let mut told = self.told.lock();
         if told.len() < self.told_max {
-            let text = format!("{part} is missing from the answer: {error}");
+            let text = format!("{part} is missing from the result: {error}");
             if !told.contains(&text) {
                 told.push(text);
             }

@@ -41,6 +41,7 @@ pub(crate) fn check(role: Role, server: &ServerSettings, env: &Env) -> anyhow::R
     }
     if role.ingests() {
         member::check(&settings.into(), settings.grpc_address, env)?;
+        super::rules::check(server, env)?;
         tenancy::follow_shaping(tenants, &files, drop)?;
     }
     if role.reads_bucket(settings.objstore_config.is_some() || settings.objstore_config_file.is_some()) {

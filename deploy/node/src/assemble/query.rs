@@ -138,7 +138,12 @@ impl Build<'_> {
     }
 
     /// What answers PromQL.
-    pub(super) fn querier(&mut self, local: &Local, reading: &Reading, membership: Option<&Arc<Membership>>) -> Router {
+    pub(super) fn querier(
+        &mut self,
+        local: &Local,
+        reading: &Reading,
+        membership: Option<&Arc<Membership>>,
+    ) -> (Arc<Querier>, Router) {
         let status = Status::new(
             self.settings,
             &self.env,
@@ -146,12 +151,19 @@ impl Build<'_> {
             local.ingester.clone(),
             self.administer(local, membership),
         );
-        let status = Arc::new(status.with_flags(self.settings.shown()));
+        let status = Arc::new(
+            status
+                .with_rules(self.rule_source.clone())
+                .with_flags(self.settings.shown()),
+        );
         let settings = translate::querier(self.settings, &self.env);
         let (env, fanout) = (self.env.clone(), reading.fanout.clone());
         let querier = Querier::new(env.clone(), settings, fanout, status, &mut self.registry);
         querier.set_auto_downsampling(self.settings.query_auto_downsampling);
-        let routes = querier::http::routes(querier);
-        routes.layer(middleware::from_fn_with_state(env, query_runtime::answer))
+        let routes = querier::http::routes(querier.clone());
+        (
+            querier,
+            routes.layer(middleware::from_fn_with_state(env, query_runtime::answer)),
+        )
     }
 }

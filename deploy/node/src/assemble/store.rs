@@ -38,7 +38,12 @@ impl Build<'_> {
             Role::Query => vec![reading.endpoints.clone(), reading.members.clone()],
             Role::All | Role::Receive | Role::Store => Vec::new(),
         };
-        let describe = describe(self.role, local, passed_on, is_ready);
+        let component = if self.settings.rules.is_separate_role {
+            "rule"
+        } else {
+            self.role.component()
+        };
+        let describe = describe(component, local, passed_on, is_ready);
         let view = labels::ThanosView {
             inner: shared.clone(),
             show_tenant: self.settings.store_show_tenant_label,
@@ -73,7 +78,7 @@ pub(super) fn services_of(
 /// What the process says of itself to queriers, and of the processes that it passes on; nothing until it is ready. That is looked up each
 /// time: the others ask this one as soon as they know it for a member.
 fn describe(
-    role: Role,
+    component: &'static str,
     local: &Local,
     passed_on: Vec<Arc<EndpointSet>>,
     is_ready: IsReady,
@@ -107,7 +112,7 @@ fn describe(
         // The head comes first: ring members compare its labels with their own.
         sets.retain(|set| Some(set) != head.as_ref());
         Some(Description {
-            component: role.component(),
+            component,
             label_sets: head.iter().cloned().chain(sets).collect(),
             range,
         })

@@ -93,7 +93,15 @@ fn prepare(mut command: Command, server: &Command) -> Command {
     let name = command.get_name().to_owned();
     // A role accepts every flag, so that all roles can share a file, but lists only its own.
     let role = Role::named(&name).filter(|_| command.get_arguments().any(|arg| arg.get_id() == "grpc_address"));
-    let is_foreign = |flag: &str| role.is_some_and(|role| settings::unused_by_role(role, flag).is_some());
+    let for_ring_or_queries = |flag: &str| {
+        ["cluster.", "ring.", "endpoint", "query.", "store.", "selector."]
+            .iter()
+            .any(|prefix| flag.starts_with(prefix))
+    };
+    let is_foreign = |flag: &str| match role {
+        Some(role) => settings::unused_by_role(role, flag).is_some(),
+        None => name == "rule" && for_ring_or_queries(flag) && !settings::rules::is_rule_flag(flag),
+    };
     let adjust = |arg: Arg| {
         let hide = arg.is_hide_set()
             || arg

@@ -10,7 +10,14 @@ use std::{
 };
 
 /// Flags of other programs that the docs mention. `loadtest/README.md` is not checked for flags.
-const FOREIGN_FLAGS: &[&str] = &["--help", "--version"];
+const FOREIGN_FLAGS: &[&str] = &[
+    "--help",
+    "--version",
+    "--query-frontend.downstream-url",
+    "--query-frontend.tenant-header",
+    "--query-frontend.org-id-header",
+    "--query-frontend.vertical-shards",
+];
 
 /// A line that starts with one of these runs another program.
 const FOREIGN_PROGRAMS: &[&str] = &[

@@ -18,7 +18,7 @@ const ALWAYS: &[OtherCall] = &[
         tag: "process",
         about: "Liveness check.",
         body: "",
-        answers: &[("200", "It does.", "text/plain")],
+        answers: &[("200", "The process is running.", "text/plain")],
     },
     OtherCall {
         path: "/-/ready",
@@ -125,6 +125,38 @@ const WRITE: OtherCall = OtherCall {
     ],
 };
 
+const RULES: OtherCall = OtherCall {
+    path: "",
+    methods: &["get"],
+    tag: "rules",
+    about: "Lists, stores or deletes the tenant's rule groups in the bucket, as in Mimir. Needs --rule.enable-api.",
+    body: "application/yaml",
+    answers: &[
+        ("200", "The groups.", "application/yaml"),
+        ("202", "The change is stored.", "application/json"),
+        ("400", "The group is invalid.", "text/plain"),
+        ("404", "There is no such namespace or group.", "text/plain"),
+        ("501", "The rules API is disabled.", "text/plain"),
+        ("503", "The bucket is unavailable; retry the request.", "text/plain"),
+    ],
+};
+
+const RELOAD: OtherCall = OtherCall {
+    path: rules::api::RELOAD_PATH,
+    methods: &["post", "put"],
+    tag: "rules",
+    about: "Reloads the rule files.",
+    body: "",
+    answers: &[
+        ("200", "The files are in use.", ""),
+        (
+            "500",
+            "A file is invalid; the previous rules keep running.",
+            "text/plain",
+        ),
+    ],
+};
+
 /// All of them, in a process that takes samples or does not.
 pub(crate) fn other_calls(takes_samples: bool) -> Vec<OtherCall> {
     let mut calls = ALWAYS.to_vec();
@@ -132,6 +164,14 @@ pub(crate) fn other_calls(takes_samples: bool) -> Vec<OtherCall> {
         let paths = receiver::http::PATHS.into_iter().chain(receiver::http::TENANT_PATHS);
         calls.extend(paths.map(|path| OtherCall { path, ..WRITE }));
         calls.extend(RING);
+        let methods: [&[&str]; 3] = [&["get"], &["get", "post", "delete"], &["get", "delete"]];
+        calls.extend(
+            rules::api::PATHS
+                .into_iter()
+                .zip(methods)
+                .map(|(path, methods)| OtherCall { path, methods, ..RULES }),
+        );
+        calls.push(RELOAD);
     }
     calls
 }

@@ -6,7 +6,7 @@ use crate::{
 };
 use futures::future::BoxFuture;
 use ingest::{Cardinality, Ingester};
-use model::{admin::Administer, env::Env, select::SelectError, tenant::Tenant, time::Timestamp};
+use model::{admin::Administer, env::Env, rules::RuleSource, select::SelectError, tenant::Tenant, time::Timestamp};
 use parking_lot::Mutex;
 use querier::status::{HeadStats, OtherCall, StatusProvider};
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use storage::block::BlockMeta;
 
 /// Settings, start time and head of this process.
 pub struct Status {
+    rules: RuleSlot,
     flags: Vec<(String, String)>,
     started: Timestamp,
     env: Env,
@@ -24,7 +25,14 @@ pub struct Status {
     admin: Option<Arc<dyn Administer>>,
 }
 
+/// The ruler, which is built after the querier that reports it.
+pub(crate) type RuleSlot = Arc<std::sync::OnceLock<std::sync::Weak<dyn RuleSource>>>;
+
 impl Status {
+    pub(crate) fn with_rules(self, rules: RuleSlot) -> Self {
+        Self { rules, ..self }
+    }
+
     /// Replaces the flags that the status routes show.
     pub(crate) fn with_flags(self, flags: Vec<(String, String)>) -> Self {
         Self { flags, ..self }
@@ -40,6 +48,7 @@ impl Status {
     ) -> Self {
         Self {
             flags: settings.shown(),
+            rules: RuleSlot::default(),
             started: env.clock.now(),
             env: env.clone(),
             ingester,
@@ -68,6 +77,10 @@ impl StatusProvider for Status {
             .iter()
             .map(|(name, value)| format!("{name}: {}\n", serde_json::json!(value)))
             .collect()
+    }
+
+    fn rules(&self) -> Option<Arc<dyn RuleSource>> {
+        self.rules.get()?.upgrade()
     }
 
     fn other_calls(&self) -> Vec<OtherCall> {

@@ -26,6 +26,10 @@ pub struct ServerSettings {
     #[command(flatten)]
     pub compact: CompactSettings,
 
+    /// The ruler.
+    #[command(flatten)]
+    pub rules: super::RuleSettings,
+
     /// The flags that were set by argument, variable or file, without their dashes.
     #[arg(skip)]
     pub given: Vec<String>,

@@ -22,6 +22,7 @@ pub(crate) fn unused_by_role(role: Role, name: &str) -> Option<&'static str> {
         // Every role serves the StoreAPI.
         "query.partial-response" | "query.replica-label" => None,
         _ if is_compactor_flag(name) && !role.ingests() => Some("this role runs no compactor"),
+        _ if super::rules::is_rule_flag(name) => (!role.ingests()).then_some("this role does not evaluate rules"),
         _ if for_queriers && !role.queries() => Some("this role does not evaluate queries"),
         _ if for_receivers && !for_queriers && !role.ingests() => Some("this role does not ingest samples"),
         _ => None,

@@ -476,5 +476,5 @@ async fn certificates_name_the_tenant() {
     assert!(checked.unwrap().status.success());
     // Plain HTTP is not spoken on this port.
     server.scheme = "http";
-    assert!(server.write("a").send().await.is_err());
+    assert_eq!(status(server.write("a")).await, 426);
 }

@@ -97,6 +97,14 @@ pub(super) fn field(args: &[Value]) -> Outcome {
     }
 }
 
+/// Turns a float into the text that Go prints for it.
+pub(super) fn printable(args: &[Value]) -> Outcome {
+    match one(args)? {
+        Value::Float(value) => string(promql::format::float_g(*value)),
+        value => Ok(value.clone()),
+    }
+}
+
 /// Passes on a string that is within the size limit.
 pub(super) fn bounded(args: &[Value]) -> Outcome {
     match one(args)? {

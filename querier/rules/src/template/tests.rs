@@ -30,6 +30,10 @@ fn templates_expand_as_in_prometheus() {
             "1.234567891e+06 1.235M 1.177Mi",
         ),
         (
+            r#"{{ $value | printf "%v" }} {{ printf "%d%% %v %g" 1 $value $value }} {{ print $value }}"#,
+            "1.234567891e+06 1% 1.234567891e+06 1.234567891e+06 1.234567891e+06",
+        ),
+        (
             r#"{{ printf "%.2f|%5s|%q" $value "x" $labels.job }}"#,
             r#"1234567.89|    x|"a b""#,
         ),
@@ -87,7 +91,7 @@ fn unknown_names_fail_at_load_time() {
     for (text, cause) in [
         ("{{ nope 1 }}", "function \"nope\""),
         ("{{ if 1 }}{{ $a := 1 }}{{ end }}{{ $a }}", "variable \"$a\""),
-        ("{{ if }}", "if"),
+        ("{{ if }}", "empty command"),
     ] {
         let error = Template::parse(text).err().unwrap();
         assert!(error.contains(cause), "{text}: {error}");

@@ -181,7 +181,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         path: "/api/v1/rules",
         verbs: &[Get],
         tag: "rules",
-        about: "Rules; there are none in this process.",
+        about: "The rule groups of this process and its ring.",
         body: Sent::Form,
         parameters: &[
             parameter(
@@ -209,7 +209,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         path: "/api/v1/alerts",
         verbs: &[Get],
         tag: "rules",
-        about: "Active alerts; there are none in this process.",
+        about: "Pending and firing alerts.",
         body: Sent::Form,
         parameters: &[],
         answer: Answered::Data(shapes::ALERTS),
@@ -218,7 +218,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         path: "/api/v1/alertmanagers",
         verbs: &[Get],
         tag: "rules",
-        about: "Alertmanagers; there are none for this process.",
+        about: "The Alertmanagers that this process notifies.",
         body: Sent::Form,
         parameters: &[],
         answer: Answered::Data(shapes::ALERTMANAGERS),

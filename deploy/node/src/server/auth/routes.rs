@@ -44,6 +44,8 @@ impl Permission {
 pub const ROUTES: &[(Permission, &[&str])] = &[
     (Permission::Write, &receiver::http::PATHS),
     (Permission::Write, &receiver::http::TENANT_PATHS),
+    (Permission::AdminTenant, &rules::api::PATHS),
+    (Permission::AdminCluster, &[rules::api::RELOAD_PATH]),
     (Permission::Public, &["/-/healthy", "/-/ready"]),
     (
         Permission::Authenticated,

@@ -1,0 +1,272 @@
+//! Wiring of the ruler: its rules, where it reads and writes, its Alertmanagers and its peers.
+
+use super::{Build, labels, local::Local, translate};
+use crate::settings::{ServerSettings, endpoints::SystemDns, relabel::relabel_rules};
+use anyhow::{Context as _, ensure};
+use bytes::Bytes;
+use cluster::peers::{Destination, Peers as _};
+use config::{Node, Secret, reload};
+use futures::future::BoxFuture;
+use http::{HeaderValue, StatusCode, header::CONTENT_ENCODING};
+use membership::Membership;
+use model::{env::Env, relabel::Relabel, tenant::Tenant};
+use promql::value::VectorSample;
+use querier::Querier;
+use receiver::{Receiver, WriteRequest, replicate::transport::GrpcPeers};
+use rules::{
+    backend::{self, Failure, Sink, Source},
+    client::{Endpoints, EndpointsBuilder},
+    files::RuleFiles,
+    group::{Context, Options},
+    notifier::{Notifier, NotifierSettings},
+    remote_query::RemoteQuery,
+    remote_write::{self, RemoteWrite},
+    ruler::{Ruler, RulerParts},
+    sharding::{Peers, REQUEST_PREFIX},
+    store::RuleStore,
+};
+use std::{path::PathBuf, sync::Arc, time::Duration};
+use tokio::sync::watch;
+
+/// What the ruler's settings refer to, loaded and validated.
+struct Loaded {
+    files: RuleFiles,
+    alertmanagers: Vec<Endpoints>,
+    relabel: Relabel,
+    queriers: Vec<Endpoints>,
+    destination: Option<remote_write::Destination>,
+}
+
+fn load(settings: &ServerSettings, env: &Env) -> anyhow::Result<Loaded> {
+    let flags = &settings.rules;
+    let alertmanagers = |builder: &EndpointsBuilder, root: Node| {
+        root.check_keys(&["alertmanagers"])?;
+        builder.list(&root.get("alertmanagers"))
+    };
+    let (urls, file) = (&flags.alertmanagers_urls, &flags.alertmanagers_config_file);
+    let alertmanagers =
+        endpoints(urls, file, flags.alertmanagers_send_timeout, env, alertmanagers).context("Alertmanagers")?;
+    let (urls, file) = (&flags.rule_query_urls, &flags.rule_query_config_file);
+    let queriers = endpoints(urls, file, settings.query_timeout, env, |builder, root| {
+        builder.list(&root)
+    })
+    .context("--query")?;
+    ensure!(
+        !flags.is_separate_role || !queriers.is_empty(),
+        "`narthex rule` needs --query or --query.config-file"
+    );
+    if let Some(url) = &flags.alert_query_url {
+        ensure!(
+            reqwest::Url::parse(url).is_ok_and(|url| url.has_host()),
+            "--alert.query-url must be an absolute URL"
+        );
+    }
+    let relabel = flags
+        .alert_relabel_config_file
+        .as_ref()
+        .map(|path| relabel_rules(&reload::read(env, path)?));
+    let destination = flags
+        .remote_write_config_file
+        .as_ref()
+        .map(|path| remote_write::Destination::parse(&reload::read(env, path)?, env));
+    Ok(Loaded {
+        files: RuleFiles {
+            patterns: flags.rule_files.clone(),
+            default_tenant: settings.tenancy.default_tenant()?,
+            tenant_dir: flags.rule_tenant_dir.clone(),
+        },
+        alertmanagers,
+        relabel: relabel
+            .transpose()
+            .context("--alert.relabel-config-file")?
+            .map(Into::into)
+            .unwrap_or_default(),
+        queriers,
+        destination: destination.transpose().context("--remote-write.config-file")?,
+    })
+}
+
+fn endpoints(
+    urls: &[Secret],
+    file: &Option<PathBuf>,
+    timeout: Duration,
+    env: &Env,
+    from_file: impl Fn(&EndpointsBuilder, Node) -> anyhow::Result<Vec<Endpoints>>,
+) -> anyhow::Result<Vec<Endpoints>> {
+    if urls.is_empty() && file.is_none() {
+        return Ok(Vec::new());
+    }
+    let builder = EndpointsBuilder {
+        timeout,
+        dns: Arc::new(SystemDns::new()?),
+        env: env.clone(),
+    };
+    let mut all = urls
+        .iter()
+        .map(|url| builder.url(url.expose()))
+        .collect::<anyhow::Result<Vec<_>>>()?;
+    if let Some(path) = file {
+        let text = reload::read(env, path)?;
+        let parse = || from_file(&builder, Node::parse(&text)?);
+        all.extend(parse().with_context(|| path.display().to_string())?);
+    }
+    Ok(all)
+}
+
+/// Validates the ruler's settings and rule files.
+pub(super) fn check(settings: &ServerSettings, env: &Env) -> anyhow::Result<()> {
+    let parser = translate::querier(settings, env).engine_options().parser_options();
+    load(settings, env)?.files.load(&*env.fs, parser).map(drop)
+}
+
+impl Build<'_> {
+    pub(super) async fn ruler(
+        &mut self,
+        local: &Local,
+        querier: Arc<Querier>,
+        receiver: Arc<Receiver>,
+        membership: &Arc<Membership>,
+        ready: watch::Receiver<bool>,
+    ) -> anyhow::Result<Arc<Ruler>> {
+        let (settings, env, stop, registry) = (self.settings, &self.env, &self.stop, &mut self.registry);
+        let (flags, tenant) = (&settings.rules, &self.default_tenant);
+        let Loaded {
+            files,
+            alertmanagers,
+            relabel,
+            queriers,
+            destination,
+        } = load(settings, env)?;
+        for pattern in &files.patterns {
+            if rules::files::expand(&*env.fs, pattern)?.is_empty() {
+                tracing::warn!("--rule-file {} matches no file", pattern.display());
+            }
+        }
+        if flags.has_rules() && alertmanagers.is_empty() {
+            tracing::warn!("alerts are not sent anywhere; set --alertmanagers.url");
+        }
+        let own_url = format!("http://{}", self.addresses.http);
+        let external_url = flags.alert_query_url.as_ref().unwrap_or(&own_url).trim_end_matches('/');
+        let notifier = NotifierSettings {
+            external_labels: labels::visible(settings)?,
+            default_tenant: tenant.clone(),
+            drop_labels: flags.alert_label_drop.clone(),
+            relabel,
+            external_url: external_url.to_owned(),
+        };
+        let options = Options {
+            interval: flags.eval_interval,
+            query_offset: flags.rule_query_offset,
+            resend_delay: flags.resend_delay,
+            outage_tolerance: flags.for_outage_tolerance,
+            grace_period: flags.for_grace_period,
+            catch_up: flags.rule_catch_up,
+            external_labels: notifier.external_labels.clone(),
+            external_url: external_url.into(),
+        };
+        let notifier = Notifier::start(notifier, alertmanagers, env, registry, stop.clone()).await;
+        let source: Arc<dyn Source> = match queriers.is_empty() {
+            true => querier,
+            false => RemoteQuery::start(queriers, tenant.clone(), env, stop.clone()).await,
+        };
+        let sink: Arc<dyn Sink> = match destination {
+            None => Arc::new(ReceiverSink(receiver)),
+            Some(to) => RemoteWrite::start(
+                settings.data_dir.join("rule-queue"),
+                to,
+                tenant.clone(),
+                env,
+                registry,
+                stop.clone(),
+            )?,
+        };
+        let (sender, store) = (
+            notifier.clone(),
+            local.ingester.as_ref().filter(|_| flags.rule_enable_api),
+        );
+        let peers = RingPeers {
+            membership: membership.clone(),
+            transport: GrpcPeers::new(self.security.clone()),
+        };
+        let parts = RulerParts {
+            context: Context {
+                source,
+                sink,
+                notify: Arc::new(move |tenant, alerts| sender.send(tenant, alerts)),
+                clock: env.clock.clone(),
+                options,
+            },
+            files,
+            store: store.map(|ingester| RuleStore(ingester.bucket())),
+            parser: translate::querier(settings, env).engine_options().parser_options(),
+            peers: flags.has_rules().then(|| Arc::new(peers) as _),
+            notifier,
+            concurrency: flags.rule_concurrency,
+            ready,
+        };
+        let ruler = Ruler::start(parts, env, registry, stop.clone())?;
+        let offered = Arc::downgrade(&ruler);
+        membership.serve(REQUEST_PREFIX, move |request| {
+            offered
+                .upgrade()
+                .map(|ruler| ruler.respond(request))
+                .unwrap_or_default()
+        });
+        self.rule_source.get_or_init(|| Arc::downgrade(&ruler) as _);
+        Ok(ruler)
+    }
+}
+
+/// Writes rule output like any other request: with the tenant's limits, and replicated.
+struct ReceiverSink(Arc<Receiver>);
+
+impl Sink for ReceiverSink {
+    fn write<'a>(&'a self, tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let mut outcome = Ok(());
+            for body in backend::requests(samples) {
+                let headers = [(CONTENT_ENCODING, HeaderValue::from_static("identity"))]
+                    .into_iter()
+                    .collect();
+                let request = WriteRequest {
+                    headers,
+                    tenant: Some(tenant.to_string()),
+                    bound: true,
+                    body: body.into(),
+                };
+                let response = self.0.write(request).await;
+                match response.status {
+                    StatusCode::NO_CONTENT => {}
+                    StatusCode::SERVICE_UNAVAILABLE => return Err(Failure::Temporary(response.body.trim().to_owned())),
+                    _ => outcome = Err(Failure::Permanent(response.body.trim().to_owned())),
+                }
+            }
+            outcome
+        })
+    }
+}
+
+struct RingPeers {
+    membership: Arc<Membership>,
+    transport: GrpcPeers,
+}
+
+impl Peers for RingPeers {
+    fn own_address(&self) -> Option<String> {
+        self.membership.is_storing().then(|| self.membership.address.clone())
+    }
+
+    fn others(&self) -> Vec<String> {
+        self.membership
+            .replicator
+            .peers()
+            .into_iter()
+            .map(|(address, _)| address)
+            .collect()
+    }
+
+    fn send(&self, address: String, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        let response = self.transport.send(Destination { id: None, address }, request);
+        Box::pin(async move { response.await.ok() })
+    }
+}

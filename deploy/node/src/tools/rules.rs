@@ -1,0 +1,97 @@
+//! `narthex check rules` and `narthex tools rules test`.
+
+use crate::{env, ops::banner::say};
+use clap::{Args, Subcommand};
+use promql::engine::EngineOptions;
+use std::{path::PathBuf, process::ExitCode};
+
+/// The files that a command works on.
+#[derive(Debug, Args)]
+pub(crate) struct Files {
+    /// The files
+    #[arg(required = true, value_name = "FILE")]
+    files: Vec<PathBuf>,
+
+    /// PromQL features to enable, as for the server (repeatable or comma-separated)
+    #[arg(long = "enable-feature", value_name = "NAME", value_delimiter = ',', value_parser = FEATURES)]
+    features: Vec<String>,
+}
+
+const FEATURES: [&str; 4] = [
+    "promql-experimental-functions",
+    "promql-delayed-name-removal",
+    "promql-extended-range-selectors",
+    "promql-binop-fill-modifiers",
+];
+
+/// `narthex tools rules …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum RulesTool {
+    /// Run rule unit tests in promtool's format
+    Test {
+        #[command(flatten)]
+        files: Files,
+
+        /// Run only the tests whose name matches this regular expression (repeatable)
+        #[arg(long, value_name = "REGEX")]
+        run: Vec<regex::Regex>,
+    },
+}
+
+impl Files {
+    fn options(&self) -> EngineOptions {
+        let [
+            experimental_functions,
+            delayed_name_removal,
+            extended_range_selectors,
+            fill_modifiers,
+        ] = FEATURES.map(|feature| self.features.iter().any(|enabled| enabled == feature));
+        EngineOptions {
+            experimental_functions,
+            delayed_name_removal,
+            extended_range_selectors,
+            fill_modifiers,
+            ..EngineOptions::default()
+        }
+    }
+
+    /// Prints the outcome of `check` for each file. Fails if any fails.
+    async fn each(&self, check: impl AsyncFn(&PathBuf) -> anyhow::Result<String>) -> ExitCode {
+        let mut code = ExitCode::SUCCESS;
+        for path in &self.files {
+            match check(path).await {
+                Ok(summary) => say(format_args!("{}: {summary}", path.display())),
+                Err(error) => {
+                    eprintln!("{}: {error:#}", path.display());
+                    code = ExitCode::FAILURE;
+                }
+            }
+        }
+        code
+    }
+
+    /// Validates rule files.
+    pub(crate) async fn check(self) -> ExitCode {
+        let check = async |path: &PathBuf| {
+            let text = config::read(&storage::disk::Disk, path)?;
+            let groups = rules::spec::parse_file("", &text, self.options().parser_options())?;
+            let count: usize = groups.iter().map(|group| group.rule_count()).sum();
+            Ok(format!("ok, {count} rules in {} groups", groups.len()))
+        };
+        self.each(check).await
+    }
+}
+
+impl RulesTool {
+    pub(crate) async fn run(self) -> ExitCode {
+        let Self::Test { files, run } = self;
+        let env = env::real(tokio::runtime::Handle::current());
+        let selected = |name: &str| run.is_empty() || run.iter().any(|pattern| pattern.is_match(name));
+        let test = async |path: &PathBuf| {
+            let failures = rules::unit_test::run(path, &selected, &files.options(), &env).await?;
+            anyhow::ensure!(failures.is_empty(), "FAILED\n{}", failures.join("\n"));
+            Ok("ok".to_owned())
+        };
+        files.each(test).await
+    }
+}
