@@ -21,14 +21,14 @@ help: ## list the verbs
 test: peers verify ## everything that must pass: style, unit, format, language and end-to-end tests on real peers, and the gate
 	$(QUICKLY) CARGO=$(CARGO) ./loadtest/run-tests
 
-peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, VictoriaMetrics; Python: moto; micromamba: SeaweedFS)
+peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, Alertmanager, VictoriaMetrics; Python: moto; micromamba: SeaweedFS)
 	./loadtest/install-peers $(S3)
 
 verify: ## formatting and lints, changes nothing (in the profile of the tests, which share its build scripts)
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --release --workspace --all-targets --locked -- -D warnings
 
-fix: ## format and apply what lints can mend
+fix: ## format and apply what lints can fix
 	$(CARGO) fmt --all
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
@@ -50,7 +50,7 @@ compose: ## both stacks of deploy/compose in a docker daemon, with a receiver ki
 s3s: ## install s3s-fs, a third S3 server for the tests of buckets; not part of `make test`, since it takes minutes to build
 	$(CARGO) install s3s-fs --version 0.14.1 --features binary --locked --root $(S3)
 
-buckets: build ## every kind of bucket at hand, faults, and what starts and queries over large blocks cost (minutes)
+buckets: build ## every installed kind of bucket, faults, and what starts and queries over large blocks cost (minutes)
 	$(CARGO) test --release -p node --test suite bucket:: -- --include-ignored --nocapture --test-threads 1
 
 compaction: build ## CPU and memory of `narthex compact` beside Thanos's compactor (NARTHEX_PEERS names a folder with thanos; minutes, 15 GB of disk)
@@ -68,7 +68,7 @@ speed: ## what single parts cost: chunks, commit, replay, cut, memory through a 
 	$(CARGO) test --release -p cluster --lib group -- --ignored --nocapture --test-threads 1
 	$(CARGO) bench -p receiver
 
-differential: build ## thousands of generated queries to Narthex and to each Prometheus at hand (NARTHEX_PEERS names a folder of newer ones)
+differential: build ## thousands of generated queries to Narthex and to each installed Prometheus (NARTHEX_PEERS names a folder of newer ones)
 	$(CARGO) test --release -p loadtest --test suite differential:: -- --ignored --nocapture --test-threads 1
 
 interop: build ## Narthex with real Thanos components (NARTHEX_PEERS names a folder with thanos and prometheus-3.14; see docs/thanos.md)

@@ -326,7 +326,7 @@ async fn queries_take_turns_and_the_queue_is_bounded() {
     assert_eq!(replies.iter().filter(|reply| reply.status == StatusCode::OK).count(), 2);
     let refused = replies.iter().find(|reply| reply.status != StatusCode::OK).unwrap();
     assert!(refused.headers.contains_key("retry-after"));
-    let text = "too many requests at once: 1 of kind query may run and 1 may wait; try again later";
+    let text = "too many concurrent requests: 1 of kind query may run and 1 may wait; try again later";
     refused.fails(503, "unavailable", text);
     let (first, waiting) = tokio::join!(ask(), api.get("/api/v1/query?query=up&timeout=50ms"));
     assert_eq!(first.status, StatusCode::OK);

@@ -59,21 +59,21 @@ fn compression_faults_are_named() {
     let mut large = Vec::new();
     put_varint(&mut large, 33 << 20);
     refused(&send("snappy", &large), 400, "it declares 34603008");
-    refused(&send("snappy", b""), 400, "no valid snappy data");
-    refused(&send("snappy", b"\x05\x00a"), 400, "no valid snappy data");
+    refused(&send("snappy", b""), 400, "not valid snappy data");
+    refused(&send("snappy", b"\x05\x00a"), 400, "not valid snappy data");
     refused(
         &send("snappy", b"\xff\x06\x00\x00sNaPpY\x01"),
         400,
         "snappy framed format",
     );
     refused(&send("", b"\xff\x06\x00\x00sNaPpY\x01"), 400, "snappy framed format");
-    refused(&send("snappy", &good_v1()), 400, "no valid snappy data");
+    refused(&send("snappy", &good_v1()), 400, "not valid snappy data");
     refused(&send("zstd", &good_v1()), 415, "zstd");
     refused(&send("gzip", &snappy(&good_v1())), 415, "gzip");
     refused(&send("snappy, gzip", &good_v1()), 415, "one at a time");
     refused(&send("deflate", &good_v1()), 415, "not supported");
-    refused(&send("gzip", b"\x1f\x8b\x08\x00broken"), 400, "no valid gzip data");
-    refused(&send("zstd", b"\x28\xb5\x2f\xfdbroken"), 400, "no valid zstd data");
+    refused(&send("gzip", b"\x1f\x8b\x08\x00broken"), 400, "not valid gzip data");
+    refused(&send("zstd", b"\x28\xb5\x2f\xfdbroken"), 400, "not valid zstd data");
     // Compressed once too often: the layer below is no protobuf.
     refused(&send("snappy", &snappy(&snappy(&good_v1()))), 400, "invalid protobuf");
     assert_eq!(stand.taker.sample_count(), 0);

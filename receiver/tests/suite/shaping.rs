@@ -203,7 +203,7 @@ fn a_request_has_a_bound_of_series() {
     ]);
     let answer = stand.v1(&three);
     assert_eq!(answer.status, 400);
-    assert!(answer.body.contains("limit is 2 series"), "{}", answer.body);
+    assert!(answer.body.contains("limit of 2 series"), "{}", answer.body);
 }
 
 #[test]

@@ -455,7 +455,7 @@ fn who_bears_damage_lacks_the_damaged_chunk_alone_and_is_told() {
     let mut set = block_on(bearing.select(request())).unwrap();
     while block_on(set.next()).is_some() {}
     let told = format!(
-        "a chunk is missing from the answer: block {}: chunk at 8 of segment 1: the chunk fails its checksum",
+        "a chunk is missing from the result: block {}: chunk at 8 of segment 1: the chunk fails its checksum",
         meta.ulid
     );
     assert_eq!(set.warnings(), [told]);
