@@ -176,6 +176,7 @@ pub(crate) fn pairs(node: &Node, are_templates: bool) -> Result<Pairs, Error> {
 pub(crate) fn duration(node: &Node) -> Result<Option<i64>, Error> {
     match node.text()? {
         "" => Ok(None),
+        "0" => Ok(Some(0)),
         text => parse_duration(text)
             .map(Some)
             .map_err(|_| node.error("invalid duration; examples: 30s, 5m, 1h30m")),

@@ -68,6 +68,13 @@ impl Deployment {
             eventually(|| {
                 let page = server.api().get("/ring")?.text();
                 ensure!(page.matches("ACTIVE").count() == 3, "{page}");
+                // The page shows a change shortly before writes follow it.
+                let metrics = server.api().get("/metrics")?.text();
+                let is_up = |line: &&str| line.starts_with("narthex_receiver_peer_up{") && line.ends_with(" 1");
+                ensure!(
+                    metrics.lines().filter(is_up).count() == 2,
+                    "the peers are not connected yet"
+                );
                 Ok(())
             })?;
         }

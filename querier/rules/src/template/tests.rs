@@ -1,4 +1,4 @@
-//! The expected texts are those that promtool 3.14 produces.
+//! Templates against the behaviour of Prometheus 3.14, and their bounds.
 
 use super::*;
 use crate::backend::float;

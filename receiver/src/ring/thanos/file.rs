@@ -389,13 +389,13 @@ mod tests {
             ),
             (
                 r#"[{"endpoints": [{"az": "z"}]}]"#,
-                r#"the file[0].endpoints[0]: "" is no address"#,
+                r#"the file[0].endpoints[0]: invalid address """#,
             ),
             (
                 r#"[{"endpoints": ["a:1", null]}]"#,
-                r#"the file[0].endpoints[1]: "" is no address"#,
+                r#"the file[0].endpoints[1]: invalid address """#,
             ),
-            (r#"[{"endpoints": [" "]}]"#, r#"" " is no address"#),
+            (r#"[{"endpoints": [" "]}]"#, r#"invalid address " ""#),
             (
                 r#"[{"shuffle_sharding_config": {"shard_size": 1.0}}]"#,
                 "found a non-integer number",

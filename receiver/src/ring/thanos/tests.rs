@@ -132,7 +132,7 @@ fn rings_that_cannot_work_are_refused_with_the_reason() {
         (format!(r#"[{{{two}, "algorithm": "Ketama"}}]"#), 1, r#"unknown algorithm "Ketama""#),
         (format!(r#"[{{{two}, "tenants": ["a"], "tenant_matcher_type": "regex"}}]"#), 1, "exact or glob"),
         (format!(r#"[{{{two}, "tenants": ["["], "tenant_matcher_type": "glob"}}]"#), 1, r#"malformed tenant pattern "[""#),
-        (r#"[{"endpoints": ["a:1", {"address": "a:1", "az": "z"}]}]"#.to_owned(), 1, r#""a:1" stands twice"#),
+        (r#"[{"endpoints": ["a:1", {"address": "a:1", "az": "z"}]}]"#.to_owned(), 1, r#""a:1" is listed twice"#),
         (r#"[{"algorithm": "hashmod", "endpoints": [{"address": "a:1", "az": "z"}]}]"#.to_owned(), 1, "does not support zones"),
         (format!(r#"[{{{two}, "algorithm": "hashmod", "shuffle_sharding_config": {{"shard_size": 1}}}}]"#), 1, "shuffle"),
         (format!(r#"[{{{two}, "shuffle_sharding_config": {{"shard_size": 3}}}}]"#), 1, "larger than the ring of 2"),
@@ -174,5 +174,5 @@ fn what_has_no_effect_is_told() {
     );
     let warnings = rings.warnings().join("\n");
     assert_eq!(rings.warnings().len(), 5, "{warnings}");
-    assert!(warnings.contains(r#"hashring 1 is never used: hashring 0 ("all") in front of it serves every tenant"#));
+    assert!(warnings.contains(r#"hashring 1 is never used: the earlier hashring 0 ("all") matches every tenant"#));
 }
