@@ -160,7 +160,9 @@ impl Pass<'_> {
             self.report.expired += self.mark(&live, &plan.expired, EXPIRED).await;
             oversized += plan.oversized;
             pending += match self.settings.scope {
-                Scope::All => forecast(blocks, &policy).0.iter().map(|round| round.jobs.len()).sum(),
+                Scope::All | Scope::Downsample => {
+                    forecast(blocks, &policy).0.iter().map(|round| round.jobs.len()).sum()
+                }
                 _ => plan.jobs.len(),
             };
             jobs.extend(plan.jobs.into_iter().map(|job| (stream.clone(), job)));
@@ -359,7 +361,7 @@ fn policy(settings: &CompactorSettings, stream: &Stream, now: Timestamp, free: u
     Policy {
         now,
         retention: settings.retention.periods(&stream.tenant),
-        merge: settings.scope == Scope::All,
+        merge: matches!(settings.scope, Scope::All | Scope::Downsample),
         downsample: settings.downsample,
         // Inputs and result together leave a fifth of the space to others, such as the WAL.
         bytes_max: free / 5 * 2,
@@ -371,9 +373,8 @@ fn in_scope(mut plan: Plan, scope: Scope) -> Plan {
         plan.expired.clear();
     }
     plan.jobs.retain(|job| match scope {
-        Scope::All => true,
-        // A block is downsampled only after its pending deletions were applied.
-        Scope::Downsample => job.kind != Kind::Merge,
+        // A block is downsampled only after it was merged and its pending deletions were applied.
+        Scope::All | Scope::Downsample => true,
         Scope::Retention => job.kind == Kind::Rewrite,
         Scope::Cleanup => false,
     });

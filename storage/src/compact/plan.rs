@@ -52,6 +52,10 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
+    fn is_mergeable(&self) -> bool {
+        !self.no_compact && !self.no_query
+    }
+
     fn overlaps(&self, min_time: Timestamp, max_time: Timestamp) -> bool {
         self.min_time < max_time && min_time < self.max_time
     }
@@ -234,7 +238,7 @@ impl<'a> Planner<'a> {
             if block.needs_rewrite && !block.fresh {
                 jobs.push(Job::new(Kind::Rewrite, &[block]));
             } else if let Some(resolution) = self.missing_resolution(block)
-                && (is_final || self.is_expired_at(block.resolution, block))
+                && ((is_final && !awaits_merge(block, &blocks)) || self.is_expired_at(block.resolution, block))
                 && !self.is_changing(block.min_time, block.max_time, &plan.jobs)
             {
                 jobs.push(Job::new(Kind::Downsample(resolution), &[block]));
@@ -245,7 +249,7 @@ impl<'a> Planner<'a> {
 
     /// Merges each block into the largest complete range around it.
     fn merges(&self, blocks: &[&Candidate], plan: &mut Plan) -> Vec<Job> {
-        let is_mergeable = |block: &&Candidate| self.policy.merge && !block.no_compact && !block.no_query;
+        let is_mergeable = |block: &&Candidate| self.policy.merge && block.is_mergeable();
         let mut left: Vec<&Candidate> = blocks.iter().copied().filter(is_mergeable).collect();
         let retention = left.first().map(|block| self.policy.retention.of(block.resolution));
         let retention = retention.filter(|period| !period.is_zero()).map_or(i64::MAX, millis);
@@ -281,6 +285,15 @@ impl<'a> Planner<'a> {
         }
         jobs
     }
+}
+
+/// Whether a raw block overlaps another that it has yet to be merged with, for example for lack of disk space.
+/// Downsampling them separately would lose the samples that only one of them has in a shared window.
+fn awaits_merge(block: &Candidate, blocks: &[&Candidate]) -> bool {
+    let is_partner = |other: &&Candidate| {
+        other.ulid != block.ulid && other.is_mergeable() && other.overlaps(block.min_time, block.max_time)
+    };
+    block.resolution == 0 && block.is_mergeable() && blocks.iter().any(is_partner)
 }
 
 pub(super) fn range_start(at: Timestamp, length: i64) -> Timestamp {

@@ -22,7 +22,7 @@ pub struct Deduplication {
 pub enum Scope {
     /// Everything.
     All,
-    /// Only downsampling.
+    /// Downsampling, and the merges and rewrites that must precede it.
     Downsample,
     /// Only retention and deletion requests.
     Retention,

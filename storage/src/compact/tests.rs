@@ -41,6 +41,16 @@ fn ring_copies_merge_to_what_queries_return() {
 }
 
 #[test]
+fn downsampling_alone_merges_the_copies_first() {
+    let mut world = World::new();
+    world.settings.scope = Scope::Downsample;
+    world.upload_copy(0, 0);
+    world.upload_copy(0, 1);
+    let report = world.compact();
+    assert_eq!((report.compacted, report.downsampled, report.deleted), (1, 2, 0));
+}
+
+#[test]
 fn a_late_block_reaches_every_resolution() {
     let world = World::new();
     world.upload_copy(0, 0);

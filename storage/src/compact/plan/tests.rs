@@ -95,6 +95,12 @@ fn short_retention_and_a_small_disk_keep_blocks_small() {
     };
     let plan = plan(&history(2, 1), &small);
     assert_eq!((plan.jobs.len(), plan.oversized), (6, 1));
+    let full = Policy { bytes_max: 1, ..small };
+    assert_eq!(
+        super::plan(&history(2, 2), &full).jobs,
+        [],
+        "unmerged copies are not downsampled"
+    );
 }
 
 #[test]
