@@ -166,7 +166,8 @@ fn every_flag_is_still_accepted() -> anyhow::Result<()> {
     };
     // For a flag that the help does not list, such as an alias.
     let is_parsed = |command, flag| -> anyhow::Result<bool> {
-        let (success, text) = run(command, &[flag, "--help"])?;
+        // A flag that allows hyphens takes the first `--help` as its value.
+        let (success, text) = run(command, &[flag, "--help", "--help"])?;
         Ok(success || text.contains("a value is required"))
     };
     assert!(is_parsed("", "--data.dir")? && !is_parsed("", "--no-such-flag")?);

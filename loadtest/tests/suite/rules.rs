@@ -162,7 +162,9 @@ fn alertmanager_gets_the_same_alerts_as_from_prometheus() -> anyhow::Result<()> 
                 &[(now_ms(), value)],
             )
         });
-        [&prometheus, &narthex].map(|server| assert_eq!(server.probe().push(&series).unwrap().status, 204));
+        for server in [&prometheus, &narthex] {
+            assert_eq!(server.probe().push(&series).unwrap().status, 204);
+        }
     };
 
     // Our Alertmanager is down at first, so the alerts must wait in the queue.

@@ -56,7 +56,17 @@ struct Refusal(StatusCode, String);
 
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
-        (self.0, self.1 + "\n").into_response()
+        let kind = match self.0 {
+            StatusCode::BAD_REQUEST => "bad_data",
+            StatusCode::NOT_FOUND => "not_found",
+            StatusCode::SERVICE_UNAVAILABLE => "unavailable",
+            _ => "internal",
+        };
+        (
+            self.0,
+            Json(json!({"status": "error", "errorType": kind, "error": self.1})),
+        )
+            .into_response()
     }
 }
 
@@ -79,9 +89,10 @@ fn not_found() -> Refusal {
 }
 
 fn open<'a>(ruler: &'a Ruler, headers: &HeaderMap, names: &[&str]) -> Result<(&'a RuleStore, Tenant), Refusal> {
+    // Grafana offers rule editing unless it gets a 404.
     let disabled = || {
         Refusal(
-            StatusCode::NOT_IMPLEMENTED,
+            StatusCode::NOT_FOUND,
             "the rules API is disabled; start with --rule.enable-api".to_owned(),
         )
     };

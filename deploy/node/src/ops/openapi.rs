@@ -134,10 +134,17 @@ const RULES: OtherCall = OtherCall {
     answers: &[
         ("200", "The groups.", "application/yaml"),
         ("202", "The change is stored.", "application/json"),
-        ("400", "The group is invalid.", "text/plain"),
-        ("404", "There is no such namespace or group.", "text/plain"),
-        ("501", "The rules API is disabled.", "text/plain"),
-        ("503", "The bucket is unavailable; retry the request.", "text/plain"),
+        ("400", "The group is invalid.", "application/json"),
+        (
+            "404",
+            "There is no such group, or the API is disabled.",
+            "application/json",
+        ),
+        (
+            "503",
+            "The bucket is unavailable; retry the request.",
+            "application/json",
+        ),
     ],
 };
 
@@ -152,7 +159,7 @@ const RELOAD: OtherCall = OtherCall {
         (
             "500",
             "A file is invalid; the previous rules keep running.",
-            "text/plain",
+            "application/json",
         ),
     ],
 };

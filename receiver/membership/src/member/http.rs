@@ -125,7 +125,7 @@ pub fn text(shown: &Value) -> String {
         other => other.to_string(),
     };
     let mut text = format!(
-        "epoch {}   replication factor {}   leader {}   source {}\n\n",
+        "epoch {}   copies {}   leader {}   source {}\n\n",
         plain(&shown["epoch"]),
         plain(&shown["replication_factor"]),
         plain(&shown["leader"]),
@@ -423,7 +423,7 @@ mod tests {
             {"id": 5, "address": "a:1", "zone": "z", "state": "ACTIVE", "weight": 100, "voter": true, "reachable": true},
         ]});
         let text = text(&shown);
-        assert!(text.starts_with("epoch 3   replication factor 2   leader 5"), "{text}");
+        assert!(text.starts_with("epoch 3   copies 2   leader 5"), "{text}");
         assert!(text.contains("5 (this)  a:1") && text.contains("ACTIVE"), "{text}");
     }
 }

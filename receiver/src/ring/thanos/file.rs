@@ -402,12 +402,9 @@ mod tests {
             ),
             (
                 r#"[{"endpoints": ["a:1"], "Endpoints": ["b:1"]}]"#,
-                r#"the file[0]: the key "endpoints" duplicate key"#,
+                r#"the file[0]: duplicate key "endpoints""#,
             ),
-            (
-                r#"[{"external_labels": {"a": "1", "a": "2"}}]"#,
-                r#"the key "a" duplicate key"#,
-            ),
+            (r#"[{"external_labels": {"a": "1", "a": "2"}}]"#, r#"duplicate key "a""#),
             (
                 r#"[{"external_labels": {"a": 1}}]"#,
                 "the file[0].external_labels.a: expected a string",

@@ -135,6 +135,7 @@ async fn every_route_checks_role_and_tenant_of_every_kind_of_credential() {
         "--web.config.file",
         &web,
         "--web.enable-admin-api",
+        "--rule.enable-api",
         "--tenant.default=hidden-tenant",
     ];
     let server = start(dir, &flags, "https", tls_client(dir, "")).await;
