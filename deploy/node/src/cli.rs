@@ -78,7 +78,7 @@ enum Check {
         /// The file
         file: std::path::PathBuf,
         /// Role that will use the file; default: all roles in one process
-        #[arg(long, value_parser = ["receive", "store", "query"])]
+        #[arg(long, value_parser = ["receive", "store", "query", "rule"])]
         role: Option<String>,
     },
 }

@@ -320,7 +320,9 @@ fn the_separate_role_queues_its_output_through_a_kill() -> anyhow::Result<()> {
     };
     let (storing, sending) = (
         role("storing").start()?,
-        role("sending").with(&format!("--remote-write.config-file={remote}")),
+        role("sending")
+            .with("--label=ruler=one")
+            .with(&format!("--remote-write.config-file={remote}")),
     );
     let first = sending.start()?;
     wait("three requests are queued", || {
@@ -334,7 +336,10 @@ fn the_separate_role_queues_its_output_through_a_kill() -> anyhow::Result<()> {
     wait("the other ruler stores its output", || {
         value(&storing, "output") == Some(21.0)
     })?;
-    assert_eq!((value(&target, "output"), value(&second, "output")), (Some(21.0), None));
+    assert_eq!(
+        (value(&target, "output{ruler='one'}"), value(&second, "output")),
+        (Some(21.0), None)
+    );
     Ok(())
 }
 

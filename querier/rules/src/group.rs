@@ -98,8 +98,8 @@ pub struct Group {
     rules: Vec<Rule>,
     /// The series of removed rules, which get stale markers at the next evaluation.
     orphans: Vec<Labels>,
-    /// Whether state is still to be read from storage.
-    needs_recovery: bool,
+    /// Remaining attempts to read state from storage; 0 once that is done.
+    recoveries: u8,
     last_evaluation: Option<Timestamp>,
     evaluation_time: Duration,
 }
@@ -136,7 +136,7 @@ impl Group {
             rules: spec.rules.iter().cloned().map(Rule::new).collect(),
             inputs: Inputs { tenant, spec, context },
             orphans: Vec::new(),
-            needs_recovery: false,
+            recoveries: 0,
             last_evaluation: None,
             evaluation_time: Duration::ZERO,
         }
@@ -145,7 +145,7 @@ impl Group {
     /// A group that continues from what an earlier process or another node stored.
     pub fn resume(tenant: Tenant, spec: Arc<GroupSpec>, context: Arc<Context>) -> Self {
         Self {
-            needs_recovery: true,
+            recoveries: recovery::ATTEMPTS,
             ..Self::new(tenant, spec, context)
         }
     }
@@ -163,6 +163,7 @@ impl Group {
             if let Some(index) = old.iter().position(|old| key(&old.spec) == key(&rule.spec)) {
                 let old = old.remove(index);
                 (rule.alerts, rule.restored, rule.previous) = (old.alerts, old.restored, old.previous);
+                rule.done = old.done.filter(|_| spec.interval_ms == self.inputs.spec.interval_ms);
             }
         }
         self.orphans.extend(old.into_iter().flat_map(|rule| rule.previous));
@@ -189,7 +190,7 @@ impl Group {
         for rule in &mut self.rules {
             let started = clock.monotonic();
             rule.last_evaluation = Some(clock.now());
-            let input = behind.iter().find(|(input, _)| rule.spec.expr.contains(&input.name));
+            let input = behind.iter().find(|(input, _)| rule.spec.reads(input));
             let outcome = match (&recovered, input, &rule.last_error) {
                 (Err(failure), ..) => Err(failure.clone()),
                 (_, Some((input, failure)), _) => Err(Failure::Temporary(format!(

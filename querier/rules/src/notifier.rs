@@ -1,7 +1,7 @@
 //! Sends alerts to every Alertmanager through API v2.
 //!
-//! Each Alertmanager has its own bounded queue and retries by itself, so a slow one does not delay the others. A queue
-//! holds only the newest state of each alert.
+//! Each Alertmanager has one bounded queue per tenant and serves them in turn, so neither a slow Alertmanager nor a tenant
+//! that it refuses delays the others. A queue holds only the newest state of each alert.
 
 use crate::{
     alerts::Notification,
@@ -21,8 +21,8 @@ use std::{
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// Alerts queued per Alertmanager. The oldest are dropped first; firing ones are sent again anyway.
-const QUEUE_MAX: usize = 10_000;
+/// Alerts queued per Alertmanager and tenant. The oldest are dropped first.
+const QUEUE_MAX: usize = 100_000;
 const BATCH_MAX: usize = 256;
 
 /// How alerts are changed before they are sent, in this order.
@@ -58,22 +58,20 @@ struct Metrics {
 }
 
 struct Target {
-    queue: Mutex<Queue>,
+    queues: Mutex<HashMap<Tenant, Queue>>,
     filled: Notify,
     stop: CancellationToken,
 }
 
-type Key = (Tenant, Labels);
-
 #[derive(Default)]
 struct Queue {
-    order: VecDeque<Key>,
-    alerts: HashMap<Key, Arc<Value>>,
+    order: VecDeque<Labels>,
+    alerts: HashMap<Labels, Arc<Value>>,
 }
 
 impl Queue {
     /// Returns whether another alert was dropped for it.
-    fn push(&mut self, key: Key, alert: Arc<Value>) -> bool {
+    fn push(&mut self, key: Labels, alert: Arc<Value>) -> bool {
         if self.alerts.insert(key.clone(), alert).is_none() {
             self.order.push_back(key);
         }
@@ -81,18 +79,14 @@ impl Queue {
         oldest.is_some_and(|oldest| self.alerts.remove(&oldest).is_some())
     }
 
-    /// The oldest alerts, as far as they belong to one tenant. They stay queued until [`Self::confirm`].
-    fn batch(&self) -> Vec<(Key, Arc<Value>)> {
-        let keys = self
-            .order
-            .iter()
-            .take(BATCH_MAX)
-            .take_while(|key| key.0 == self.order[0].0);
+    /// The oldest alerts. They stay queued until [`Self::confirm`].
+    fn batch(&self) -> Vec<(Labels, Arc<Value>)> {
+        let keys = self.order.iter().take(BATCH_MAX);
         keys.map(|key| (key.clone(), self.alerts[key].clone())).collect()
     }
 
     /// Removes the alerts of `batch`. One that changed meanwhile goes to the back.
-    fn confirm(&mut self, batch: &[(Key, Arc<Value>)]) {
+    fn confirm(&mut self, batch: &[(Labels, Arc<Value>)]) {
         for (key, sent) in batch {
             let Some(key) = self.order.pop_front_if(|front| front == key) else {
                 continue;
@@ -137,7 +131,11 @@ impl Notifier {
             metrics.dropped.clone(),
         );
         registry.register("errors", "Failed requests to an Alertmanager", metrics.errors.clone());
-        registry.register("queue_length", "Alerts in the longest queue", metrics.queued.clone());
+        registry.register(
+            "queue_length",
+            "Alerts queued for the Alertmanager that has the most",
+            metrics.queued.clone(),
+        );
         registry.register("alertmanagers", "Alertmanagers discovered", metrics.discovered.clone());
         let notifier = Arc::new(Self {
             settings,
@@ -164,7 +162,7 @@ impl Notifier {
         for (url, client) in found {
             targets.entry(url.clone()).or_insert_with(|| {
                 let target = Arc::new(Target {
-                    queue: Mutex::default(),
+                    queues: Mutex::default(),
                     filled: Notify::new(),
                     stop: stop.child_token(),
                 });
@@ -178,7 +176,17 @@ impl Notifier {
             });
         }
         self.metrics.discovered.set(targets.len() as i64);
-        let longest = targets.values().map(|target| target.queue.lock().order.len()).max();
+        let longest = targets
+            .values()
+            .map(|target| {
+                target
+                    .queues
+                    .lock()
+                    .values()
+                    .map(|queue| queue.order.len())
+                    .sum::<usize>()
+            })
+            .max();
         self.metrics.queued.set(longest.unwrap_or(0) as i64);
     }
 
@@ -208,7 +216,12 @@ impl Notifier {
                 "generatorURL": format!("{}{}", settings.external_url, alert.link),
             }));
             for target in &targets {
-                let dropped = target.queue.lock().push((tenant.clone(), labels.clone()), body.clone());
+                let dropped = target
+                    .queues
+                    .lock()
+                    .entry(tenant.clone())
+                    .or_default()
+                    .push(labels.clone(), body.clone());
                 self.metrics.dropped.inc_by(dropped.into());
             }
         }
@@ -218,36 +231,25 @@ impl Notifier {
     async fn deliver(self: Arc<Self>, url: String, client: Arc<Client>, target: Arc<Target>) {
         let mut failures = 0;
         loop {
-            let batch = target.queue.lock().batch();
-            let Some(((tenant, _), _)) = batch.first() else {
+            target.queues.lock().retain(|_, queue| !queue.order.is_empty());
+            let batches: Vec<_> = target
+                .queues
+                .lock()
+                .iter()
+                .map(|(tenant, queue)| (tenant.clone(), queue.batch()))
+                .collect();
+            if batches.is_empty() {
                 target.filled.notified().await;
                 continue;
-            };
-            let alerts: Vec<&Value> = batch.iter().map(|(_, alert)| &**alert).collect();
-            let tenant = Some(tenant).filter(|tenant| **tenant != self.settings.default_tenant);
-            let (is_final, error) = match client.post(&url, tenant, |request| request.json(&alerts)).await {
-                Ok(response) if response.status().is_success() => (true, None),
-                // Invalid alerts would block the queue.
-                Ok(response) => (
-                    [400, 413, 422].contains(&response.status().as_u16()),
-                    Some(client::refusal(response).await),
-                ),
-                Err(error) => (false, Some(error)),
-            };
-            if let Some(error) = &error {
-                self.metrics.errors.inc();
-                if failures == 0 {
-                    tracing::error!(url, ?error, retrying = !is_final, "cannot send alerts");
+            }
+            let mut progressed = false;
+            for (tenant, batch) in batches {
+                if self.post(&url, &client, &tenant, &batch, failures == 0).await {
+                    target.queues.lock().entry(tenant).or_default().confirm(&batch);
+                    progressed = true;
                 }
             }
-            if is_final {
-                let counter = if error.is_none() {
-                    &self.metrics.sent
-                } else {
-                    &self.metrics.dropped
-                };
-                counter.inc_by(batch.len() as u64);
-                target.queue.lock().confirm(&batch);
+            if progressed {
                 failures = 0;
             } else {
                 self.env.clock.sleep(client::backoff(failures)).await;
@@ -255,14 +257,46 @@ impl Notifier {
             }
         }
     }
+
+    /// Returns whether the batch is finished: accepted, or rejected as invalid.
+    async fn post(
+        &self,
+        url: &str,
+        client: &Client,
+        tenant: &Tenant,
+        batch: &[(Labels, Arc<Value>)],
+        log: bool,
+    ) -> bool {
+        let alerts: Vec<&Value> = batch.iter().map(|(_, alert)| &**alert).collect();
+        let named = Some(tenant).filter(|tenant| **tenant != self.settings.default_tenant);
+        let (is_invalid, error) = match client.post(url, named, |request| request.json(&alerts)).await {
+            Ok(response) if response.status().is_success() => {
+                self.metrics.sent.inc_by(batch.len() as u64);
+                return true;
+            }
+            Ok(response) => (
+                [400, 413, 422].contains(&response.status().as_u16()),
+                client::refusal(response).await,
+            ),
+            Err(error) => (false, error),
+        };
+        self.metrics.errors.inc();
+        if is_invalid {
+            self.metrics.dropped.inc_by(batch.len() as u64);
+        }
+        if log {
+            tracing::error!(url, %tenant, ?error, retrying = !is_invalid, "cannot send alerts");
+        }
+        is_invalid
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn key(number: usize) -> Key {
-        (Tenant::default(), Labels::empty().with("n", &number.to_string()))
+    fn key(number: usize) -> Labels {
+        Labels::empty().with("n", &number.to_string())
     }
 
     #[test]

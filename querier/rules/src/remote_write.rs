@@ -10,7 +10,7 @@ use crate::{
 use anyhow::{Context as _, ensure};
 use config::{Node, Secret};
 use futures::future::BoxFuture;
-use model::{env::Env, tenant::Tenant};
+use model::{env::Env, label::Labels, tenant::Tenant};
 use prometheus_client::{
     metrics::{counter::Counter, gauge::Gauge},
     registry::Registry,
@@ -35,12 +35,13 @@ const FILE_BYTES_MIN: u64 = 4096;
 pub struct Destination {
     url: Secret,
     headers: HeaderMap,
+    labels: Labels,
     client: Client,
 }
 
 impl Destination {
-    /// Parses the `remote_write` section of a Prometheus configuration, with one entry.
-    pub fn parse(text: &str, env: &Env) -> anyhow::Result<Self> {
+    /// Parses the `remote_write` section of a Prometheus configuration, with one entry. Series get the `labels` that they lack.
+    pub fn parse(text: &str, labels: Labels, env: &Env) -> anyhow::Result<Self> {
         let root = Node::parse(text)?;
         root.check_keys(&["remote_write"])?;
         let list = root.get("remote_write");
@@ -73,13 +74,19 @@ impl Destination {
             .map(|key| format!("{key}: {}", entry.get(key).to_yaml()))
             .join("\n");
         let client = Client::new(config::parse(&http)?, Duration::from_millis(timeout as u64), env)?;
-        Ok(Self { url, headers, client })
+        Ok(Self {
+            url,
+            headers,
+            labels,
+            client,
+        })
     }
 }
 
 /// The durable queue.
 pub struct RemoteWrite {
     dir: PathBuf,
+    labels: Labels,
     /// Held while a file is written, so that files become durable in order.
     state: Mutex<State>,
     filled: Notify,
@@ -142,6 +149,7 @@ impl RemoteWrite {
         );
         let queue = Arc::new(Self {
             dir,
+            labels: destination.labels.clone(),
             state: Mutex::new(state),
             filled: Notify::new(),
             bytes,
@@ -246,7 +254,12 @@ impl RemoteWrite {
 impl Sink for RemoteWrite {
     fn write<'a>(&'a self, tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            for request in backend::requests(samples) {
+            let labelled = |sample: &VectorSample| VectorSample {
+                labels: self.labels.overridden_by(&sample.labels),
+                ..sample.clone()
+            };
+            let samples: Vec<_> = samples.iter().map(labelled).collect();
+            for request in backend::requests(&samples) {
                 let appended = self.append(tenant, proto::compression::snappy(&request)).await;
                 appended
                     .map_err(|error| Failure::Temporary(format!("cannot write to the remote write queue: {error}")))?;

@@ -68,6 +68,16 @@ pub(crate) fn labels_of(pairs: &Pairs) -> Labels {
         .fold(Labels::empty(), |labels, (name, value)| labels.with(name, value))
 }
 
+impl RuleSpec {
+    /// Whether the expression names the output of `other`.
+    pub(crate) fn reads(&self, other: &Self) -> bool {
+        let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
+        let mut found = self.expr.match_indices(&other.name);
+        found
+            .any(|(at, name)| !self.expr[..at].ends_with(is_name) && !self.expr[at + name.len()..].starts_with(is_name))
+    }
+}
+
 impl GroupSpec {
     /// The number of rules.
     pub fn rule_count(&self) -> usize {

@@ -68,7 +68,7 @@ fn load(settings: &ServerSettings, env: &Env) -> anyhow::Result<Loaded> {
     let destination = flags
         .remote_write_config_file
         .as_ref()
-        .map(|path| remote_write::Destination::parse(&reload::read(env, path)?, env));
+        .map(|path| remote_write::Destination::parse(&reload::read(env, path)?, labels::visible(settings)?, env));
     Ok(Loaded {
         files: RuleFiles {
             patterns: flags.rule_files.clone(),

@@ -17,7 +17,10 @@ use promql::{
     format::quote,
     value::{Point, Value},
 };
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+/// Attempts to restore state while the rules themselves can be evaluated. They then run without it.
+pub(super) const ATTEMPTS: u8 = 3;
 
 /// The step in which the last recording is searched backwards: just below the default lookback.
 const SEARCH_STEP_MS: i64 = 4 * 60_000;
@@ -106,6 +109,10 @@ impl Rule {
         let Some(last) = series.iter().filter_map(|series| Some(series.floats.last()?.0)).max() else {
             return Ok(());
         };
+        // Beyond the lookback, a stale marker cannot be told from an outage.
+        if inputs.interval_ms() > SEARCH_STEP_MS && last + inputs.interval_ms() < now {
+            return Ok(());
+        }
         // An instant query leaves out the alerts that the following evaluation marked as stale.
         let active = inputs
             .vector(&selector, now.min(last + inputs.interval_ms().min(SEARCH_STEP_MS)))
@@ -154,9 +161,29 @@ fn unless_permanent<T: Default>(outcome: Result<T, Failure>) -> Result<T, Failur
 
 impl Group {
     pub(super) async fn recover(&mut self, at: Timestamp) -> Result<(), Failure> {
-        if !self.needs_recovery {
+        if self.recoveries == 0 {
             return Ok(());
         }
+        let Err(error) = self.restore(at).await else {
+            return Ok(());
+        };
+        // An outage that fails the rules too uses up no attempt.
+        if let Some(rule) = self.rules.first()
+            && !matches!(
+                self.inputs.vector(&rule.spec.expr, self.inputs.data_time(at)).await,
+                Err(Failure::Temporary(_))
+            )
+        {
+            self.recoveries -= 1;
+        }
+        if self.recoveries > 0 {
+            return Err(error);
+        }
+        tracing::warn!(?error, group = ?self.inputs.spec.name, "cannot restore the state of a group; starting without it");
+        Ok(())
+    }
+
+    async fn restore(&mut self, at: Timestamp) -> Result<(), Failure> {
         let (inputs, mut last, mut searched) = (&self.inputs, None, 0);
         for rule in &mut self.rules {
             if rule.spec.alerting.is_some() {
@@ -173,7 +200,7 @@ impl Group {
         for rule in self.rules.iter_mut().filter(|rule| rule.spec.alerting.is_none()) {
             rule.done = done;
         }
-        self.needs_recovery = false;
+        self.recoveries = 0;
         Ok(())
     }
 
@@ -184,6 +211,8 @@ impl Group {
             return;
         };
         let missed = (at - oldest - 1) / interval;
+        // Rules that still fail, and those that read them. They keep their backlog.
+        let mut blocked: Vec<Arc<RuleSpec>> = Vec::new();
         let clock = &inputs.context.clock;
         let deadline = clock.monotonic() + CATCH_UP_TIME_MIN.max(Duration::from_millis(interval as u64));
         for time in (1..=missed.min(milliseconds(inputs.context.options.catch_up) / interval))
@@ -198,20 +227,28 @@ impl Group {
                 .iter_mut()
                 .filter(|rule| rule.done.is_some_and(|done| done < time))
             {
+                if is_blocked(&blocked, rule) {
+                    continue;
+                }
+                if blocked.iter().any(|input| rule.spec.reads(input)) {
+                    blocked.push(rule.spec.clone());
+                    continue;
+                }
                 counts.missed += rule.skip_to(time, interval);
                 counts.evaluations += 1;
                 if let Err(failure @ Failure::Temporary(_)) = rule.evaluate(inputs, time).await {
                     rule.last_error = Some(failure);
-                    return;
+                    blocked.push(rule.spec.clone());
                 }
             }
         }
-        counts.missed += self
-            .rules
-            .iter_mut()
-            .map(|rule| rule.skip_to(at, interval))
-            .sum::<u64>();
+        let unblocked = self.rules.iter_mut().filter(|rule| !is_blocked(&blocked, rule));
+        counts.missed += unblocked.map(|rule| rule.skip_to(at, interval)).sum::<u64>();
     }
+}
+
+fn is_blocked(blocked: &[Arc<RuleSpec>], rule: &Rule) -> bool {
+    blocked.iter().any(|spec| Arc::ptr_eq(spec, &rule.spec))
 }
 
 impl Rule {

@@ -16,6 +16,8 @@ struct World {
     storage: Arc<Storage>,
     reads_fail: AtomicBool,
     writes_fail: AtomicBool,
+    /// Queries that contain this fail.
+    failing: Mutex<Option<&'static str>>,
     sent: Arc<Mutex<Vec<Notification>>>,
 }
 
@@ -37,7 +39,8 @@ impl Source for World {
         at: Timestamp,
         partial: bool,
     ) -> BoxFuture<'a, Result<Value, Failure>> {
-        unless(&self.reads_fail, self.storage.query(tenant, expr, at, partial))
+        let fails = self.reads_fail.load(Relaxed) || self.failing.lock().is_some_and(|part| expr.contains(part));
+        unless(&fails.into(), self.storage.query(tenant, expr, at, partial))
     }
 }
 
@@ -67,6 +70,7 @@ impl World {
             storage,
             reads_fail: false.into(),
             writes_fail: false.into(),
+            failing: Mutex::default(),
             sent: Arc::default(),
         })
     }
@@ -212,6 +216,31 @@ async fn a_reload_keeps_the_state_of_unchanged_alerts() {
     run(&mut group, 0..3).await;
     group.redefine(spec(&format!("{RECORD}, {}", ALERT.replace("== 0", "< 1"))));
     assert_eq!(run(&mut group, 3..9).await, Some(5));
+}
+
+#[tokio::test]
+async fn a_failing_rule_holds_up_only_those_that_read_it() {
+    let world = World::new("0x30").await;
+    let mut group = world.start(&format!(
+        "{RECORD}, {{record: copy2, expr: up + 2}}, {{alert: A, expr: copy2, for: 5m}}"
+    ));
+    run(&mut group, 0..1).await;
+    world.reads_fail.store(true, Relaxed);
+    run(&mut group, 1..4).await;
+    world.reads_fail.store(false, Relaxed);
+    *world.failing.lock() = Some("up + 1");
+    assert_eq!(run(&mut group, 4..9).await, Some(5));
+    assert_eq!(
+        world.value("count_over_time(copy2[1h])", 8).await,
+        Some(Point::Float(9.0))
+    );
+}
+
+#[tokio::test]
+async fn unreadable_state_delays_a_group_only_briefly() {
+    let world = World::new("0x30").await;
+    *world.failing.lock() = Some("ALERTS_FOR_STATE");
+    assert_eq!(run(&mut world.start(ALERT), 0..12).await, Some(7));
 }
 
 #[test]
