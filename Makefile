@@ -12,7 +12,7 @@ export NARTHEX_BIN ?= $(abspath $(TARGET)/release/narthex)
 # Tests compile in a quarter of the time so. Cargo keeps our crates apart from those of other verbs, which compile them once more.
 QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 
-.PHONY: help test peers verify fix build e2e cluster compose differential interop docs dist bench compaction speed gate model crash s3s buckets fuzz
+.PHONY: help test peers verify fix build e2e cluster compose differential interop docs dist bench compaction graphs speed gate model crash s3s buckets fuzz
 
 help: ## list the verbs
 	@grep -hE '^[a-z0-9]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9]+):.*## /\1\t/' | expand -t 10
@@ -55,6 +55,9 @@ buckets: build ## every installed kind of bucket, faults, and what starts and qu
 
 compaction: build ## CPU and memory of `narthex compact` beside Thanos's compactor (NARTHEX_PEERS names a folder with thanos; minutes, 15 GB of disk)
 	$(CARGO) run --release -p loadtest --example compaction -- $(NARTHEX_PEERS)/thanos
+
+graphs: build ## CPU of 30-day and one-year graphs beside VictoriaMetrics (a newer one below NARTHEX_PEERS, or Debian's; minutes)
+	$(CARGO) run --release -p loadtest --example graphs
 
 gate: ## instructions per sample in each stage of the hot paths; fails at +2 % over loadtest/gate.txt
 	./loadtest/gate

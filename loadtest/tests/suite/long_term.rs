@@ -2,4 +2,3 @@
 
 pub(crate) mod downsampled;
 mod deletion;
-mod speed;

@@ -1,11 +1,11 @@
-//! The CPU time of long graphs over 1,000 series, beside VictoriaMetrics on the same samples (`make bench-graphs`).
+//! The CPU time of long graphs over 1,000 series, beside VictoriaMetrics on the same samples (`make graphs`).
 #![expect(clippy::disallowed_methods, reason = "a benchmark uses real time and files")]
 
-use crate::{
-    history::History,
-    interop::fleet::{bucket, eventually},
-};
+#[path = "../tests/suite/history.rs"]
+mod history;
+
 use anyhow::{Result, ensure};
+use history::History;
 use loadtest::{
     api::Api,
     meter::cpu_time,
@@ -118,21 +118,18 @@ fn measure(name: &str, server: &Server, history: &History, step_hours: i64, leve
     ] {
         let query = query.replace("STEP", &format!("{step_hours}h"));
         let mut graph = || api.range(&query, history.start + step, history.end(), step);
-        eventually(|| {
-            let first = graph()?;
-            ensure!(
-                first.series.len() == 10 && first.warnings.is_empty(),
-                "{name}: {:?}",
-                first.warnings
-            );
-            sum += first
-                .series
-                .iter()
-                .flat_map(|series| &series.samples)
-                .map(|point| point.1)
-                .sum::<f64>();
-            Ok(())
-        })?;
+        let first = graph()?;
+        ensure!(
+            first.series.len() == 10 && first.warnings.is_empty(),
+            "{name}: {:?}",
+            first.warnings
+        );
+        sum += first
+            .series
+            .iter()
+            .flat_map(|series| &series.samples)
+            .map(|point| point.1)
+            .sum::<f64>();
         let mut seconds = [0.0; 3];
         for run in &mut seconds {
             let before = cpu_time(server.pid())?;
@@ -146,21 +143,23 @@ fn measure(name: &str, server: &Server, history: &History, step_hours: i64, leve
     Ok((total, sum))
 }
 
-#[test]
-#[ignore = "a benchmark: make bench-graphs"]
-fn long_graphs() -> Result<()> {
-    let (dirs, (month, in_month), (year, in_year)) = (tempfile::tempdir()?, bucket()?, bucket()?);
+fn main() -> Result<()> {
+    let dirs = tempfile::tempdir()?;
     let dir = |name: &str| std::fs::create_dir(dirs.path().join(name)).map(|()| dirs.path().join(name));
-    MONTH.write(month.path())?;
+    let (month, year) = (dir("month-bucket")?, dir("year-bucket")?);
+    let flag = |bucket: &Path| format!("--objstore.config={{type: FILESYSTEM, config: {{directory: {bucket:?}}}}}");
+    let (in_month, in_year) = (flag(&month), flag(&year));
+    MONTH.write(&month)?;
     let mut compact = Command::new(narthex_binary()?);
     compact.args(["compact", &in_month, "--consistency-delay=0s", "--delete-delay=0s"]);
     let output = compact.current_dir(dir("compact")?).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    write_hourly(&YEAR, year.path())?;
+    write_hourly(&YEAR, &year)?;
     let start = |name, bucket: &str| {
         let mut launch = Launch::narthex(&dir(name)?)?.with(bucket);
         launch.arguments.insert(0, "query".to_owned());
-        launch.start()
+        let server = launch.start()?;
+        wait_until_idle(&server).map(|()| server)
     };
 
     let peer = measure(
