@@ -205,6 +205,8 @@ fn float_offset(last: &Last<'_, f64>, run: &Run<'_>, index: usize) -> f64 {
         .checked_sub(1)
         .and_then(|previous| run.increase_after(previous, elapsed));
     let increase = ours.or_else(|| last.run.increase_after(last.index, elapsed));
+    // Replicas can count from different bases, so the step between two of them says nothing.
+    let increase = increase.or_else(|| (!is_same_counter).then(|| run.increase_after(index, elapsed).unwrap_or(0.0)));
     written + increase.unwrap_or_else(|| (total - before.unwrap_or(last_total)).max(0.0)) - total
 }
 

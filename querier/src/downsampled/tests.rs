@@ -233,3 +233,12 @@ fn a_counter_has_one_sample_for_each_window_where_chunks_meet() {
         .collect();
     assert_eq!(hours[1..], Vec::from_iter(0..24));
 }
+
+#[test]
+fn a_switch_of_replica_between_chunks_adds_no_jump() {
+    let first = counter([10; 600]);
+    let second: Points = first.iter().map(|(at, value)| (at + 20_000, value + 1e6)).collect();
+    let replicas = [&first[..300], &second[300..]].map(|points| stored(points, RESOLUTION_5M));
+    let [.., increase] = totals(&replicas);
+    assert!((increase - 5_990.0).abs() <= 20.0, "{increase}");
+}

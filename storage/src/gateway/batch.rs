@@ -7,7 +7,7 @@ use super::{
     Shared,
     memory::Held,
     merge::{JoinedSeries, Lanes, Next, limit},
-    remote::{ChunkWant, RemoteBlock},
+    remote::{Caching, ChunkWant, RemoteBlock},
     view::View,
 };
 use crate::{
@@ -53,6 +53,8 @@ pub(super) struct RemoteSet {
     bytes_left: u64,
     /// Of the batch that was given last: who asks for the next one is done with it.
     held: Option<Held>,
+    /// Decided by the first batch.
+    caching: Option<Caching>,
     is_done: bool,
 }
 
@@ -71,6 +73,8 @@ struct Batch {
     series: Vec<Shown>,
     /// Of each block the chunks to read.
     wants: Vec<Vec<ChunkWant>>,
+    /// Series, each counted once for every block that has it.
+    parts: u64,
     bytes: u64,
 }
 
@@ -90,6 +94,7 @@ impl Batch {
         Self {
             series: Vec::new(),
             wants: (0..blocks).map(|_| Vec::new()).collect(),
+            parts: 0,
             bytes: 0,
         }
     }
@@ -101,6 +106,7 @@ impl Batch {
                 ..want
             });
         }
+        self.parts += series.parts.len() as u64;
         let (identity, labels) = view.of(series.labels);
         self.series.push(Shown {
             identity,
@@ -145,6 +151,7 @@ impl RemoteSet {
                 gaps,
             },
             held: None,
+            caching: None,
             is_done: false,
         }
     }
@@ -158,14 +165,28 @@ impl RemoteSet {
                 continue;
             }
             self.held = Some(self.reading.shared.memory.hold(batch.bytes));
+            let caching = self.caching.unwrap_or_else(|| self.caching_for(&batch));
+            self.caching = Some(caching);
             let more = async {
                 match is_behind {
                     true => self.lanes.read().await,
                     false => Ok(()),
                 }
             };
-            let (series, ()) = futures::try_join!(self.reading.read(batch), more)?;
+            let (series, ()) = futures::try_join!(self.reading.read(batch, caching), more)?;
             return Ok(series);
+        }
+    }
+
+    /// Whether the query fits into the cache, if its other series are like those of `batch`.
+    fn caching_for(&self, batch: &Batch) -> Caching {
+        let chunks: u64 = batch.wants.iter().map(|wants| wants.len() as u64).sum();
+        let parts = batch.parts + self.lanes.series_max() as u64;
+        let expected = chunks.saturating_mul(parts) / batch.parts.max(1);
+        let chunk_bytes = (batch.bytes / chunks.max(1)).saturating_sub(CHUNK_OVERHEAD_BYTES);
+        match expected > self.reading.shared.cache.capacity(chunk_bytes) {
+            true => Caching::Bypass,
+            false => Caching::On,
         }
     }
 
@@ -234,9 +255,11 @@ impl Reading {
     }
 
     /// Reads the chunks of a batch.
-    async fn read(&self, batch: Batch) -> Result<IdentifiedBatch, SelectError> {
+    async fn read(&self, batch: Batch, caching: Caching) -> Result<IdentifiedBatch, SelectError> {
         let Batch { series, wants, .. } = batch;
-        let mut chunks: Vec<Vec<Chunk>> = series.iter().map(|_| Vec::new()).collect();
+        let mut counts = vec![0; series.len()];
+        wants.iter().flatten().for_each(|want| counts[want.series] += 1);
+        let mut chunks: Vec<Vec<Chunk>> = counts.into_iter().map(Vec::with_capacity).collect();
         let in_flight = self.shared.reads.at_once();
         // What is to be read of a block, and a read under way, take some kilobytes: none is made before its turn.
         let (mut blocks, mut reads) = (wants.iter().enumerate(), FuturesUnordered::new());
@@ -244,12 +267,19 @@ impl Reading {
         loop {
             while reads.len() < in_flight {
                 if let Some((block, fetch)) = planned.pop_front() {
-                    let read = RemoteBlock::read(&self.blocks[block], &self.shared, &wants[block], fetch, &self.gaps);
+                    let read = RemoteBlock::read(
+                        &self.blocks[block],
+                        &self.shared,
+                        &wants[block],
+                        fetch,
+                        caching,
+                        &self.gaps,
+                    );
                     reads.push(read.map_ok(move |found| (block, found)));
                     continue;
                 }
                 let Some((block, wants)) = blocks.next() else { break };
-                let (found, fetches) = self.blocks[block].at_hand(&self.shared, wants);
+                let (found, fetches) = self.blocks[block].at_hand(&self.shared, wants, caching);
                 self.distribute(block, found, &series, &mut chunks);
                 planned.extend(fetches.into_iter().map(|fetch| (block, fetch)));
             }

@@ -107,6 +107,14 @@ impl Cache {
         held.or_else(|| self.disk.lock().get(part))
     }
 
+    /// About how many parts of this size both tiers hold together.
+    pub(super) fn capacity(&self, part_bytes: u64) -> u64 {
+        let in_memory = self.memory.lock().bytes_max / (part_bytes + OVERHEAD_BYTES);
+        let disk = self.disk.lock();
+        let disk_bytes = (disk.files_max as u64).saturating_mul(FILE_BYTES as u64);
+        in_memory + (disk.places_max as u64).min(disk_bytes / part_bytes.max(1))
+    }
+
     /// Keeps a part. Its bytes must be all that their memory holds.
     pub(super) fn put(&self, part: Part, bytes: Bytes) {
         if bytes.len() > PART_BYTES_MAX {

@@ -71,31 +71,17 @@ fn choose_within(blocks: &[&Arc<RemoteBlock>], range: TimeRange, resolution: Res
         let better = chosen.len();
         for block in same_level {
             let span = block.meta().range();
-            let mut others: Vec<_> = chosen[..better]
+            let others: Vec<_> = chosen[..better]
                 .iter()
                 .filter(|other| other.meta().range().overlaps(span) && other.visible == block.visible)
                 .collect();
             let has_source = |source: &Ulid| others.iter().any(|other| other.has_source(source));
-            if others.iter().any(|other| other.sources == block.sources) || block.sources.iter().all(has_source) {
-                continue;
-            }
-            // Finer data may be missing only outside the queried range.
-            others.retain(|other| other.sources.iter().any(|source| block.has_source(source)));
-            if !(is_fallback(block) && covers(&mut others, span.intersect(range))) {
+            // Covering the same time is not enough: a late raw block can outlive the raw data beside it.
+            if !(others.iter().any(|other| other.sources == block.sources) || block.sources.iter().all(has_source)) {
                 chosen.push(Arc::clone(block));
             }
         }
     }
     chosen.sort_by_key(|block| (block.meta().min_time, block.ulid()));
     chosen
-}
-
-/// Whether the blocks leave no gap in `range`.
-fn covers(blocks: &mut [&Arc<RemoteBlock>], range: TimeRange) -> bool {
-    blocks.sort_by_key(|block| block.meta().min_time);
-    let extend = |end: i64, block: &&Arc<RemoteBlock>| match block.meta().min_time <= end {
-        true => end.max(block.meta().max_time),
-        false => end,
-    };
-    blocks.iter().fold(range.min, extend) > range.max
 }

@@ -32,6 +32,9 @@ const CHUNK_BYTES_GUESS: u64 = 16_000;
 /// What stands behind the data of a chunk.
 const CHECKSUM_BYTES: usize = 4;
 
+/// A smaller response may be a slice of a much larger network buffer.
+const SHARED_BYTES_MIN: usize = 64 << 10;
+
 /// How often a chunk is read again because it turned out longer than guessed: for its length, then for its data.
 const REREADS_MAX: usize = 2;
 
@@ -69,6 +72,14 @@ pub(super) struct RemoteBlock {
     pub(super) renewed: AtomicBool,
     /// Set once the log was told of damage.
     told: AtomicBool,
+}
+
+/// Whether a query uses the cache for its chunks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Caching {
+    On,
+    /// For a query with more chunks than the cache holds. It would evict each before its next run could use it.
+    Bypass,
 }
 
 /// A chunk that is wanted.
@@ -335,11 +346,20 @@ impl RemoteBlock {
     }
 
     /// Of the wanted chunks those that are at hand, each with the series it is for, and the ranges to read for the others.
-    pub(super) fn at_hand(&self, shared: &Shared, wants: &[ChunkWant]) -> (Vec<(usize, Chunk)>, Vec<Fetch>) {
+    pub(super) fn at_hand(
+        &self,
+        shared: &Shared,
+        wants: &[ChunkWant],
+        caching: Caching,
+    ) -> (Vec<(usize, Chunk)>, Vec<Fetch>) {
         let (mut found, mut missing) = (Vec::new(), Vec::new());
         for (number, want) in wants.iter().enumerate() {
             let part = self.chunk_part(&want.chunk);
-            match shared.cache.get_intact(&part, |bytes| read_frame(bytes, 0).ok()) {
+            let cached = match caching {
+                Caching::On => shared.cache.get_intact(&part, |bytes| read_frame(bytes, 0).ok()),
+                Caching::Bypass => None,
+            };
+            match cached {
                 Some((_, frame)) => {
                     shared.metrics.cache_hits.inc();
                     found.push((want.series, chunk_of(&want.chunk, frame.encoding, frame.data)));
@@ -361,6 +381,7 @@ impl RemoteBlock {
         shared: &Shared,
         wants: &[ChunkWant],
         fetch: Fetch,
+        caching: Caching,
         gaps: &Gaps,
     ) -> Result<Vec<(usize, Chunk)>, SelectError> {
         let path = chunks_object(self.ulid(), fetch.file);
@@ -370,10 +391,18 @@ impl RemoteBlock {
             return Ok(Vec::new());
         };
         let (mut chunks, mut longer) = (Vec::with_capacity(fetch.wants.len()), Vec::new());
+        // Chunks may share a buffer that is large and holds little else.
+        let wanted: u64 = fetch.wants.iter().map(|want| want.end - want.begin).sum();
+        let is_shared =
+            caching == Caching::Bypass && bytes.len() >= SHARED_BYTES_MIN && wanted >= bytes.len() as u64 / 8 * 7;
         for want in &fetch.wants {
             let ChunkWant { chunk, series, .. } = wants[want.number];
             let offset = (want.begin - fetch.range.start) as usize;
             match read_frame(&bytes, offset) {
+                Ok(frame) if is_shared => {
+                    shared.metrics.needed_bytes.inc_by(frame.len as u64);
+                    chunks.push((series, chunk_of(&chunk, frame.encoding, frame.data)));
+                }
                 Ok(frame) => {
                     shared.metrics.needed_bytes.inc_by(frame.len as u64);
                     // In memory that holds nothing else, which cache and answer share: what came may be a small part of a large buffer.
@@ -381,7 +410,9 @@ impl RemoteBlock {
                     // The checksum stands behind the data.
                     let end = whole.len() - CHECKSUM_BYTES;
                     let data = whole.slice(end - frame.data.len()..end);
-                    shared.cache.put(self.chunk_part(&chunk), whole);
+                    if caching == Caching::On {
+                        shared.cache.put(self.chunk_part(&chunk), whole);
+                    }
                     chunks.push((series, chunk_of(&chunk, frame.encoding, data)));
                 }
                 Err(FrameError::Truncated { needed }) => longer.push((series, chunk, needed)),

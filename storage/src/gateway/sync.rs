@@ -387,7 +387,8 @@ impl Shared {
         }
         let source = meta.thanos.as_ref().map_or("", |thanos| &*thanos.source);
         // What a compactor made replaces blocks that are about to go.
-        let is_compacted = matches!(source, "compactor" | "compactor.repair" | "bucket.repair");
+        let is_compacted =
+            matches!(source, "compactor" | "compactor.repair" | "bucket.repair") || !meta.compaction.parents.is_empty();
         // Whichever is older: the block's own clock may be ahead of ours, or the store's.
         let made = i64::try_from(meta.ulid.timestamp_ms())
             .unwrap_or(i64::MAX)

@@ -165,6 +165,7 @@ fn ring_copies_and_ha_pairs_are_read_directly_and_through_stacked_queriers() -> 
 
     let auto = Node::narthex(Some("query"))?.start(&[&store.endpoint(), dedup, "--query.auto-downsampling"])?;
     eventually(|| expect(&auto, "temperature", &[], 29.5, 0.0).map(drop))?;
+    expect(&auto, "max(-temperature)", &[], -29.5, 0.0)?;
     let error = graph(&auto, "temperature", 0..6, &[("max_source_resolution", "soon")]).unwrap_err();
     ensure!(error.to_string().contains("max_source_resolution"), "{error}");
     Ok(())

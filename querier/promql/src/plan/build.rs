@@ -139,7 +139,12 @@ impl Builder {
             Expr::String(text) => (Kind::Text(text.clone()), true),
             Expr::Paren(paren) => return self.build(&paren.expr, context),
             Expr::Unary(unary) => {
-                let inner = self.build(&unary.expr, context)?;
+                let mut context = context.clone();
+                // A source would answer `max(-x)` with the maxima of downsampled windows, which are the wrong end.
+                if unary.negative && matches!(context.hints.function.as_str(), "min" | "max") {
+                    context.hints.function.clear();
+                }
+                let inner = self.build(&unary.expr, &context)?;
                 match inner.node.kind {
                     _ if !unary.negative && expr.value_type() == ValueType::Vector => {
                         (Kind::Plus(Box::new(inner.node)), inner.invariant)

@@ -127,7 +127,8 @@ fn each_source_is_read_once_at_the_best_resolution() {
     let default = Resolution::RAW.with_fallback(i64::MAX);
     assert_eq!(world.chosen(0..6, Resolution::RAW), [2, 3]);
     assert_eq!(world.chosen(0..6, default), [2, 3, 5]);
-    assert_eq!(world.chosen(4..6, default), [2, 3]);
+    // Nothing says that the expired block had no samples in these hours.
+    assert_eq!(world.chosen(4..6, default), [2, 3, 5]);
     assert_eq!(world.chosen(0..6, Resolution::at_most(HOUR - 1)), [3, 5]);
     assert_eq!(world.chosen(0..6, Resolution::at_most(HOUR)), [3, 60]);
     assert_eq!(world.jobs("t"), ["old", "x"]);
@@ -219,4 +220,32 @@ fn an_unreadable_request_causes_a_warning() {
     world.sync();
     let (_, warnings) = world.read("t", vec![], TimeRange::ALL).unwrap();
     assert!(warnings[0].contains("may include deleted samples"), "{warnings:?}");
+}
+
+#[test]
+fn a_scan_larger_than_the_cache_leaves_it_alone() {
+    let world = World::with(|settings| (settings.cache_memory_bytes, settings.cache_disk_bytes) = (64 << 10, 0));
+    let times: Vec<i64> = (0..1000).collect();
+    let chunks = times.iter().flat_map(|time| at(&[*time])).collect();
+    world.upload(1, 0, &TENANT, &[(up("x", &[0]).0, chunks)]);
+    world.sync();
+    assert_eq!(world.timestamps(), [times]);
+    let (memory, _) = world.gateway.shared.cache.sizes();
+    assert!(memory < 8 << 10, "{memory} bytes are more than the index entry");
+}
+
+#[test]
+fn a_rewritten_block_does_not_wait_for_the_consistency_delay() {
+    let world = World::with(|settings| settings.consistency_delay = Duration::from_secs(100 * 365 * 86_400));
+    world.upload(1, 0, &TENANT, &[up("fresh", &[1])]);
+    world.derive(3, (&[2], 0..2, 0), &[up("x", &[2])], |meta| {
+        let (ulid, min_time, max_time) = (id(2), meta.min_time, meta.max_time);
+        meta.compaction.parents = vec![BlockParent {
+            ulid,
+            min_time,
+            max_time,
+        }];
+    });
+    world.sync();
+    assert_eq!(world.timestamps(), [[2]]);
 }
