@@ -44,7 +44,9 @@ impl Clock for Still {
 
 impl Rng for Still {
     fn next_u64(&self) -> u64 {
-        4
+        // Deletion requests need distinct ids.
+        static NEXT: AtomicU64 = AtomicU64::new(4);
+        NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed)
     }
 }
 
