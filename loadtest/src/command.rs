@@ -27,7 +27,7 @@ use crate::{
         wire::Protocol,
     },
 };
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use clap::{Parser, ValueEnum};
 use indicatif::ProgressBar;
 use std::{net::SocketAddr, path::PathBuf, sync::atomic::AtomicBool, time::Duration};
@@ -463,19 +463,9 @@ fn parse_labels(labels: &[String]) -> anyhow::Result<Vec<(String, String)>> {
 
 /// Reads `500ms`, `15s`, `5m` or `2h`.
 pub fn parse_duration(text: &str) -> anyhow::Result<Duration> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let number: u64 = number
-        .parse()
-        .with_context(|| format!("invalid duration {text:?}; example: 15s"))?;
-    let unit_ms = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        _ => bail!("{text:?} needs a unit: ms, s, m or h"),
-    };
-    Ok(Duration::from_millis(number.saturating_mul(unit_ms)))
+    let milliseconds = model::time::parse_duration_setting(text).ok();
+    let milliseconds = milliseconds.with_context(|| format!("invalid duration {text:?}; examples: 250ms, 15s, 1h"))?;
+    Ok(Duration::from_millis(milliseconds as u64))
 }
 
 #[cfg(test)]
@@ -486,7 +476,8 @@ mod tests {
     fn durations_have_units() {
         assert_eq!(parse_duration("15s").unwrap(), Duration::from_secs(15));
         assert_eq!(parse_duration("250ms").unwrap(), Duration::from_millis(250));
-        for bad in ["", "15", "s", "1d", "-1s", "1.5s"] {
+        assert_eq!(parse_duration("1d").unwrap(), Duration::from_secs(86_400));
+        for bad in ["", "15", "s", "1x", "-1s", "1.5s"] {
             assert!(parse_duration(bad).is_err(), "{bad:?}");
         }
     }

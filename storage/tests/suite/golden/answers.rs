@@ -1,60 +1,34 @@
 //! The gateway over a bucket that Thanos wrote gives what Thanos's own store gave.
 
 use crate::golden::{golden, unpack};
-use futures::{executor::block_on, future::BoxFuture};
+use futures::executor::block_on;
 use model::{
-    env::{Clock, Env, Fs as _, Rng, Spawn},
+    env::{
+        Env, Fs as _, Rng,
+        testing::{Sleep, TestClock, TestSpawn},
+    },
     label::Labels,
     matcher::{MatchOp, Matcher},
     sample::{SampleBuffer, is_stale},
     select::{Select, SelectRequest, SelectTenants},
     tenant::Tenant,
-    time::{TimeRange, Timestamp},
+    time::TimeRange,
 };
 use object_store::local::LocalFileSystem;
 use prometheus_client::registry::Registry;
 use serde_json::Value;
-use std::{collections::BTreeMap, io, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 use storage::{
     disk::Disk,
     gateway::{Gateway, GatewaySettings},
 };
 
-struct Still;
+/// A fixed random number.
+struct Fixed;
 
-impl Clock for Still {
-    /// After the marks in the buckets: 2026-11-01T00:00:00Z.
-    fn now(&self) -> Timestamp {
-        1_793_491_200_000
-    }
-
-    fn monotonic(&self) -> Duration {
-        Duration::ZERO
-    }
-
-    fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(async {})
-    }
-}
-
-impl Rng for Still {
+impl Rng for Fixed {
     fn next_u64(&self) -> u64 {
         4
-    }
-}
-
-impl Spawn for Still {
-    fn task(&self, _: &str, task: BoxFuture<'static, ()>) {
-        block_on(task);
-    }
-
-    fn blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
-        work();
-        Box::pin(async {})
-    }
-
-    fn thread(&self, _: &str, _: Box<dyn FnOnce() + Send>) -> io::Result<()> {
-        Err(io::Error::other("no threads here"))
     }
 }
 
@@ -308,10 +282,11 @@ fn answers_equal_the_recorded_ones() {
         settings.deletion_marks_delay = Duration::ZERO;
         settings.replica_labels.clear();
         let env = Env {
-            clock: Arc::new(Still),
-            rng: Arc::new(Still),
+            // After the marks in the buckets: 2026-11-01T00:00:00Z.
+            clock: TestClock::with(1_793_491_200_000, Sleep::Skip),
+            rng: Arc::new(Fixed),
             fs: Arc::new(Disk),
-            spawn: Arc::new(Still),
+            spawn: Arc::new(TestSpawn::Inline),
         };
         let store = Arc::new(LocalFileSystem::new_with_prefix(bucket).unwrap());
         let gateway = Gateway::new(env, store, settings, &mut Registry::default());
