@@ -164,14 +164,15 @@ impl Pace {
         self.runs.clear();
         self.factors.clear();
         self.looked = Looked::default();
-        let (mut from, mut to, mut seen) = (0, 0, 0);
+        let (mut from, mut to, mut seen, mut stride) = (0, 0, 0, 0);
         let mut known: Option<(Layout, f64)> = None;
         for step in 0..ask.grid.count {
             let end = ask.end(step);
             let start = end.saturating_sub(ask.range_ms);
             // Windows move forward only.
-            to += times[to..].iter().take_while(|&&time| time <= end).count();
-            from += times[from..to].iter().take_while(|&&time| time <= start).count();
+            stride = count_until(&times[to..], end, stride);
+            to += stride;
+            from += count_until(&times[from..to], start, stride);
             let count = to - from;
             self.looked.read += (to - seen.max(from)) as u64;
             seen = to;
@@ -287,6 +288,15 @@ impl Pace {
     }
 }
 
+/// How many of `times` are at most `bound`. With evenly spaced samples that is `guess`, and no scan is needed.
+#[inline(always)]
+fn count_until(times: &[Timestamp], bound: Timestamp, guess: usize) -> usize {
+    match times.get(guess.wrapping_sub(1)..=guess) {
+        Some(&[last, next]) if last <= bound && next > bound => guess,
+        _ => times.iter().take_while(|&&time| time <= bound).count(),
+    }
+}
+
 /// The results of a run for a series without resets; `false`, and nothing done, when it is a counter that comes near zero.
 #[inline(always)]
 fn extrapolate_run(run: &Run, values: &[f64], factors: &[f64], flavour: Flavour, cells: &mut Cells) -> bool {
@@ -353,13 +363,19 @@ fn extent(times: &[Timestamp], from_zero: Option<(f64, f64)>) -> Extent {
 /// Indexes of the values that are less than the one before.
 #[inline(always)]
 fn resets(values: &[f64]) -> Vec<usize> {
-    let pairs = || values.iter().zip(values.iter().skip(1));
-    if !pairs().fold(false, |any, (before, value)| any | (value < before)) {
-        return Vec::new();
+    /// Values per vectorised test. Only a block with a reset is searched.
+    const BLOCK: usize = 256;
+    let mut resets = Vec::new();
+    let mut first = 1;
+    while first < values.len() {
+        let end = values.len().min(first + BLOCK);
+        let pairs = values[first - 1..end - 1].iter().zip(&values[first..end]);
+        if pairs.fold(false, |any, (before, value)| any | (value < before)) {
+            resets.extend((first..end).filter(|&index| values[index] < values[index - 1]));
+        }
+        first = end;
     }
-    (1..values.len())
-        .filter(|&index| values[index] < values[index - 1])
-        .collect()
+    resets
 }
 
 #[cfg(test)]
@@ -486,6 +502,16 @@ mod tests {
                     prop_assert_eq!(results, expected.into_iter().map(plain).collect::<Vec<_>>());
                 }
             }
+        }
+    }
+
+    #[test]
+    fn resets_are_found_at_every_position() {
+        for at in 1..600 {
+            let values: Vec<f64> = (0..600)
+                .map(|index| if index < at { index + 1 } else { index - at } as f64)
+                .collect();
+            assert_eq!(resets(&values), [at]);
         }
     }
 }

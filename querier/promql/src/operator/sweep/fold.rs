@@ -6,7 +6,7 @@
 
 use super::Run;
 use crate::{function::over_time::Mean, operator::column::Cells};
-use model::histogram::compensated::kahan_add;
+use model::{cpu::on_this, histogram::compensated::kahan_add};
 
 /// What is made of the samples of a window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,24 +75,40 @@ impl Samples<'_> {
         }
     }
 
+    /// Adds the samples from number `first` on to the compensated sum of each window.
+    fn accumulate(self, first: usize, sums: &mut [f64; TILE]) -> [f64; TILE] {
+        on_this(
+            #[inline(always)]
+            || {
+                let (mut errors, mut gathered) = ([0.0; TILE], [0.0; TILE]);
+                for index in first..self.width {
+                    // In a contiguous row, several windows are added at once.
+                    let row = if self.stride == 1 {
+                        &self.values[index..][..self.count]
+                    } else {
+                        self.each(index, &mut gathered, |value, slot| *slot = value);
+                        &gathered[..self.count]
+                    };
+                    for ((value, sum), error) in row.iter().zip(&mut *sums).zip(&mut errors) {
+                        kahan_add(*value, sum, error);
+                    }
+                }
+                errors
+            },
+        )
+    }
+
     fn sum(self, results: &mut [f64; TILE]) {
-        let mut sums = [(0.0, 0.0); TILE];
-        for index in 0..self.width {
-            self.each(index, &mut sums, |value, (sum, error)| kahan_add(value, sum, error));
-        }
-        for (result, (sum, error)) in results.iter_mut().zip(sums) {
-            *result = sum + error;
-        }
+        let errors = self.accumulate(0, results);
+        results.iter_mut().zip(errors).for_each(|(sum, error)| *sum += error);
     }
 
     fn mean(self, results: &mut [f64; TILE]) {
-        let mut sums = [(0.0, 0.0); TILE];
-        self.each(0, &mut sums, |value, (sum, _)| *sum = value);
-        for index in 1..self.width {
-            self.each(index, &mut sums, |value, (sum, error)| kahan_add(value, sum, error));
-        }
+        self.each(0, results, |value, sum| *sum = value);
+        let errors = self.accumulate(1, results);
         let count = self.width as f64;
-        for (window, (result, (sum, error))) in results.iter_mut().zip(sums).enumerate().take(self.count) {
+        for (window, (result, error)) in results.iter_mut().zip(errors).enumerate().take(self.count) {
+            let sum = *result;
             *result = if sum.is_finite() {
                 sum / count + error / count
             } else {
