@@ -168,7 +168,7 @@ fn every_flag_is_still_accepted() -> anyhow::Result<()> {
     let is_parsed = |command, flag| -> anyhow::Result<bool> {
         // A flag that allows hyphens takes the first `--help` as its value.
         let (success, text) = run(command, &[flag, "--help", "--help"])?;
-        Ok(success || text.contains("a value is required"))
+        Ok(success || text.contains("a value is required") || text.contains("invalid value '--help'"))
     };
     assert!(is_parsed("", "--data.dir")? && !is_parsed("", "--no-such-flag")?);
     let mut commands: BTreeMap<&str, Vec<&str>> = BTreeMap::new();

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use futures::{executor::block_on, future::BoxFuture};
 use http::{HeaderMap, HeaderName, HeaderValue};
-use model::env::testing::TestClock;
+use model::env::testing::{Sleep, TestClock};
 use model::env::{Entry, Env, File, Fs, Mapped, Rng, Spawn};
 use model::label::Labels;
 use model::push::memory::MemoryTaker;
@@ -30,7 +30,7 @@ pub(crate) fn env() -> Env {
         random: AtomicU64::new(0x1234_5678_9abc_def1),
     });
     Env {
-        clock: TestClock::new(NOW),
+        clock: TestClock::with(NOW, Sleep::Frozen),
         rng: world.clone(),
         fs: world.clone(),
         spawn: world,

@@ -17,6 +17,13 @@ pub type Chunks = SmallVec<[Chunk; 2]>;
 /// Bytes that a processor fetches at a time.
 const CACHE_LINE: usize = 64;
 
+/// How many chunks ahead of the decoder are fetched into the processor's cache.
+const PREFETCH_CHUNKS: usize = 2;
+
+fn prefetch_chunk(chunk: &Chunk) {
+    chunk.data.iter().step_by(CACHE_LINE).for_each(prefetch);
+}
+
 /// The samples of a series whose chunks are already here: fetched from a bucket, or come over the wire.
 #[derive(Debug, Clone)]
 pub struct ChunkSamples {
@@ -37,12 +44,23 @@ impl ChunkSamples {
 
 impl Samples for ChunkSamples {
     fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
-        let wanted = |chunk: &&Chunk| {
+        let wanted = |(_, chunk): &(usize, &Chunk)| {
             chunk.encoding != ENCODING_AGGREGATE && range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time))
         };
-        let read = |chunk: &Chunk, out: &mut SampleBuffer| decode(chunk.encoding, &chunk.data, range, out);
-        read_merged(self.chunks.iter().filter(wanted), read, Conflict::Majority, buffer)
-            .map_err(|error| SelectError::Corrupt(format!("{}: {error}", self.origin)))
+        let read = |(index, chunk): (usize, &Chunk), out: &mut SampleBuffer| {
+            self.chunks
+                .get(index + PREFETCH_CHUNKS)
+                .into_iter()
+                .for_each(prefetch_chunk);
+            decode(chunk.encoding, &chunk.data, range, out)
+        };
+        read_merged(
+            self.chunks.iter().enumerate().filter(wanted),
+            read,
+            Conflict::Majority,
+            buffer,
+        )
+        .map_err(|error| SelectError::Corrupt(format!("{}: {error}", self.origin)))
     }
 
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
@@ -54,10 +72,7 @@ impl Samples for ChunkSamples {
     }
 
     fn prefetch(&self) {
-        // Of many, the others come while the first ones are decoded.
-        for chunk in self.chunks.iter().take(2) {
-            chunk.data.iter().step_by(CACHE_LINE).for_each(prefetch);
-        }
+        self.chunks.iter().take(PREFETCH_CHUNKS).for_each(prefetch_chunk);
     }
 
     fn held_bytes(&self) -> usize {

@@ -9,10 +9,16 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Flags of other programs that the docs mention. `loadtest/README.md` is not checked for flags.
+/// Flags of other programs, and placeholders, that the docs mention. `loadtest/README.md` is not checked for flags.
 const FOREIGN_FLAGS: &[&str] = &[
     "--help",
     "--version",
+    "--update",
+    "--a.b-c",
+    "--storage.tsdb.path",
+    "--query.enforce-tenancy",
+    "--query.default-tenant-id",
+    "--compact.enable-vertical-compaction",
     "--query-frontend.downstream-url",
     "--query-frontend.tenant-header",
     "--query-frontend.org-id-header",

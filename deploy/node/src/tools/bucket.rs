@@ -45,7 +45,7 @@ pub enum BucketTool {
 /// `narthex tools block …`
 #[derive(Debug, Subcommand)]
 pub enum BlockTool {
-    /// Print the description of a local block
+    /// Print the metadata of a local block
     Inspect(LocalBlock),
     /// Read every sample of a local block
     Verify(LocalBlock),
@@ -72,7 +72,7 @@ pub(super) struct Location {
         conflicts_with = "config"
     )]
     config_file: Option<PathBuf>,
-    /// The text of that YAML itself
+    /// The same YAML inline
     #[arg(
         long = "objstore.config",
         env = "NARTHEX_OBJSTORE_CONFIG",
@@ -80,7 +80,7 @@ pub(super) struct Location {
         allow_hyphen_values = true
     )]
     config: Option<Secret>,
-    /// Data folder of the process whose bucket it is, when that has none of its own configured
+    /// Data directory whose embedded bucket is used if no other bucket is configured
     #[arg(
         long = "data.dir",
         env = "NARTHEX_DATA_DIR",
@@ -141,7 +141,7 @@ enum Marker {
 /// A block in a local folder.
 #[derive(Debug, Args)]
 pub struct LocalBlock {
-    /// Folder of the block
+    /// Directory of the block
     dir: PathBuf,
 }
 

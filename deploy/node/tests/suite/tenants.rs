@@ -476,5 +476,5 @@ async fn certificates_name_the_tenant() {
     assert!(checked.unwrap().status.success());
     // Plain HTTP is not spoken on this port.
     server.scheme = "http";
-    assert_eq!(status(server.write("a")).await, 426);
+    assert_eq!(status(server.write("a")).await, 503, "a sender must retry");
 }

@@ -20,6 +20,8 @@ use tokio::time::Instant;
 pub enum Sleep {
     /// Waits on Tokio's timer, which also drives the monotonic time.
     Tokio,
+    /// Waits on Tokio's timer, while the monotonic time stands still.
+    Frozen,
     /// Returns at once.
     Skip,
     /// Returns at once and advances the monotonic time.
@@ -78,7 +80,7 @@ impl Clock for TestClock {
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         match self.sleep {
-            Sleep::Tokio => return Box::pin(tokio::time::sleep(duration)),
+            Sleep::Tokio | Sleep::Frozen => return Box::pin(tokio::time::sleep(duration)),
             Sleep::Forever => return Box::pin(future::pending()),
             Sleep::Advance => self.advance(duration),
             Sleep::Skip | Sleep::Yield => {}
@@ -115,11 +117,8 @@ impl Spawn for TestSpawn {
             return Box::pin(async { work() });
         }
         let handle = tokio::task::spawn_blocking(work);
-        Box::pin(async move {
-            if let Err(Ok(panic)) = handle.await.map_err(|error| error.try_into_panic()) {
-                std::panic::resume_unwind(panic);
-            }
-        })
+        // As in production, a panic ends only the work.
+        Box::pin(async move { drop(handle.await) })
     }
 
     fn thread(&self, _name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {

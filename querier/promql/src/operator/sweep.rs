@@ -16,6 +16,9 @@ use crate::{
 };
 use model::{cpu::on_this, time::Timestamp};
 
+/// The most sample times that are kept for comparison with the next series.
+const KEPT_TIMES_MAX: usize = 1 << 16;
+
 /// A series of floats, ascending by time.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Series<'a> {
@@ -142,7 +145,7 @@ impl Pace {
         match ask.sweep {
             Sweep::Extrapolated(flavour) => on_this(
                 #[inline(always)]
-                || self.extrapolate(values, flavour, ask, &mut cells),
+                || self.extrapolate(series, flavour, ask, &mut cells),
             ),
             Sweep::Last => self.pick(|run| run.to - 1, values, &mut cells),
             Sweep::First => self.pick(|run| run.from, values, &mut cells),
@@ -158,9 +161,10 @@ impl Pace {
 
     /// Finds the windows among samples at `times`.
     fn begin(&mut self, times: &[Timestamp], ask: Ask) {
-        self.ask = Some(ask);
+        // Finding the windows of a very long series again costs less than copying and comparing its times.
+        self.ask = (times.len() <= KEPT_TIMES_MAX).then_some(ask);
         self.times.clear();
-        self.times.extend_from_slice(times);
+        self.times.extend_from_slice(self.ask.map_or(&[], |_| times));
         self.runs.clear();
         self.factors.clear();
         self.looked = Looked::default();
@@ -238,7 +242,8 @@ impl Pace {
 
     /// The increases between first and last samples, times the factors.
     #[inline(always)]
-    fn extrapolate(&self, values: &[f64], flavour: Flavour, ask: Ask, cells: &mut Cells) {
+    fn extrapolate(&self, series: Series<'_>, flavour: Flavour, ask: Ask, cells: &mut Cells) {
+        let values = series.values;
         let resets = if flavour.counter { resets(values) } else { Vec::new() };
         let mut factors = self.factors.as_slice();
         for run in &self.runs {
@@ -246,20 +251,15 @@ impl Pace {
             factors = rest;
             let plain = !flavour.counter || run.far && resets.is_empty();
             if !plain || !extrapolate_run(run, values, mine, flavour, cells) {
-                self.extrapolate_each(run, values, mine, &resets, flavour, ask, cells);
+                Self::extrapolate_each(run, series, mine, &resets, flavour, ask, cells);
             }
         }
     }
 
     /// The same window by window, for counters that were reset or are near zero.
-    #[expect(
-        clippy::too_many_arguments,
-        reason = "the loop of extrapolate, and it needs all that is there"
-    )]
     fn extrapolate_each(
-        &self,
         run: &Run,
-        values: &[f64],
+        Series { times, values }: Series<'_>,
         factors: &[f64],
         resets: &[usize],
         flavour: Flavour,
@@ -281,7 +281,7 @@ impl Pace {
             let end = ask.end(step);
             let edges = (end.saturating_sub(ask.range_ms), end);
             let from_zero = (first >= 0.0).then_some((first, increase));
-            let extent = extent(&self.times[from..to], from_zero);
+            let extent = extent(&times[from..to], from_zero);
             let factor = extent.factor(edges, ask.range_ms as f64 / 1000.0, flavour);
             cells.push_float(step, increase * factor);
         }

@@ -100,7 +100,10 @@ async fn blocks(suite: &mut Suite, store: &Arc<dyn ObjectStore>, dir: &Path) -> 
     let report = second.sync().await?;
     suite.check("which another believes", report.blocks == 1 && report.from_manifest);
     let told = count_series(&second).await.unwrap_err().to_string();
-    suite.check("and answers, and says so", told.contains("not listed yet"));
+    suite.check(
+        "and answers, and says so",
+        told.contains("has not been listed since start-up"),
+    );
     let report = second.sync().await?;
     suite.check("and then looks itself", report.blocks == 1 && !report.from_manifest);
     suite.check("and answers as well", count_series(&second).await? == SERIES);
