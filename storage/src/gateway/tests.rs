@@ -15,7 +15,10 @@ use crate::{
 };
 use futures::{executor::block_on, future::BoxFuture};
 use model::{
-    env::{Clock, Fs, Rng, Spawn},
+    env::{
+        Fs, Rng, Spawn,
+        testing::{Sleep, TestClock},
+    },
     label::Labels,
     matcher::Matcher,
     sample::SampleBuffer,
@@ -25,22 +28,8 @@ use model::{
 use object_store::{ObjectStoreExt as _, PutPayload, memory::InMemory};
 use std::{collections::BTreeMap, io, path::PathBuf, time::Duration};
 
-/// Time stands still, and nothing runs in the background.
+/// Numbers that count up, and work that runs at once.
 struct Still;
-
-impl Clock for Still {
-    fn now(&self) -> Timestamp {
-        1_700_000_000_000
-    }
-
-    fn monotonic(&self) -> Duration {
-        Duration::ZERO
-    }
-
-    fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(async {})
-    }
-}
 
 impl Rng for Still {
     fn next_u64(&self) -> u64 {
@@ -190,7 +179,7 @@ type Answer = (Vec<(String, Vec<i64>)>, Vec<String>);
 
 fn gateway(bucket: Arc<InMemory>, settings: GatewaySettings) -> Gateway {
     let env = Env {
-        clock: Arc::new(Still),
+        clock: TestClock::with(1_700_000_000_000, Sleep::Skip),
         rng: Arc::new(Still),
         fs: Arc::new(Disk),
         spawn: Arc::new(Still),
