@@ -278,7 +278,7 @@ impl EndpointsBuilder {
             path_prefix: format!("/{}", config.path_prefix.trim_matches('/'))
                 .trim_end_matches('/')
                 .to_owned(),
-            discovery: Discovery::new(targets, self.env.fs.clone(), self.dns.clone())?,
+            discovery: Discovery::new(&targets, self.env.fs.clone(), self.dns.clone())?,
             scheme,
         })
     }

@@ -158,6 +158,27 @@ pub struct Targets {
     pub files: Vec<PathBuf>,
 }
 
+/// Settings that translate to [`Targets`], directly or behind a pointer such as `Arc`.
+pub trait ToTargets {
+    /// Copies the relevant settings.
+    fn to_targets(&self) -> Targets;
+}
+
+impl<P: std::ops::Deref<Target: ToTargets>> ToTargets for P {
+    fn to_targets(&self) -> Targets {
+        (**self).to_targets()
+    }
+}
+
+impl ToTargets for Targets {
+    fn to_targets(&self) -> Targets {
+        Self {
+            endpoints: self.endpoints.clone(),
+            files: self.files.clone(),
+        }
+    }
+}
+
 /// Resolves [`Targets`] to addresses.
 pub struct Discovery {
     fixed: Vec<Spec>,
@@ -175,8 +196,8 @@ pub struct Discovery {
 
 impl Discovery {
     /// For the endpoints of the settings; an address that cannot be one is an error here, in a file it is logged.
-    pub fn new(targets: impl Into<Targets>, fs: Arc<dyn Fs>, dns: Arc<dyn Resolve>) -> anyhow::Result<Self> {
-        let targets = targets.into();
+    pub fn new(targets: &impl ToTargets, fs: Arc<dyn Fs>, dns: Arc<dyn Resolve>) -> anyhow::Result<Self> {
+        let targets = targets.to_targets();
         let fixed = targets.endpoints.iter().map(|text| Spec::parse(text));
         let fixed = fixed.collect::<Result<Vec<Spec>, String>>().map_err(anyhow::Error::msg);
         Ok(Self {

@@ -13,4 +13,4 @@ pub mod readers;
 pub mod limits;
 
 pub use member::Membership;
-pub use settings::RingSettings;
+pub use settings::{RingSettings, ToRingSettings};

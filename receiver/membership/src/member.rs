@@ -20,7 +20,10 @@ mod usage;
 
 pub use file::tenant_labels;
 
-use crate::{deletion, settings::RingSettings};
+use crate::{
+    deletion,
+    settings::{RingSettings, ToRingSettings},
+};
 use anyhow::{Context, bail};
 use bucket::OwnBucket;
 use cluster::{
@@ -173,14 +176,14 @@ impl Membership {
     /// Opens the ring that the settings and the data directory speak of. `listening` is where gRPC is served.
     pub async fn open(
         role: Role,
-        settings: impl Into<RingSettings>,
+        settings: &impl ToRingSettings,
         listening: SocketAddr,
         ingester: Arc<Ingester>,
         security: &Security,
         files: &SettingsFiles,
         registry: &mut Registry,
     ) -> anyhow::Result<Arc<Self>> {
-        let (settings, env) = (&settings.into(), &files.env);
+        let (settings, env) = (&settings.to_ring_settings(), &files.env);
         let address = advertised(settings, listening)?;
         let gate = Arc::new(Gate {
             ingester: ingester.clone(),
@@ -287,9 +290,9 @@ impl Membership {
     }
 
     /// Follows the group's ring in the background until `stop` is cancelled, and does what becomes of this node in it.
-    pub fn follow(self: &Arc<Self>, settings: impl Into<RingSettings>, stop: CancellationToken) {
+    pub fn follow(self: &Arc<Self>, settings: &impl ToRingSettings, stop: CancellationToken) {
         if self.has_ring() {
-            let settings = &settings.into();
+            let settings = &settings.to_ring_settings();
             custody::start(self, settings, stop.clone());
             lifecycle::start(self, settings, stop);
         }

@@ -28,3 +28,15 @@ pub struct RingSettings {
     /// Whether a bucket is configured; otherwise the embedded one is used.
     pub has_bucket: bool,
 }
+
+/// Settings that translate to [`RingSettings`], directly or behind a pointer such as `Arc`.
+pub trait ToRingSettings {
+    /// Copies the relevant settings.
+    fn to_ring_settings(&self) -> RingSettings;
+}
+
+impl<P: std::ops::Deref<Target: ToRingSettings>> ToRingSettings for P {
+    fn to_ring_settings(&self) -> RingSettings {
+        (**self).to_ring_settings()
+    }
+}

@@ -14,9 +14,11 @@ use config::{
     reload::{self, SettingsFiles},
     role::Role,
 };
+use membership::ToRingSettings;
 use membership::{limits::LimitBook, member};
 use model::env::Env;
 use prometheus_client::registry::Registry;
+use querier::endpoint::discovery::ToTargets;
 use std::{io, sync::Arc};
 use tokio_util::sync::CancellationToken;
 
@@ -37,10 +39,10 @@ pub(crate) fn check(role: Role, server: &ServerSettings, env: &Env) -> anyhow::R
     endpoints::endpoint_settings(settings, &*env.fs)?;
     compact::embedded(role, server, env)?;
     if role.queries() {
-        querier::endpoint::discovery::check(&settings.into(), &*env.fs)?;
+        querier::endpoint::discovery::check(&settings.to_targets(), &*env.fs)?;
     }
     if role.ingests() {
-        member::check(&settings.into(), settings.grpc_address, env)?;
+        member::check(&settings.to_ring_settings(), settings.grpc_address, env)?;
         super::rules::check(server, env)?;
         tenancy::follow_shaping(tenants, &files, drop)?;
     }

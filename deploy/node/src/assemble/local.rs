@@ -4,6 +4,7 @@ use super::{Build, labels, translate};
 use crate::settings::bucket;
 use anyhow::{Context, anyhow};
 use ingest::{Ingester, Labelled};
+use membership::ToRingSettings;
 use membership::limits::SeriesMetrics;
 use model::{env::Env, label::Labels};
 use querier::Source;
@@ -67,7 +68,7 @@ impl Build<'_> {
         if self.role.ingests() {
             let (ingest, labels) = (
                 translate::ingest(settings, &self.book),
-                membership::member::tenant_labels(&(&settings.base).into(), env),
+                membership::member::tenant_labels(&settings.base.to_ring_settings(), env),
             );
             let ingester = Ingester::open_with_labels(env.clone(), ingest, labels, store, registry)?;
             registry.register_collector(Box::new(SeriesMetrics {
