@@ -9,7 +9,7 @@ use crate::{
     driver::{
         ledger::{Ledger, LedgerWorkload, Run},
         outcome::{Latency, Outcome},
-        query::{Asker, costs_table},
+        query::{QueryClient, costs_table},
         report::{Report, progress_bar, settle, write_json},
         verify::verify,
         write::{Observer, Order, Plan, Snappy, Writing, last_scrapes_start},
@@ -405,7 +405,7 @@ fn protocol(version: u8) -> Protocol {
 
 impl QueryArguments {
     fn run(self) -> anyhow::Result<bool> {
-        let asker = Asker {
+        let asker = QueryClient {
             url: Url::parse(&self.url)?,
             headers: parse_headers(&self.headers)?,
             time: self.time.unwrap_or_else(now_ms),

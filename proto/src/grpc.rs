@@ -132,7 +132,7 @@ pub(crate) fn said(status: &Status) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ask::{AskError, Asker, Topic};
+    use ask::{AskError, Topic, UnaryClient};
     use futures::future::{Either, select};
     use std::pin::pin;
 
@@ -143,7 +143,7 @@ mod tests {
         let (_ready, ready) = tokio::sync::watch::channel(true);
         let page = Routes::from(axum::Router::new().fallback(|| async { "This is a page." }));
         let security = Security::default();
-        let asker = Asker::new(1 << 10, security.clone());
+        let asker = UnaryClient::new(1 << 10, security.clone());
         let served = pin!(serve(listener, ready, page, &security, std::future::pending()));
         let asked = pin!(asker.ask(&address, Topic::Ring, Default::default()));
         let Either::Right((Err(AskError::Unreachable(text)), _)) = select(served, asked).await else {

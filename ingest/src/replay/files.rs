@@ -231,9 +231,9 @@ fn mend_image(fs: &dyn Fs, path: &Path, bytes: &[u8], parity: &[u8]) -> io::Resu
             return Ok(Mended::Nothing);
         }
     };
-    let (mended, lost) = (mending.pages.len(), mending.lost);
-    tracing::error!(path = %path.display(), mended, lost, "pages of the head checkpoint were damaged");
-    if mended == 0 && mending.len == bytes.len() {
+    let (repaired, lost) = (mending.pages.len(), mending.lost);
+    tracing::error!(path = %path.display(), repaired, lost, "pages of the head checkpoint were damaged");
+    if repaired == 0 && mending.len == bytes.len() {
         return Ok(Mended::Nothing);
     }
     let written = put_in_place(fs, path, |file| each_page(bytes, &mending, |page| file.append(page)));

@@ -6,7 +6,7 @@ use crate::{
     driver::{
         mixed::{Mixed, mixed},
         outcome::Outcome,
-        query::{Asker, Cost},
+        query::{Cost, QueryClient},
         write::{Plan, Writing, tenant_name},
     },
     harness::{
@@ -14,7 +14,7 @@ use crate::{
         meter::Usage,
         process::{Launch, Server},
     },
-    workload::{fleet::Fleet, population::Workload, queries::QUESTIONS},
+    workload::{fleet::Fleet, population::Workload, queries::QUERIES},
 };
 use anyhow::{Context, ensure};
 use serde::Serialize;
@@ -316,7 +316,7 @@ fn ask(
     if fleet.tenants() > 1 {
         headers.push((plan.tenant_header.clone(), tenant_name(0)));
     }
-    let asker = Asker {
+    let asker = QueryClient {
         url: server.launch().url.clone(),
         headers,
         time: plan.start + plan.scrapes as i64 * plan.step,
@@ -475,7 +475,7 @@ pub fn table(rows: &[Row]) -> String {
 pub fn questions_table(rows: &[Row]) -> String {
     let mut cells = vec![vec!["query: best ms / CPU ms".to_owned()]];
     cells[0].extend(rows.iter().map(|row| row.server.clone()));
-    for (number, question) in QUESTIONS.iter().enumerate() {
+    for (number, question) in QUERIES.iter().enumerate() {
         let mut line = vec![question.name.to_owned()];
         line.extend(rows.iter().map(|row| match row.questions.get(number) {
             None => String::new(),

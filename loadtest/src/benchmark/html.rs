@@ -2,7 +2,7 @@
 
 use crate::{
     benchmark::compare::{Kept, Row},
-    workload::queries::QUESTIONS,
+    workload::queries::QUERIES,
 };
 use std::fmt::Write;
 
@@ -168,7 +168,7 @@ fn together(rows: &[&Row]) -> String {
 fn questions(rows: &[&Row]) -> String {
     let asked = rows.iter().map(|row| row.questions.len()).max().unwrap_or(0);
     let mut html = String::new();
-    for (number, question) in QUESTIONS.iter().enumerate().take(asked) {
+    for (number, question) in QUERIES.iter().enumerate().take(asked) {
         let note = format!("<code>{}</code>", escape(question.query));
         let figures: Vec<(&str, f64)> = rows
             .iter()

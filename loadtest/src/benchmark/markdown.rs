@@ -3,7 +3,7 @@
 use crate::{
     benchmark::suite::{Measured, PARTS},
     driver::{mixed::Mixed, outcome::Latency},
-    workload::queries::QUESTIONS,
+    workload::queries::QUERIES,
 };
 use std::fmt::Write;
 
@@ -294,7 +294,7 @@ fn questions(measured: &[Measured]) -> String {
     }
     text += "\n|---|";
     text += &"---:|".repeat(asked.len());
-    for (number, question) in QUESTIONS.iter().enumerate() {
+    for (number, question) in QUERIES.iter().enumerate() {
         let _ = write!(text, "\n| {} |", question.name);
         for one in &asked {
             match one.row.questions.get(number) {

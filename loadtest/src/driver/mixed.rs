@@ -6,7 +6,7 @@
 use crate::{
     driver::{
         outcome::Latency,
-        query::Asker,
+        query::QueryClient,
         write::{Plan, Writing, one_window_start},
     },
     harness::clock::now_ms,
@@ -72,7 +72,7 @@ pub struct Mixed {
 /// Runs the parts, each for about `time`. `plan` is that of a run which has just ended; the samples written here come
 /// after its last, so that questions find the same amount of data. `flush` brings everything into the lasting format.
 pub fn mixed(
-    asker: &Asker,
+    asker: &QueryClient,
     plan: &Plan,
     fleet: &Fleet,
     rate: f64,

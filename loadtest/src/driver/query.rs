@@ -6,7 +6,7 @@ use crate::{
         http::{Client, Url, form},
         meter::cpu_time,
     },
-    workload::queries::{QUESTIONS, Question},
+    workload::queries::{QUERIES, Question},
 };
 use anyhow::{Context, ensure};
 use hdrhistogram::Histogram;
@@ -26,9 +26,11 @@ const GRAPH_STEP: i64 = 15_000;
 /// All questions are asked so often one after the other. What else goes on in the machine comes and goes within seconds.
 const ROUNDS: u32 = 4;
 
+pub use QueryClient as Asker;
+
 /// Whom to ask, and about what time.
 #[derive(Debug, Clone)]
-pub struct Asker {
+pub struct QueryClient {
     /// The server; the query API is expected below it.
     pub url: Url,
     /// Headers on every request.
@@ -56,7 +58,7 @@ pub struct Cost {
     pub refusal: Option<String>,
 }
 
-impl Asker {
+impl QueryClient {
     fn client(&self) -> Client {
         Client::new(&self.url, &self.headers, self.timeout)
     }
@@ -89,9 +91,9 @@ impl Asker {
         ensure!(repeat > 0, "each query must run at least once");
         let in_context = |question: &Question| format!("ask {}", question.query);
         let first = |question| self.first(question).with_context(|| in_context(question));
-        let mut costs = QUESTIONS.iter().map(first).collect::<anyhow::Result<Vec<_>>>()?;
+        let mut costs = QUERIES.iter().map(first).collect::<anyhow::Result<Vec<_>>>()?;
         for _ in 0..ROUNDS {
-            for (question, cost) in QUESTIONS.iter().zip(&mut costs) {
+            for (question, cost) in QUERIES.iter().zip(&mut costs) {
                 self.round(question, pid, repeat.div_ceil(ROUNDS), cost)
                     .with_context(|| in_context(question))?;
             }
@@ -168,7 +170,7 @@ impl Asker {
             if passed >= time || stop.load(Ordering::Relaxed) {
                 break;
             }
-            let question = &QUESTIONS[number % QUESTIONS.len()];
+            let question = &QUERIES[number % QUERIES.len()];
             let answer = client.get(&self.path(question))?;
             ensure!(
                 answer.status == 200,

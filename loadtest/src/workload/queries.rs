@@ -27,8 +27,10 @@ const fn moment(name: &'static str, query: &'static str) -> Question {
     }
 }
 
+pub use QUERIES as QUESTIONS;
+
 /// The questions, heavy ones first.
-pub const QUESTIONS: &[Question] = &[
+pub const QUERIES: &[Question] = &[
     graph("rate by mode", "sum by (mode) (rate(node_cpu_seconds_total[5m]))"),
     moment("rate by mode, now", "sum by (mode) (rate(node_cpu_seconds_total[5m]))"),
     graph(

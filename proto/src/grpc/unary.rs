@@ -54,15 +54,17 @@ pub enum AskError {
 /// Answers questions.
 pub type Answerer = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, String>> + Send + Sync>;
 
+pub use UnaryClient as Asker;
+
 /// Asks nodes by their address and keeps the connections.
 #[derive(Debug)]
-pub struct Asker {
+pub struct UnaryClient {
     security: Security,
     channels: Mutex<HashMap<String, Channel>>,
     message_bytes_max: usize,
 }
 
-impl Asker {
+impl UnaryClient {
     /// Answers longer than `message_bytes_max` are refused.
     pub fn new(message_bytes_max: usize, security: Security) -> Self {
         Self {

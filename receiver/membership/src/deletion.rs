@@ -10,7 +10,7 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
-use proto::grpc::ask::{Answerer, Asker, Topic};
+use proto::grpc::ask::{Answerer, Topic, UnaryClient};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
@@ -95,7 +95,7 @@ pub struct Everywhere {
     /// The others.
     pub others: Others,
     /// Reaches them.
-    pub asker: Arc<Asker>,
+    pub asker: Arc<UnaryClient>,
     /// For the time that they may take.
     pub env: Env,
 }

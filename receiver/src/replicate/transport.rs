@@ -21,7 +21,7 @@ use prometheus_client::{
 use proto::grpc::{
     push_client::{Lives, PushClient, PushClientSettings},
     security::Security,
-    unary::{AskError, Asker, Topic},
+    unary::{AskError, Topic, UnaryClient},
 };
 use std::{
     fmt,
@@ -32,14 +32,14 @@ use thanos::{MixedPeer, ThanosPeer};
 /// Carries the messages of the ring's group.
 #[derive(Debug)]
 pub struct GrpcPeers {
-    asker: Arc<Asker>,
+    asker: Arc<UnaryClient>,
 }
 
 impl GrpcPeers {
     /// Connections are secured as `security` says.
     pub fn new(security: Security) -> Self {
         Self {
-            asker: Arc::new(Asker::new(MESSAGE_BYTES_MAX, security)),
+            asker: Arc::new(UnaryClient::new(MESSAGE_BYTES_MAX, security)),
         }
     }
 }

@@ -18,7 +18,7 @@ use membership::{
     readers::{self, Ring},
 };
 use model::admin::Administer;
-use proto::grpc::unary::Asker;
+use proto::grpc::unary::UnaryClient;
 use querier::{EndpointSet, EndpointSettings, Fanout, Policy, Querier};
 use receiver::replicate::transport::GrpcPeers;
 use std::sync::Arc;
@@ -130,7 +130,7 @@ impl Build<'_> {
             ingesters = Arc::new(Everywhere {
                 own: ingesters,
                 others: Arc::new(move || ring.others()),
-                asker: Arc::new(Asker::new(MESSAGE_BYTES_MAX, self.security.clone())),
+                asker: Arc::new(UnaryClient::new(MESSAGE_BYTES_MAX, self.security.clone())),
                 env: self.env.clone(),
             });
         }

@@ -30,9 +30,9 @@ impl Build<'_> {
 
     /// What takes samples.
     pub(super) fn receiver(&mut self, membership: &Arc<Membership>) -> anyhow::Result<Arc<Receiver>> {
-        let taker = membership.replicator.clone();
+        let sink = membership.replicator.clone();
         let settings = translate::receiver(self.settings, &self.env);
-        let receiver = Receiver::new(self.env.clone(), settings, taker, &mut self.registry);
+        let receiver = Receiver::new(self.env.clone(), settings, sink, &mut self.registry);
         receiver.limit_by(self.book.clone());
         tenancy::shape(&receiver, &self.settings.tenancy, &self.files)?;
         Ok(receiver)
