@@ -86,6 +86,7 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
     if state.has_nothing() && core.settings.age_max.is_none() {
         step.admit_history();
     }
+    let oldest_before = std::mem::replace(&mut state.oldest, i64::MAX);
     let mut late = LateStep::new(core, &batch.tenant, step.acceptable, None, open_windows);
     // New series first: in the WAL they stand before their samples.
     step.resolve(&mut committer, &mut log, &mut committed);
@@ -95,6 +96,7 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
     step.exemplars(&mut committer, &mut log, &mut committed);
     step.metadata(&mut log);
     let state = &mut committer.tenants[tenant as usize];
+    state.end_commit(oldest_before);
     if state.newest > newest_before {
         state.hear(now);
     }
@@ -122,6 +124,7 @@ pub(crate) fn commit_late(core: &Core, batch: &WriteBatch, committed: &mut Commi
         acceptable,
         durable,
     };
+    let oldest_before = std::mem::replace(&mut committer.tenants[tenant as usize].oldest, i64::MAX);
     let mut late = LateStep::new(core, &batch.tenant, acceptable, Some(read_until), 0);
     for doubt in std::mem::take(&mut committed.doubtful) {
         let exception = &mut committed.outcome.exceptions[doubt.exception as usize];
@@ -138,6 +141,7 @@ pub(crate) fn commit_late(core: &Core, batch: &WriteBatch, committed: &mut Commi
         }
     }
     step.late(late, &mut committer, &mut log, committed);
+    committer.tenants[tenant as usize].end_commit(oldest_before);
     committed.sequence = log.sequence();
     wal.submit(&mut log);
 }

@@ -45,6 +45,7 @@ use std::{
 use storage::{block::BlockMeta, bucket::ObjectStore};
 use tokio::sync::watch;
 
+mod versions;
 #[cfg(test)]
 mod tests;
 

@@ -169,7 +169,16 @@ impl Maintenance {
 
     /// Deletes samples in head, log and local blocks, and tells when they are gone for good.
     pub(crate) async fn delete(self: &Arc<Self>, deletion: Deletion) -> Result<Deleted, AdminError> {
-        let deleted = self.in_turn(async |this| this.delete_everywhere(deletion).await);
+        let deleted = self.in_turn(async |this| {
+            let (tenant, from) = (deletion.tenant.clone(), deletion.range.min);
+            let deleted = this.delete_everywhere(deletion).await;
+            // After the last block, and after a failure too: results cached meanwhile may show half of the deletion.
+            let mut committer = this.core.committer.lock();
+            if let Some(state) = committer.tenants.iter_mut().find(|state| state.tenant == tenant) {
+                state.changes.record(from);
+            }
+            deleted
+        });
         deleted.await.map_err(AdminError::Unavailable)?
     }
 

@@ -4,6 +4,7 @@ pub(crate) mod local_blocks;
 pub(crate) mod ended_series;
 pub(crate) mod replica_label;
 pub(crate) mod spill;
+mod changes;
 
 use crate::{
     head::{
@@ -17,6 +18,7 @@ use crate::{
     settings::{IngestSettings, TenantLabels, TenantWindow},
     wal::Wal,
 };
+use changes::Changes;
 use ended_series::Ends;
 use local_blocks::LocalBlocks;
 use model::{
@@ -112,6 +114,8 @@ pub(crate) struct TenantState {
     pub(crate) oldest: Timestamp,
     /// What is left of its series that ended.
     pub(crate) ends: Ends,
+    /// The writes and deletions that may invalidate cached query results.
+    pub(crate) changes: Changes,
     /// How far behind our clock the tenant lives; see [`TenantState::hear`]. `None` until it was heard in this run.
     behind: Option<i64>,
     /// The highest [`Acceptable::min`] so far. See [`TenantState::advance`].
@@ -173,6 +177,7 @@ impl TenantState {
             newest: i64::MIN,
             oldest: i64::MAX,
             ends: Ends::default(),
+            changes: Changes::default(),
             behind: None,
             backfill_before: i64::MIN,
         }
@@ -199,6 +204,15 @@ impl TenantState {
     /// The time in which the tenant lives.
     pub(crate) fn time(&self, now: Timestamp) -> Timestamp {
         believed(now) - self.behind.unwrap_or(0)
+    }
+
+    /// Ends a commit that began by taking `oldest` and leaving `i64::MAX`, so that it now is the commit's oldest sample.
+    #[inline]
+    pub(crate) fn end_commit(&mut self, oldest_before: Timestamp) {
+        if self.oldest != i64::MAX {
+            self.changes.record(self.oldest);
+        }
+        self.oldest = self.oldest.min(oldest_before);
     }
 
     /// Notes that a chunk begins at `at`.

@@ -6,6 +6,7 @@ pub mod unary;
 pub mod push_client;
 pub mod push_server;
 mod raw;
+pub mod inspect;
 mod snappy;
 pub mod thanos_write;
 pub mod batch_pool;

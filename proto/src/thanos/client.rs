@@ -118,6 +118,11 @@ impl StoreClient {
         })
     }
 
+    /// Calls the [inspection service](crate::grpc::inspect) of a Narthex process.
+    pub async fn inspect(&self, payload: bytes::Bytes) -> Result<bytes::Bytes, crate::grpc::inspect::InspectError> {
+        crate::grpc::inspect::call(self.channel.clone(), payload).await
+    }
+
     /// What the endpoint serves.
     pub async fn info(&self) -> Result<EndpointInfo, SelectError> {
         let request = Request::new(wire::InfoRequest {});

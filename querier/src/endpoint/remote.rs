@@ -91,6 +91,12 @@ impl Endpoint {
             .is_some_and(|info| !info.isolates_tenants)
     }
 
+    /// The client of a Narthex process, or `None` for a Thanos component. Fails at once while the endpoint is down.
+    pub async fn native_client(&self) -> Result<Option<StoreClient>, SelectError> {
+        let info = self.shared.info().await?;
+        Ok(info.isolates_tenants.then(|| self.shared.client.clone()))
+    }
+
     /// What it is and how it does.
     pub fn status(&self) -> EndpointStatus {
         let shared = &self.shared;

@@ -114,8 +114,7 @@ impl EndpointSet {
 
     /// Asks every endpoint what it holds.
     pub async fn probe_all(&self) {
-        let endpoints: Vec<Endpoint> = self.held.lock().values().cloned().collect();
-        let probes = endpoints.into_iter().map(async |endpoint| {
+        let probes = self.endpoints().into_iter().map(async |endpoint| {
             if let Err(error) = endpoint.probe().await {
                 tracing::debug!(address = endpoint.address(), %error, "endpoint does not respond");
             }
@@ -129,6 +128,11 @@ impl EndpointSet {
     /// Whether any endpoint has described itself as a Thanos component.
     pub fn has_thanos(&self) -> bool {
         self.held.lock().values().any(Endpoint::is_thanos)
+    }
+
+    /// The endpoints, by address.
+    pub fn endpoints(&self) -> Vec<Endpoint> {
+        self.held.lock().values().cloned().collect()
     }
 
     /// What they are and how they do, by address.

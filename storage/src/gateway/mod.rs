@@ -30,6 +30,7 @@ mod sync;
 mod select;
 mod deletions;
 mod metrics;
+mod versions;
 
 pub(crate) use owners::owners;
 pub use remote::BLOCK_VANISHED;

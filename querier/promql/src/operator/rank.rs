@@ -159,7 +159,8 @@ fn first_of_groups(matrix: &Matrix, groups: &[Group], counts: &Scalars, grid: Gr
 /// Up to this k, the best so far are kept in order at each step; beyond, each step looks at all series at once.
 const ORDERED_MAX: usize = 128;
 
-/// The k series with the greatest or else the least values of each group at each step. Of equals, the first ones.
+/// The k series with the greatest or else the least values of each group at each step. Ties go by labels, so that
+/// the choice depends neither on the order of the sources nor on the range of the query.
 fn best_of_groups(matrix: &Matrix, groups: &[Group], counts: &Scalars, grid: Grid, greatest: bool) -> Vec<Vec<usize>> {
     let mut chosen = vec![Vec::new(); matrix.columns.len()];
     let most = counts.values().iter().copied().fold(0.0, f64::max) as usize;
@@ -173,6 +174,12 @@ fn best_of_groups(matrix: &Matrix, groups: &[Group], counts: &Scalars, grid: Gri
     // Members came by series or by step; a column wants its steps ascending.
     chosen.iter_mut().for_each(|steps| steps.sort_unstable());
     chosen
+}
+
+/// Orders two candidates, each a value and its column, best first.
+#[inline]
+fn rank(matrix: &Matrix, a: (f64, usize), b: (f64, usize), greatest: bool) -> Ordering {
+    by_number(a.0, b.0, greatest).then_with(|| matrix.columns[a.1].labels.cmp(&matrix.columns[b.1].labels))
 }
 
 /// Goes through the group series by series.
@@ -192,14 +199,14 @@ fn best_in_order(
                 continue;
             }
             let is_full = best.len() as f64 >= count.floor();
-            let is_better = |known: f64| by_number(value, known, greatest) == Ordering::Less;
-            if is_full && !best.last().is_some_and(|&(worst, _)| is_better(worst)) {
+            let is_better = |known: (f64, usize)| rank(matrix, (value, member), known, greatest) == Ordering::Less;
+            if is_full && !best.last().is_some_and(|&worst| is_better(worst)) {
                 continue;
             }
             if is_full {
                 best.pop();
             }
-            let place = best.partition_point(|&(known, _)| !is_better(known));
+            let place = best.partition_point(|&known| !is_better(known));
             best.insert(place, (value, member));
         }
     }
@@ -235,7 +242,7 @@ fn best_by_step(
         );
         let count = count as usize;
         if count < candidates.len() {
-            candidates.select_nth_unstable_by(count, |a, b| by_number(a.0, b.0, greatest).then(a.1.cmp(&b.1)));
+            candidates.select_nth_unstable_by(count, |a, b| rank(matrix, *a, *b, greatest).then(a.1.cmp(&b.1)));
             candidates.truncate(count);
         }
         candidates.iter().for_each(|&(_, member)| chosen[member].push(step));

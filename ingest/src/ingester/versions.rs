@@ -1,0 +1,39 @@
+//! Data versions: what the query result cache validates its entries with.
+
+use super::Ingester;
+use model::{tenant::Tenant, time::TimeRange};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+
+impl Ingester {
+    /// For each range, a number that changes whenever a query of `tenant` over that range may return something else:
+    /// after a write, a deletion, a change of local blocks or external labels, expiry or a restart. `None` until the
+    /// WAL is replayed.
+    pub fn data_versions(&self, tenant: &Tenant, ranges: &[TimeRange]) -> Option<Vec<u64>> {
+        let core = &self.core;
+        core.wal()?;
+        let changes: Option<Vec<u64>> = {
+            let mut committer = core.committer.lock();
+            let id = core.head.index.read().tenant_id(tenant);
+            let state = id.and_then(|id| committer.tenants.get_mut(id as usize));
+            state.map(|state| ranges.iter().map(|range| state.changes.version(range.max)).collect())
+        };
+        let mut common = DefaultHasher::new();
+        (core.salt, core.external_labels(tenant)).hash(&mut common);
+        let retained = core.retained(tenant, TimeRange::ALL).min;
+        let blocks = core.blocks.of(tenant, TimeRange::ALL);
+        let blocks = Vec::from_iter(blocks.iter().filter(|block| !block.state().elsewhere));
+        let version = |(index, range): (usize, &TimeRange)| {
+            let mut hasher = common.clone();
+            changes.as_ref().map(|changes| changes[index]).hash(&mut hasher);
+            retained
+                .min(range.max.saturating_add(1))
+                .max(range.min)
+                .hash(&mut hasher);
+            for block in blocks.iter().filter(|block| block.range().overlaps(*range)) {
+                block.ulid.hash(&mut hasher);
+            }
+            hasher.finish()
+        };
+        Some(ranges.iter().enumerate().map(version).collect())
+    }
+}

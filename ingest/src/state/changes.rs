@@ -1,0 +1,85 @@
+//! Tracks how far back in time a tenant's data has changed, so that cached query results can be validated.
+
+use model::time::Timestamp;
+
+/// Changes that begin less than this after the previous one share its entry.
+const GRANULARITY_MS: i64 = 60_000;
+
+/// When this many entries exist, neighbours are merged. That only invalidates more than necessary.
+const ENTRIES_MAX: usize = 1024;
+
+/// The changes that reach back into time ranges for which a version was handed out.
+#[derive(Debug, Clone)]
+pub(crate) struct Changes {
+    /// The latest time for which a version was handed out. Writes after it, which is nearly all, need no entry.
+    observed_until: Timestamp,
+    /// The oldest timestamp that a change touched, and its number. Ascending in both.
+    entries: Vec<(Timestamp, u64)>,
+}
+
+impl Default for Changes {
+    fn default() -> Self {
+        Self {
+            observed_until: i64::MIN,
+            entries: Vec::new(),
+        }
+    }
+}
+
+impl Changes {
+    /// Records that samples at or after `from` were written or deleted.
+    #[inline]
+    pub(crate) fn record(&mut self, from: Timestamp) {
+        if from <= self.observed_until {
+            self.push(from);
+        }
+    }
+
+    #[cold]
+    fn push(&mut self, mut from: Timestamp) {
+        let number = self.entries.last().map_or(0, |(_, number)| *number) + 1;
+        while let Some((last, _)) = self
+            .entries
+            .pop_if(|(last, _)| from.saturating_sub(*last) < GRANULARITY_MS)
+        {
+            from = from.min(last);
+        }
+        if self.entries.len() == ENTRIES_MAX {
+            self.entries = self.entries.chunks(2).map(|pair| (pair[0].0, pair[1].1)).collect();
+        }
+        self.entries.push((from, number));
+    }
+
+    /// A number that grows whenever a sample at or before `until` changes.
+    pub(crate) fn version(&mut self, until: Timestamp) -> u64 {
+        self.observed_until = self.observed_until.max(until);
+        let reaching = self.entries.partition_point(|(from, _)| *from <= until);
+        self.entries[..reaching].last().map_or(0, |(_, number)| *number)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_is_never_missed_and_lagging_writes_leave_older_versions_alone() {
+        let (mut changes, mut seed) = (Changes::default(), 7u64);
+        let times: Vec<Timestamp> = (0..40).map(|index| index * 100 * GRANULARITY_MS).collect();
+        let versions = |changes: &mut Changes| Vec::from_iter(times.iter().map(|at| changes.version(*at)));
+        let mut before = versions(&mut changes);
+        for round in 1..4000 {
+            seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1);
+            // First a lagging sender that overflows the list, then writes anywhere.
+            let from = if round < 3000 { round } else { (seed >> 52) as i64 } * GRANULARITY_MS;
+            changes.record(from);
+            let after = versions(&mut changes);
+            for (index, at) in times.iter().enumerate() {
+                assert!(from > *at || after[index] > before[index], "round {round} at {at}");
+                assert!(from <= *at || round > 1000 || after[index] == before[index]);
+            }
+            assert!(changes.entries.len() <= ENTRIES_MAX);
+            before = after;
+        }
+    }
+}

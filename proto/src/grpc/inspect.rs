@@ -1,0 +1,50 @@
+//! `narthex.v1.Inspect/Call`: one unary method with an opaque payload, which every role serves. The querier builds its
+//! cluster-wide views and cache validation on it.
+
+use super::{
+    raw::{Answering, Raw, unary},
+    unary::Answerer,
+};
+use axum::{Router, routing::post};
+use bytes::Bytes;
+use http::uri::PathAndQuery;
+use tonic::{Code, Request, Status, body::Body, client::Grpc, transport::Channel};
+
+const PATH: &str = "/narthex.v1.Inspect/Call";
+
+const MESSAGE_BYTES_MAX: usize = 16 << 20;
+
+/// Why a process gave no response.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InspectError {
+    /// It is a Thanos component or an older Narthex.
+    #[error("it does not support this request")]
+    Unsupported,
+    /// It was not reached, or it failed.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// The route that passes each payload to `handler`.
+pub fn routes(handler: Answerer) -> Router {
+    let serve = async move |request: http::Request<axum::body::Body>| {
+        let handle = Box::new(move |payload| -> Answering {
+            let response = handler(payload);
+            Box::pin(async move { response.await.map_err(Status::invalid_argument) })
+        });
+        unary(request.map(Body::new), MESSAGE_BYTES_MAX, handle).await
+    };
+    Router::new().route(PATH, post(serve))
+}
+
+pub(crate) async fn call(channel: Channel, payload: Bytes) -> Result<Bytes, InspectError> {
+    let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let ready = grpc.ready().await;
+    ready.map_err(|error| InspectError::Failed(super::causes(&error)))?;
+    let response = grpc.unary(Request::new(payload), PathAndQuery::from_static(PATH), Raw);
+    match response.await {
+        Ok(response) => Ok(response.into_inner()),
+        Err(status) if status.code() == Code::Unimplemented => Err(InspectError::Unsupported),
+        Err(status) => Err(InspectError::Failed(super::said(&status))),
+    }
+}

@@ -1,0 +1,47 @@
+//! Data versions: what the query result cache validates its entries with.
+
+use super::{Gateway, remote::RemoteBlock};
+use crate::chunk::windows::with_neighbours;
+use model::{tenant::Tenant, time::TimeRange};
+use std::{
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    sync::Arc,
+};
+
+impl Gateway {
+    /// For each range, a hash of the tenant's blocks in it, with their labels and pending deletions. Gateways with the
+    /// same view of the bucket agree on it. `None` while a query over the ranges would warn of missing blocks.
+    pub fn data_versions(&self, tenant: &Tenant, ranges: &[TimeRange]) -> Option<Vec<u64>> {
+        let (shared, state) = (&self.shared, self.shared.state());
+        let Some(hull) = ranges
+            .iter()
+            .copied()
+            .reduce(|a, b| TimeRange::new(a.min.min(b.min), a.max.max(b.max)))
+        else {
+            return Some(Vec::new());
+        };
+        let is_stale = shared.freshness.warning(shared.env.clock.monotonic()).is_some();
+        if is_stale || !state.warnings(tenant, hull).is_empty() {
+            return None;
+        }
+        let span = |block: &RemoteBlock| with_neighbours(block.meta().range(), block.meta().resolution());
+        let hash = |block: &Arc<RemoteBlock>| {
+            let mut hasher = DefaultHasher::new();
+            (block.ulid(), state.replaced.contains(&block.ulid()), &block.visible).hash(&mut hasher);
+            for (matchers, range) in block.deletions.selectors() {
+                (range.min, range.max, matchers.len()).hash(&mut hasher);
+                for matcher in matchers {
+                    (&*matcher.name, matcher.op.as_str(), &*matcher.value).hash(&mut hasher);
+                }
+            }
+            (span(block), hasher.finish())
+        };
+        let blocks = state.by_tenant.get(tenant).into_iter().flatten();
+        let blocks = Vec::from_iter(blocks.filter(|block| span(block).overlaps(hull)).map(hash));
+        let version = |range: &TimeRange| {
+            let overlapping = blocks.iter().filter(|(span, _)| span.overlaps(*range));
+            overlapping.fold(0, |sum: u64, (_, hash)| sum.wrapping_add(*hash))
+        };
+        Some(ranges.iter().map(version).collect())
+    }
+}
