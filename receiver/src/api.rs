@@ -2,3 +2,5 @@
 
 pub mod thanos;
 pub mod http;
+pub mod text;
+pub mod otlp;

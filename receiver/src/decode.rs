@@ -7,6 +7,7 @@ mod others;
 pub(crate) mod symbols;
 pub(crate) mod v1;
 pub(crate) mod v2;
+pub(crate) mod foreign;
 pub(crate) mod headers;
 
 use crate::{
@@ -18,11 +19,12 @@ use crate::{
     },
     settings::LabelLimits,
 };
+use formats::Document;
 use headers::Version;
 use model::label::Labels;
 use model::metadata::Metadata;
 use model::push::{BatchSeries, SeriesId, SeriesRef, WriteBatch};
-use model::sample::{Exemplar, FloatSample};
+use model::sample::{Exemplar, FloatSample, HistogramSample};
 use model::tenant::Tenant;
 use model::time::Timestamp;
 use model::verdict::Reason;
@@ -61,7 +63,10 @@ impl From<WireError> for Broken {
 /// What stays the same for all slices of a request.
 #[derive(Clone, Copy)]
 pub(crate) struct Request<'a> {
+    /// The version of remote write. The other protocols follow the rules of 1.0.
     pub(crate) version: Version,
+    /// The decoder of a protocol other than remote write.
+    pub(crate) document: Option<&'a Document<'a>>,
     /// The decompressed body.
     pub(crate) body: &'a [u8],
     /// Symbols of a 2.0 request.
@@ -83,6 +88,9 @@ pub(crate) struct Request<'a> {
 impl<'a> Request<'a> {
     /// The labels of a series, and in 2.0 its metadata unless they are the `known` ones, decoded from where it stands in the body.
     fn decode(&self, origin: &Origin, known: Option<&Metadata>) -> Result<(Labels, Option<Metadata>), Refusal> {
+        if let Some(document) = self.document {
+            return foreign::labels_and_metadata(self, document, origin, known);
+        }
         let bytes = &self.body[origin.range()];
         match self.version {
             Version::V1 => v1::labels(self, bytes).map(|labels| (labels, None)),
@@ -120,6 +128,24 @@ impl<'a> Request<'a> {
         }
     }
 
+    /// Counts rejected samples of the series at `origin`. In a text format, the description begins with the line.
+    pub(crate) fn reject(
+        &self,
+        origin: Option<&Origin>,
+        (reason, count, at): (Reason, u64, Option<Timestamp>),
+        rejections: &mut Rejections,
+        describe: impl FnOnce() -> String,
+    ) {
+        let Some((document, locator)) = self.document.zip(origin.map(Origin::locator)) else {
+            return rejections.add(reason, count, at, describe);
+        };
+        rejections.data_points.extend(document.data_point(locator));
+        rejections.add(reason, count, at, || match document.line(locator) {
+            Some(line) => format!("line {line}: {}", describe()),
+            None => describe(),
+        });
+    }
+
     /// Where the bytes of a series stand in the body.
     #[inline(always)]
     fn origin(&self, series: &'a [u8], key: Key) -> Origin {
@@ -133,7 +159,8 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Where a series of a batch came from, in case its labels are needed after all.
+/// Where a series of a batch came from, in case its labels are needed after all: a range of the body in remote
+/// write, and the decoder's locator otherwise.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Origin {
     start: u32,
@@ -172,6 +199,8 @@ pub(crate) struct Counts {
     pub(crate) seen: u64,
     pub(crate) dropped_exemplars: u64,
     pub(crate) dropped_metadata: u64,
+    /// Influx string fields.
+    pub(crate) skipped_strings: u64,
     /// Top-level fields of this version, and of the other one.
     pub(crate) own_fields: u64,
     pub(crate) foreign_fields: u64,
@@ -368,11 +397,7 @@ impl Slice {
         self.counts.seen += 1;
         match histogram::decode(bytes) {
             Ok(sample) => {
-                let histogram = &sample.histogram;
-                let buckets = histogram.positive_buckets.len() + histogram.negative_buckets.len();
-                let others = histogram.positive_spans.len() + histogram.negative_spans.len();
-                self.weight += 8 + (buckets + others + histogram.custom_values.len()) / 3;
-                self.batch.histograms.push(sample);
+                self.push_histogram(sample);
             }
             Err(HistogramError::Wire(error)) => return Err(error),
             Err(error) => {
@@ -381,6 +406,15 @@ impl Slice {
             }
         }
         Ok(())
+    }
+
+    #[inline]
+    fn push_histogram(&mut self, sample: HistogramSample) {
+        let histogram = &sample.histogram;
+        let buckets = histogram.positive_buckets.len() + histogram.negative_buckets.len();
+        let others = histogram.positive_spans.len() + histogram.negative_spans.len();
+        self.weight += 8 + (buckets + others + histogram.custom_values.len()) / 3;
+        self.batch.histograms.push(sample);
     }
 
     fn add_exemplar(&mut self, labels: Labels, value: f64, at: i64) {
@@ -434,7 +468,7 @@ impl Slice {
             }
             leaving.push(*series);
             match shaped {
-                Shaped::Refused(reason, text) => self.refuse(index, request.version, reason, text, rejections),
+                Shaped::Refused(reason, text) => self.refuse(index, request, reason, text, rejections),
                 Shaped::Elsewhere(tenant, labels) => {
                     let index = *series;
                     let other = Other {
@@ -464,10 +498,17 @@ impl Slice {
     }
 
     /// Counts the samples of a series as refused.
-    fn refuse(&mut self, index: usize, version: Version, reason: Reason, text: String, rejections: &mut Rejections) {
+    fn refuse(
+        &mut self,
+        index: usize,
+        request: &Request<'_>,
+        reason: Reason,
+        text: String,
+        rejections: &mut Rejections,
+    ) {
         let [floats, histograms, exemplars] = columns(&self.batch, index);
         let samples = (floats.len() + histograms.len()) as u64;
-        let count = match version {
+        let count = match request.version {
             // Exemplars never fail a request of 1.0.
             Version::V1 => {
                 self.counts.dropped_exemplars += exemplars.len() as u64;
@@ -480,7 +521,7 @@ impl Slice {
         }
         let first = self.batch.floats[floats].first().map(|sample| sample.at);
         let at = first.or_else(|| self.batch.histograms[histograms].first().map(|sample| sample.at));
-        rejections.add(reason, count, at, || text);
+        request.reject(self.origins.get(index), (reason, count, at), rejections, || text);
     }
 
     /// Samples of all its series.

@@ -1,7 +1,7 @@
-//! Remote write in: HTTP, admission, placement, replication.
+//! The write APIs: decoding, validation, limits, placement, replication.
 //!
 //! A request passes through the modules in the order in which they are listed: [`http`] takes the body and calls
-//! [`Receiver::write`], which negotiates, gathers series into a batch by routes it already knows, admits the new ones,
+//! [`Receiver::ingest`], which negotiates, gathers series into a batch by routes it already knows, admits the new ones,
 //! pushes, and answers.
 //!
 //! A module imports only from those above it.
@@ -19,8 +19,9 @@ mod write;
 pub mod api;
 
 pub use settings::{LabelLimits, ReceiverSettings};
+pub use write::protocol::Protocol;
 pub use write::response::WriteAnswer;
-pub use write::{Receiver, WriteRequest};
+pub use write::{Ingested, Receiver, WriteRequest};
 
 // Released module paths.
 pub use api::http;

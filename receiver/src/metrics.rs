@@ -1,15 +1,14 @@
 //! What the receiver counts about itself.
 
 use model::verdict::Reason;
-use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder};
+use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram};
 use prometheus_client::registry::Registry;
-use std::fmt;
 
 /// Labels of a finished request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct RequestLabels {
-    /// Protocol version, or `unknown` when the headers were refused.
+    /// The version of remote write, the name of another protocol, or `unknown` when the headers were refused.
     pub(crate) version: &'static str,
     /// Status code of the answer.
     pub(crate) code: u16,
@@ -18,17 +17,7 @@ pub(crate) struct RequestLabels {
 /// Label of refused samples.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct ReasonLabel {
-    pub(crate) reason: ReasonId,
-}
-
-/// A reason by its stable id.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct ReasonId(pub(crate) Reason);
-
-impl EncodeLabelValue for ReasonId {
-    fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> Result<(), fmt::Error> {
-        self.0.id().encode(encoder)
-    }
+    pub(crate) reason: &'static str,
 }
 
 /// Label of samples taken.
@@ -54,6 +43,7 @@ pub(crate) struct Metrics {
     pub(crate) dropped_samples: Counter,
     pub(crate) dropped_exemplars: Counter,
     pub(crate) dropped_metadata: Counter,
+    pub(crate) skipped_strings: Counter,
     pub(crate) body_bytes: Counter,
     pub(crate) decoded_bytes: Counter,
     pub(crate) route_hits: Counter,
@@ -78,6 +68,7 @@ impl Metrics {
             dropped_samples: Counter::default(),
             dropped_exemplars: Counter::default(),
             dropped_metadata: Counter::default(),
+            skipped_strings: Counter::default(),
             body_bytes: Counter::default(),
             decoded_bytes: Counter::default(),
             route_hits: Counter::default(),
@@ -89,9 +80,7 @@ impl Metrics {
             limited: Family::default(),
         };
         for reason in Reason::ALL {
-            drop(metrics.rejected.get_or_create(&ReasonLabel {
-                reason: ReasonId(reason),
-            }));
+            drop(metrics.rejected.get_or_create(&ReasonLabel { reason: reason.id() }));
         }
         metrics.register(registry.sub_registry_with_prefix("narthex_receiver"));
         metrics
@@ -150,6 +139,12 @@ impl Metrics {
         registry.register("exemplars_dropped", "Exemplars dropped without an error", dropped);
         let dropped = self.dropped_metadata.clone();
         registry.register("metadata_dropped", "Metadata entries dropped without an error", dropped);
+        let skipped = self.skipped_strings.clone();
+        registry.register(
+            "string_fields_skipped",
+            "Influx string fields, which are not stored",
+            skipped,
+        );
     }
 
     /// How series were recognised.

@@ -1,21 +1,33 @@
 //! What could not be taken of a request: counts by reason and the first offender of each, for the answer.
 //!
 //! One bad sample never costs a good one, so refusals are collected here and not thrown. However many there are, this
-//! stays as small as the number of reasons.
+//! keeps a bounded number of descriptions.
 
 use model::tenant::Tenant;
 use model::time::Timestamp;
 use model::verdict::Reason;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Longest description of a first offender.
 const OFFENDER_BYTES_MAX: usize = 700;
 
+/// How many unreadable lines or data points a response describes.
+const UNREADABLE_SHOWN_MAX: usize = 10;
+
+/// The id under which they are counted.
+const UNREADABLE: &str = "invalid_input";
+
 /// Refusals of one request.
 #[derive(Debug, Default)]
 pub(crate) struct Rejections {
     by_reason: [Option<Offence>; Reason::ALL.len()],
+    /// Lines or OTLP data points that gave no sample, and the first of them in words.
+    unreadable: u64,
+    unreadable_shown: Vec<String>,
+    /// The OTLP data points of which a sample was rejected.
+    pub(crate) data_points: BTreeSet<u32>,
 }
 
 #[derive(Debug)]
@@ -40,16 +52,33 @@ impl Rejections {
         }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.by_reason.iter().all(Option::is_none)
+    /// Counts a line or a data point that gave no sample.
+    pub(crate) fn add_unreadable(&mut self, describe: impl FnOnce() -> String) {
+        self.unreadable += 1;
+        if self.unreadable <= UNREADABLE_SHOWN_MAX as u64 {
+            let text = shortened(describe());
+            if !self.unreadable_shown.contains(&text) {
+                self.unreadable_shown.push(text);
+            }
+        }
     }
 
-    /// Reasons with their counts, in the order of [`Reason::ALL`].
-    pub(crate) fn counts(&self) -> impl Iterator<Item = (Reason, u64)> {
+    /// The OTLP data points that are not stored completely.
+    pub(crate) fn rejected_points(&self) -> u64 {
+        self.unreadable + self.data_points.len() as u64
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.unreadable == 0 && self.by_reason.iter().all(Option::is_none)
+    }
+
+    /// The ids of reasons with their counts, in the order of [`Reason::ALL`].
+    pub(crate) fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
         Reason::ALL
             .into_iter()
             .zip(&self.by_reason)
-            .filter_map(|(reason, offence)| offence.as_ref().map(|offence| (reason, offence.count)))
+            .filter_map(|(reason, offence)| offence.as_ref().map(|offence| (reason.id(), offence.count)))
+            .chain((self.unreadable > 0).then_some((UNREADABLE, self.unreadable)))
     }
 
     /// The text of the answer: counts first, since some senders keep only 256 bytes, then a line for each reason.
@@ -57,10 +86,13 @@ impl Rejections {
         let refused: u64 = self.counts().map(|(_, count)| count).sum();
         let counts: Vec<String> = self
             .counts()
-            .map(|(reason, count)| format!("{count} {}", reason.id()))
+            .map(|(reason, count)| format!("{count} {reason}"))
             .collect();
         let others = if refused < total { ", the others are stored" } else { "" };
         let mut text = format!("rejected {refused} of {total} samples{others}: {}", counts.join(", "));
+        for shown in &self.unreadable_shown {
+            text.extend(["\n", shown]);
+        }
         for offence in self.by_reason.iter().flatten() {
             // The time first: the description may be long, and some senders cut the text.
             let space = if offence.at.is_empty() { "" } else { " " };
@@ -74,7 +106,7 @@ impl Rejections {
 #[derive(Debug, Default)]
 pub(crate) struct RejectionLog {
     /// For each reason, when it was last logged: seconds of the monotonic clock plus one, 0 for never.
-    logged: [AtomicU64; Reason::ALL.len()],
+    logged: [AtomicU64; Reason::ALL.len() + 1],
 }
 
 /// At most one line for a reason in so many seconds.
@@ -86,15 +118,21 @@ impl RejectionLog {
         let now = now.as_secs() + 1;
         for (reason, offence) in Reason::ALL.into_iter().zip(&rejections.by_reason) {
             let Some(offence) = offence else { continue };
-            if self.is_due(reason, now) {
+            if self.is_due(reason as usize, now) {
                 let Offence { count, at, first } = offence;
                 tracing::warn!(%tenant, reason = reason.id(), count, at, first, "rejected samples of a request");
             }
         }
+        if let Some(first) = rejections.unreadable_shown.first()
+            && self.is_due(Reason::ALL.len(), now)
+        {
+            let count = rejections.unreadable;
+            tracing::warn!(%tenant, reason = UNREADABLE, count, first, "rejected samples of a request");
+        }
     }
 
-    fn is_due(&self, reason: Reason, now: u64) -> bool {
-        let logged = &self.logged[reason as usize];
+    fn is_due(&self, reason: usize, now: u64) -> bool {
+        let logged = &self.logged[reason];
         let last = logged.load(Ordering::Relaxed);
         (last == 0 || now >= last + LOG_INTERVAL_SECONDS)
             && logged
@@ -146,8 +184,13 @@ mod tests {
     #[test]
     fn a_reason_is_logged_now_and_then() {
         let log = RejectionLog::default();
-        let due: Vec<u64> = (1..40).filter(|second| log.is_due(Reason::TooOld, *second)).collect();
+        let due: Vec<u64> = (1..40)
+            .filter(|second| log.is_due(Reason::TooOld as usize, *second))
+            .collect();
         assert_eq!(due, [1, 11, 21, 31]);
-        assert!(log.is_due(Reason::OutOfOrder, 39), "reasons do not wait for each other");
+        assert!(
+            log.is_due(Reason::OutOfOrder as usize, 39),
+            "reasons do not wait for each other"
+        );
     }
 }

@@ -1,21 +1,23 @@
 //! One write from its first check to its answer: negotiate, decompress, gather, push, settle, answer.
 //!
-//! The HTTP layer calls [`Receiver::write`], and so do tests, without a socket. It is safe to drop the future at any
+//! Every protocol enters through [`Receiver::ingest`]; tests call it without a socket.
+//! It is safe to drop the future at any
 //! await: what was pushed is stored or not, and the sender, which got no answer, sends it again.
 
 pub(crate) mod budget;
 mod outcome;
+pub(crate) mod protocol;
 pub(crate) mod response;
 
 use crate::{
     decode::{
-        Broken, Request, Slice,
+        Broken, Request, Slice, foreign,
         headers::{self, Refusal, Version},
         symbols::SymbolTable,
         v1, v2,
     },
     limits::{Allowance, LimitMetrics, LimitSource, TenantLimits, TooMuch},
-    metrics::{KindLabel, Metrics, ReasonId, ReasonLabel, RequestLabels},
+    metrics::{KindLabel, Metrics, ReasonLabel, RequestLabels},
     rejections::RejectionLog,
     series::{
         cache::{Resolver, Routes},
@@ -25,6 +27,7 @@ use crate::{
 };
 use budget::{Budget, Reservation};
 use bytes::Bytes;
+use formats::otlp;
 use futures::FutureExt as _;
 use http::{HeaderMap, StatusCode};
 use model::env::Env;
@@ -35,6 +38,7 @@ use outcome::{Tally, Written};
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use proto::compression::{CompressionError, Decompressor, Encoding};
+use protocol::Protocol;
 use response::WriteAnswer;
 use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
@@ -57,7 +61,7 @@ fn panicked() -> Stop {
     Stop::Unavailable(text.to_owned(), PANIC_RETRY_AFTER)
 }
 
-/// Takes remote write requests and hands them on.
+/// Accepts writes of every protocol and hands their samples on.
 pub struct Receiver {
     pub(crate) env: Env,
     pub(crate) settings: ReceiverSettings,
@@ -67,6 +71,8 @@ pub struct Receiver {
     push: Arc<dyn Push>,
     limits: Arc<TenantLimits>,
     shaping: RwLock<Option<Arc<Shaping>>>,
+    otlp: RwLock<Arc<otlp::Options>>,
+    deltas: otlp::Accumulator,
     log: RejectionLog,
     pool: Mutex<Vec<Scratch>>,
 }
@@ -84,10 +90,22 @@ pub struct WriteRequest {
     pub body: Bytes,
 }
 
+/// The result of [`Receiver::ingest`].
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Ingested {
+    /// The response in the terms of remote write.
+    pub answer: WriteAnswer,
+    /// The OTLP data points that are not stored completely.
+    pub rejected_points: u64,
+}
+
 /// Memory of one request, used again by later ones.
 #[derive(Default)]
 struct Scratch {
     decompressor: Decompressor,
+    /// OTLP/JSON as protobuf.
+    transcoded: Vec<u8>,
     symbols: SymbolTable,
     slice: Slice,
 }
@@ -144,6 +162,8 @@ impl Receiver {
             push,
             limits,
             shaping: RwLock::default(),
+            otlp: RwLock::default(),
+            deltas: otlp::Accumulator::default(),
             log: RejectionLog::default(),
             pool: Mutex::default(),
             env,
@@ -163,6 +183,8 @@ impl Receiver {
             push,
             limits: Arc::default(),
             shaping: RwLock::default(),
+            otlp: RwLock::default(),
+            deltas: otlp::Accumulator::default(),
             log: RejectionLog::default(),
             pool: Mutex::default(),
             settings,
@@ -181,15 +203,26 @@ impl Receiver {
         self.resolver.forget();
     }
 
-    /// Takes one request and answers it.
+    /// Translates OTLP by these options from now on.
+    pub fn translate_otlp_by(&self, options: otlp::Options) {
+        *self.otlp.write() = Arc::new(options);
+        self.resolver.forget();
+    }
+
+    /// Accepts one request of remote write.
     pub async fn write(&self, request: WriteRequest) -> WriteAnswer {
+        self.ingest(Protocol::RemoteWrite, &request).await.answer
+    }
+
+    /// Accepts one request of any protocol. Tenants, limits, relabelling and the durable acknowledgement apply here.
+    pub async fn ingest(&self, protocol: Protocol<'_>, request: &WriteRequest) -> Ingested {
         let begun = self.env.clock.monotonic();
         self.resolver.age(begun);
         let mut tally = Tally::default();
-        let version = headers::version(&request.headers);
+        let version = protocol.version(&request.headers);
         let result = match &version {
             Ok(version) => {
-                let processed = AssertUnwindSafe(self.process(*version, &request, &mut tally)).catch_unwind();
+                let processed = AssertUnwindSafe(self.process(protocol, *version, request, &mut tally)).catch_unwind();
                 processed.await.unwrap_or_else(|_| Err(panicked()))
             }
             Err(refusal) => Err(refusal.clone().into()),
@@ -198,18 +231,31 @@ impl Receiver {
             .answer(result, &tally)
             .understood_by(&request.headers)
             .with_written(*version.as_ref().unwrap_or(&Version::V1), tally.told());
-        self.observe(version.map_or("unknown", Version::as_str), &answer, &tally);
+        self.observe(
+            version.map_or("unknown", |version| protocol.name(version)),
+            &answer,
+            &tally,
+        );
         self.metrics
             .request_seconds
             .observe(self.env.clock.monotonic().saturating_sub(begun).as_secs_f64());
-        answer
+        let rejected_points = tally.rejections.rejected_points();
+        Ingested {
+            answer,
+            rejected_points,
+        }
     }
 
     /// The answer to a request that never came to its end: too large, too slow, or one too many.
-    pub(crate) fn answer_unread(&self, headers: &HeaderMap, answer: WriteAnswer) -> WriteAnswer {
-        let version = headers::version(headers).unwrap_or(Version::V1);
+    pub(crate) fn answer_unread(
+        &self,
+        protocol: Protocol<'_>,
+        headers: &HeaderMap,
+        answer: WriteAnswer,
+    ) -> WriteAnswer {
+        let version = protocol.version(headers).unwrap_or(Version::V1);
         let answer = answer.understood_by(headers).with_written(version, Written::default());
-        self.observe(version.as_str(), &answer, &Tally::default());
+        self.observe(protocol.name(version), &answer, &Tally::default());
         answer
     }
 
@@ -218,9 +264,15 @@ impl Receiver {
         self.answer(Err(self.out_of_memory()), &Tally::default())
     }
 
-    async fn process(&self, version: Version, request: &WriteRequest, tally: &mut Tally) -> Result<(), Stop> {
+    async fn process(
+        &self,
+        protocol: Protocol<'_>,
+        version: Version,
+        request: &WriteRequest,
+        tally: &mut Tally,
+    ) -> Result<(), Stop> {
         let tenant = headers::tenant(&request.headers, request.tenant.as_deref())?;
-        let encoding = headers::encoding(&request.headers)?;
+        let encoding = protocol.encoding(&request.headers, &request.body)?;
         let allowance = self.limits.allowance(&tenant, &self.settings.labels);
         self.admit_request(&tenant, &allowance, request.body.len())?;
         let received = self.env.clock.now();
@@ -228,6 +280,7 @@ impl Receiver {
         let mut scratch = self.scratch();
         let Scratch {
             decompressor,
+            transcoded,
             symbols,
             slice,
         } = &mut scratch.inner;
@@ -244,8 +297,29 @@ impl Receiver {
         // The routes before the rules: whoever got new routes sees new rules.
         let routes = self.resolver.routes(&tenant);
         let shaping = self.shaping.read().clone();
+        let (options, document);
+        let document = if protocol == Protocol::RemoteWrite {
+            None
+        } else {
+            options = self.otlp.read().clone();
+            let context = protocol::Context {
+                headers: &request.headers,
+                tenant: &tenant,
+                received,
+                options: &options,
+                deltas: &self.deltas,
+                decoded_bytes_max: self.settings.decoded_bytes_max,
+            };
+            let bytes;
+            (document, bytes) = protocol.open(body, transcoded, &context).map_err(Broken)?;
+            if !reservation.grow(bytes) {
+                return Err(self.out_of_memory());
+            }
+            document.as_ref()
+        };
         let request = Request {
             version,
+            document,
             body,
             symbols,
             hasher: self.resolver.hasher(),
@@ -302,14 +376,19 @@ impl Receiver {
         let mut v1_entries = proto::remote_write::v1::entries(request.body);
         let behind_symbols = &request.body[request.symbols.leading_bytes()..];
         let mut v2_entries = proto::remote_write::v2::entries(behind_symbols);
+        let mut cursor = None;
         let mut limited = None;
         let mut more = true;
         while more {
             slice.clear();
             let rejections = &mut tally.rejections;
-            let filled = match request.version {
-                Version::V1 => v1::fill(&mut v1_entries, request, routes, slice, rejections),
-                Version::V2 => v2::fill(&mut v2_entries, request, routes, slice, rejections),
+            let filled = match (request.document, request.version) {
+                (Some(document), _) => {
+                    let cursor: &mut Box<_> = cursor.get_or_insert_default();
+                    foreign::fill(document, cursor, request, routes, slice, rejections)
+                }
+                (None, Version::V1) => v1::fill(&mut v1_entries, request, routes, slice, rejections),
+                (None, Version::V2) => v2::fill(&mut v2_entries, request, routes, slice, rejections),
             };
             more = filled?;
             slice.admit_missing(request, rejections)?;
@@ -508,17 +587,13 @@ impl Receiver {
             }
         }
         for (reason, count) in tally.rejections.counts() {
-            metrics
-                .rejected
-                .get_or_create(&ReasonLabel {
-                    reason: ReasonId(reason),
-                })
-                .inc_by(count);
+            metrics.rejected.get_or_create(&ReasonLabel { reason }).inc_by(count);
         }
         let [floats, histograms, _] = tally.counts.dropped;
         metrics.dropped_samples.inc_by(floats + histograms);
         metrics.dropped_exemplars.inc_by(tally.counts.dropped_exemplars);
         metrics.dropped_metadata.inc_by(tally.counts.dropped_metadata);
+        metrics.skipped_strings.inc_by(tally.counts.skipped_strings);
         metrics.route_hits.inc_by(tally.counts.hits);
         metrics.route_misses.inc_by(tally.counts.misses);
         metrics.routes_refused.inc_by(tally.refused_routes);
@@ -543,10 +618,13 @@ impl Drop for Pooled<'_> {
     fn drop(&mut self) {
         let Scratch {
             decompressor,
+            transcoded,
             symbols,
             slice,
         } = &self.inner;
-        if decompressor.retained_bytes() + symbols.retained_bytes() + slice.retained_bytes() > POOLED_BYTES_MAX {
+        if decompressor.retained_bytes() + transcoded.capacity() + symbols.retained_bytes() + slice.retained_bytes()
+            > POOLED_BYTES_MAX
+        {
             return;
         }
         let scratch = std::mem::take(&mut self.inner);

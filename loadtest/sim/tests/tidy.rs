@@ -13,11 +13,12 @@ const HOUSE: &[(&str, &str, &[&str])] = &[
     ("proto/model", "model", &[]),
     ("proto", "proto", &["model"]),
     ("proto/config", "config", &["model"]),
+    ("proto/formats", "formats", &["model", "proto"]),
     ("storage", "storage", &["model"]),
     ("storage/objstore", "objstore", &["model", "config", "storage"]),
     ("ingest", "ingest", &["model", "storage"]),
     ("receiver/cluster", "cluster", &["model", "proto"]),
-    ("receiver", "receiver", &["model", "proto", "cluster"]),
+    ("receiver", "receiver", &["model", "proto", "formats", "cluster"]),
     ("querier/promql", "promql", &["model"]),
     ("querier", "querier", &["model", "proto", "config", "storage", "promql"]),
     (
@@ -37,6 +38,7 @@ const HOUSE: &[(&str, &str, &[&str])] = &[
         "node",
         &[
             "rules",
+            "formats",
             "model",
             "proto",
             "storage",
@@ -56,7 +58,7 @@ const HOUSE: &[(&str, &str, &[&str])] = &[
 
 /// Libraries that only some crates may know, and why.
 const RESERVED: &[(&str, &[&str], &str)] = &[
-    ("prost", &["proto"], "only proto knows protobuf"),
+    ("prost", &["proto", "formats"], "only the wire formats know protobuf"),
     (
         "snap",
         &["proto", "loadtest"],

@@ -1,7 +1,7 @@
 //! The remote write routes. Reads bodies within limits of size, memory and time, and passes them to
-//! [`Receiver::write`].
+//! [`Receiver::ingest`].
 
-use crate::write::{Receiver, WriteRequest, budget::Reservation, response::WriteAnswer};
+use crate::write::{Receiver, WriteRequest, budget::Reservation, protocol::Protocol, response::WriteAnswer};
 use axum::{
     Router,
     body::Body,
@@ -11,7 +11,7 @@ use axum::{
 };
 use bytes::{Bytes, BytesMut};
 use futures::future::{Either, select};
-use http::{HeaderMap, Method, StatusCode};
+use http::{HeaderMap, Method, StatusCode, request::Parts};
 use http_body_util::BodyExt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,20 +79,36 @@ async fn answer(receiver: Arc<Receiver>, tenant: Option<String>, request: Reques
     let (parts, body) = request.into_parts();
     // Held until the answer: the body stays in memory so long.
     let mut reservation = Reservation::new(&receiver.budget);
-    let answer = match read(&receiver, &parts.headers, body, &mut reservation).await {
-        Ok(body) => {
+    let protocol = Protocol::RemoteWrite;
+    let answer = match receive(&receiver, protocol, parts, body, &mut reservation).await {
+        Ok(request) => {
             receiver
-                .write(WriteRequest {
-                    headers: parts.headers,
-                    tenant,
-                    bound: parts.extensions.get::<BoundTenant>().is_some(),
-                    body,
-                })
+                .ingest(protocol, &WriteRequest { tenant, ..request })
                 .await
+                .answer
         }
-        Err(answer) => receiver.answer_unread(&parts.headers, answer),
+        Err(answer) => answer,
     };
     answer.into_response()
+}
+
+/// Reads a request of any protocol. The body is charged to `reservation`.
+pub(super) async fn receive(
+    receiver: &Receiver,
+    protocol: Protocol<'_>,
+    parts: Parts,
+    body: Body,
+    reservation: &mut Reservation,
+) -> Result<WriteRequest, WriteAnswer> {
+    match read(receiver, &parts.headers, body, reservation).await {
+        Ok(body) => Ok(WriteRequest {
+            headers: parts.headers,
+            tenant: None,
+            bound: parts.extensions.get::<BoundTenant>().is_some(),
+            body,
+        }),
+        Err(answer) => Err(receiver.answer_unread(protocol, &parts.headers, answer)),
+    }
 }
 
 impl IntoResponse for WriteAnswer {

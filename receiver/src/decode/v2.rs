@@ -402,7 +402,7 @@ pub(super) fn labels_and_metadata(
 
 /// The labels with type and unit of the metric among them, in the place of what a sender says there. Metadata without both changes
 /// nothing.
-fn typed(labels: Labels, kind: MetricType, unit: &str, limits: &LabelLimits) -> Result<Labels, Refusal> {
+pub(super) fn typed(labels: Labels, kind: MetricType, unit: &str, limits: &LabelLimits) -> Result<Labels, Refusal> {
     let kind = match kind {
         MetricType::Unknown => "",
         known => known.as_str(),

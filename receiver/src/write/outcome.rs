@@ -32,6 +32,7 @@ impl Tally {
         sum.seen += counts.seen;
         sum.dropped_exemplars += counts.dropped_exemplars;
         sum.dropped_metadata += counts.dropped_metadata;
+        sum.skipped_strings += counts.skipped_strings;
         sum.own_fields += counts.own_fields;
         sum.foreign_fields += counts.foreign_fields;
         sum.hits += counts.hits;
@@ -91,8 +92,8 @@ impl Tally {
                 self.counts.dropped_exemplars += 1;
                 continue;
             }
-            self.rejections.add(reason, 1, at, || {
-                let series = slice.origins.get(exception.series as usize);
+            let series = slice.origins.get(exception.series as usize);
+            request.reject(series, (reason, 1, at), &mut self.rejections, || {
                 let labels = series.map_or_else(String::new, |origin| request.describe(origin));
                 format!("{reason} for series {labels}{}", advice(reason, at))
             });

@@ -74,6 +74,13 @@ impl KeyHasher {
         }
     }
 
+    /// The key of two keys in this order.
+    #[inline(always)]
+    pub(crate) fn combine(&self, first: Key, second: Key) -> Key {
+        let first = self.0.product(TABLE_PLACE, (first.low, first.high));
+        Key::from_wide(first.wrapping_add(self.0.product(METADATA_PLACE, (second.low, second.high))))
+    }
+
     /// Begins the key of a list of keys.
     #[inline]
     pub(crate) fn mixer(&self) -> Mixer<'_> {
@@ -225,7 +232,12 @@ impl Key {
     }
 
     #[inline]
-    fn from_wide(wide: u128) -> Self {
+    pub(crate) fn wide(self) -> u128 {
+        u128::from(self.high) << 64 | u128::from(self.low)
+    }
+
+    #[inline]
+    pub(crate) fn from_wide(wide: u128) -> Self {
         Key {
             low: wide as u64,
             high: (wide >> 64) as u64,

@@ -1,0 +1,126 @@
+//! Converts delta temporality to running totals.
+//!
+//! A delta is added once: a point with the timestamp of the one before it is a retry, and yields the same total.
+
+use super::point::{BUCKETS_MAX, Buckets, Kind, Point};
+use crate::sink::Key;
+use model::time::Timestamp;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+
+/// A stream without points for this long is forgotten, and starts again from its next delta.
+const IDLE_MS: Timestamp = 3_600_000;
+
+/// How often idle streams are looked for.
+const SWEEP_MS: Timestamp = 60_000;
+
+/// Memory of all streams together.
+const BYTES_MAX: usize = 256 << 20;
+
+/// The totals of all delta streams of a process.
+#[derive(Default)]
+pub struct Accumulator(Mutex<Streams>);
+
+#[derive(Default)]
+struct Streams {
+    /// The total of each stream, and when it was last used.
+    totals: HashMap<Key, (Point, Timestamp)>,
+    bytes: usize,
+    swept: Timestamp,
+}
+
+impl Accumulator {
+    /// Adds a valid delta to `stream` and replaces `point` with the total.
+    pub(super) fn add(&self, stream: Key, kind: Kind, point: &mut Point, now: Timestamp) -> Result<(), String> {
+        let streams = &mut *self.0.lock();
+        if (now - streams.swept).abs() >= SWEEP_MS {
+            streams.totals.retain(|_, (_, used)| now - *used < IDLE_MS);
+            streams.bytes = streams.totals.values().map(|(total, _)| bytes(total)).sum();
+            streams.swept = now;
+        }
+        let mut old_bytes = 0;
+        if let Some((total, _)) = streams.totals.get(&stream) {
+            if point.time_nanos < total.time_nanos {
+                return Err("the delta is older than one that was already added to its total".to_owned());
+            }
+            if point.time_nanos == total.time_nanos {
+                let has_exemplars = point.has_exemplars;
+                point.clone_from(total);
+                point.has_exemplars = has_exemplars;
+                return Ok(());
+            }
+            add(kind, point, total);
+            old_bytes = bytes(total);
+        }
+        let all_bytes = streams.bytes - old_bytes + bytes(point);
+        if all_bytes > BYTES_MAX {
+            return Err(format!(
+                "the totals of delta streams have reached their limit of {BYTES_MAX} bytes"
+            ));
+        }
+        streams.bytes = all_bytes;
+        streams.totals.insert(stream, (point.clone(), now));
+        Ok(())
+    }
+}
+
+fn bytes(point: &Point) -> usize {
+    let numbers = point.bounds.len() + point.bucket_counts.len();
+    // A hash table is between half and seven eighths full.
+    2 * size_of::<(Key, Point, Timestamp)>() + 8 * (numbers + point.positive.counts.len() + point.negative.counts.len())
+}
+
+/// Adds `total` to `point`. If their bounds differ, the point starts a new total.
+fn add(kind: Kind, point: &mut Point, total: &Point) {
+    match kind {
+        Kind::Histogram if point.bounds != total.bounds || point.bucket_counts.len() != total.bucket_counts.len() => {
+            return;
+        }
+        Kind::Histogram => {
+            for (count, more) in point.bucket_counts.iter_mut().zip(&total.bucket_counts) {
+                *count = count.saturating_add(*more);
+            }
+        }
+        Kind::Exponential => {
+            let mut scale = point.scale.min(total.scale).min(8);
+            let (positive, negative) = loop {
+                let shifts = [point.scale, total.scale].map(|own| (i64::from(own) - i64::from(scale)).min(63));
+                let positive = merged([&point.positive, &total.positive], shifts);
+                match positive.zip(merged([&point.negative, &total.negative], shifts)) {
+                    Some(sides) => break sides,
+                    None => scale -= 1,
+                }
+            };
+            (point.scale, point.positive, point.negative) = (scale, positive, negative);
+            point.zero_count = point.zero_count.saturating_add(total.zero_count);
+        }
+        Kind::Gauge | Kind::Sum | Kind::Summary => {}
+    }
+    point.count = point.count.saturating_add(total.count);
+    point.value = point.value.zip(total.value).map(|(delta, total)| total + delta);
+    point.start_nanos = total.start_nanos;
+}
+
+/// The sum of two sides after each is scaled down by its shift; `None` if it needs too many buckets.
+fn merged(sides: [&Buckets; 2], shifts: [i64; 2]) -> Option<Buckets> {
+    let buckets = sides.into_iter().zip(shifts).flat_map(|(side, shift)| {
+        let indices = (i64::from(side.offset)..).map(move |index| index >> shift);
+        indices.zip(&side.counts).filter(|(_, count)| **count > 0)
+    });
+    let indices = buckets.clone().map(|(index, _)| index);
+    let Some((first, last)) = indices.clone().min().zip(indices.max()) else {
+        return Some(Buckets::default());
+    };
+    let mut counts = vec![
+        0u64;
+        usize::try_from(last - first + 1)
+            .ok()
+            .filter(|len| *len <= BUCKETS_MAX)?
+    ];
+    for (index, count) in buckets {
+        let sum = &mut counts[(index - first) as usize];
+        *sum = sum.saturating_add(*count);
+    }
+    let offset = i32::try_from(first).ok()?;
+    Some(Buckets { offset, counts })
+}

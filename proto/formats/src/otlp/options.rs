@@ -1,0 +1,72 @@
+//! How OTLP is translated. The defaults are those of Prometheus.
+
+use std::collections::BTreeSet;
+
+/// The counterpart of the `otlp` section of Prometheus's configuration.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Options {
+    /// Replace characters outside the classic name syntax with underscores.
+    pub escape_names: bool,
+    /// Append the unit, `_total` and `_ratio` to metric names.
+    pub add_suffixes: bool,
+    /// The resource attributes that become labels of every series.
+    pub promoted: Promoted,
+    /// Keep `service.name`, `service.namespace` and `service.instance.id` on `target_info`.
+    pub keep_identifying_attributes: bool,
+    /// Store explicit-bucket histograms as native histograms with custom buckets.
+    pub histograms_to_nhcb: bool,
+    /// Add the scope's name, version, schema URL and attributes as `otel_scope_*` labels.
+    pub promote_scope: bool,
+    /// Prefix `key` to a label name that begins with one underscore.
+    pub prefix_underscore_labels: bool,
+    /// Keep runs of underscores in label names.
+    pub preserve_underscores: bool,
+    /// What happens to metrics with delta temporality.
+    pub delta: Delta,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            escape_names: true,
+            add_suffixes: true,
+            promoted: Promoted::Only(BTreeSet::new()),
+            keep_identifying_attributes: false,
+            histograms_to_nhcb: false,
+            promote_scope: false,
+            prefix_underscore_labels: true,
+            preserve_underscores: true,
+            delta: Delta::Reject,
+        }
+    }
+}
+
+/// A selection of resource attributes.
+#[derive(Debug, Clone)]
+pub enum Promoted {
+    /// These.
+    Only(BTreeSet<String>),
+    /// All but these.
+    AllExcept(BTreeSet<String>),
+}
+
+impl Promoted {
+    pub(super) fn contains(&self, name: &str) -> bool {
+        match self {
+            Self::Only(names) => names.contains(name),
+            Self::AllExcept(names) => !names.contains(name),
+        }
+    }
+}
+
+/// The treatment of delta temporality.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Delta {
+    /// Reject the data points.
+    Reject,
+    /// Store each delta as it is.
+    Native,
+    /// Store running totals, which this process keeps in memory.
+    Cumulative,
+}

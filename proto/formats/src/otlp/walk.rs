@@ -1,0 +1,419 @@
+//! Walks the data points of a request and turns each into samples.
+
+use super::{
+    attributes,
+    delta::Accumulator,
+    histogram,
+    index::{self, CUMULATIVE, DELTA, Metric, Span},
+    labels::{self, COUNT, FIRST_BOUND, IDENTIFYING, INFINITE_BUCKET, Labeller, PLAIN, SUM, TARGET_INFO},
+    options::{Delta, Options},
+    point::{BUCKETS_MAX, Kind, Point, bytes, milliseconds},
+};
+use crate::sink::{Key, Locator, Series, Sink, quoted};
+use model::{
+    histogram::{Histogram, ResetHint},
+    sample::{FloatSample, HistogramSample, STALE_NAN},
+    tenant::Tenant,
+    time::Timestamp,
+};
+use opentelemetry_proto::tonic::metrics::v1::{Exemplar, exemplar};
+use parking_lot::Mutex;
+use prost::Message;
+use proto::protobuf::{Fault, Reader, WireError};
+use std::sync::Arc;
+
+/// `target_info` gets a sample this often over the time of its resource's points: half the default lookback delta.
+const TARGET_INFO_STEP_MS: Timestamp = 150_000;
+
+/// Samples of `target_info` in one request, besides the last one of each resource.
+const TARGET_INFO_STEPS_MAX: usize = 65_536;
+
+/// A point further ahead than this is probably rejected, so it moves neither `target_info` nor a delta's total.
+const AHEAD_MS_MAX: Timestamp = 600_000;
+
+/// The same for a point without a plausible timestamp: 2001-09-09.
+const TIME_MIN: Timestamp = 1_000_000_000_000;
+
+/// Exemplars of one data point that are kept.
+const EXEMPLARS_MAX: usize = 1_024;
+
+/// The labels of an exemplar may have this many characters.
+const EXEMPLAR_CHARS_MAX: usize = 128;
+
+/// An `ExportMetricsServiceRequest` in protobuf.
+pub struct Document<'a> {
+    body: &'a [u8],
+    options: &'a Options,
+    accumulator: &'a Accumulator,
+    tenant: Tenant,
+    now: Timestamp,
+    metrics: Vec<Metric>,
+    labeller: Mutex<Labeller>,
+}
+
+#[derive(Default)]
+pub(crate) struct Cursor {
+    /// The index of the current metric.
+    metric: usize,
+    /// The bytes of its data that were read.
+    offset: usize,
+    /// The key of the current resource, and of it with the current scope.
+    resource_key: Key,
+    scope_key: Key,
+    /// The first and the last timestamp of the current resource's points.
+    times: Option<(Timestamp, Timestamp)>,
+    target_info_steps: usize,
+    point: Point,
+}
+
+/// A decoded exemplar: labels, value and time.
+type Decoded = (attributes::Attributes, f64, Timestamp);
+
+impl<'a> Document<'a> {
+    /// Prepares a body that `tenant` sent at `now`.
+    pub fn new(
+        body: &'a [u8],
+        options: &'a Options,
+        accumulator: &'a Accumulator,
+        tenant: Tenant,
+        now: Timestamp,
+    ) -> Result<Self, String> {
+        Ok(Self {
+            metrics: index::metrics(body).map_err(|error| error.to_string())?,
+            labeller: Mutex::default(),
+            body,
+            options,
+            accumulator,
+            tenant,
+            now,
+        })
+    }
+
+    /// The memory that it holds besides the body.
+    pub fn bytes(&self) -> usize {
+        self.metrics.capacity() * size_of::<Metric>()
+    }
+
+    pub(crate) fn fill(&self, cursor: &mut Cursor, sink: &mut impl Sink) -> Result<bool, WireError> {
+        while let Some(metric) = self.metrics.get(cursor.metric) {
+            if cursor.offset == 0 {
+                self.enter(metric, cursor, sink);
+            }
+            if self
+                .points(metric, cursor, sink)
+                .map_err(|fault| fault.within("a data point"))?
+            {
+                return Ok(true);
+            }
+            (cursor.metric, cursor.offset) = (cursor.metric + 1, 0);
+            if self
+                .metrics
+                .get(cursor.metric)
+                .is_none_or(|next| next.resource != metric.resource)
+            {
+                self.target_info(metric, cursor, sink);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Renews the keys of resource and scope where they differ from those of the metric before.
+    fn enter(&self, metric: &Metric, cursor: &mut Cursor, sink: &impl Sink) {
+        let add = |key, span: Span| sink.combine(key, sink.hash(span.get(self.body)));
+        let before = cursor.metric.checked_sub(1).map(|index| &self.metrics[index]);
+        let same_resource = before.filter(|before| before.resource == metric.resource);
+        if same_resource.is_none() {
+            cursor.resource_key = add(sink.hash(b"otlp"), metric.resource);
+        }
+        if same_resource.is_none_or(|before| (before.scope, before.schema_url) != (metric.scope, metric.schema_url)) {
+            cursor.scope_key = add(add(cursor.resource_key, metric.scope), metric.schema_url);
+        }
+    }
+
+    /// Reads the points of one metric, and returns whether the sink became full before their end.
+    fn points(&self, metric: &Metric, cursor: &mut Cursor, sink: &mut impl Sink) -> Result<bool, Fault> {
+        let shape = u32::from_le_bytes([metric.kind as u8, metric.temporality, metric.is_monotonic.into(), 0]);
+        let mut metric_key = sink.combine(cursor.scope_key, shape.into());
+        for text in [metric.name, metric.unit, metric.description] {
+            metric_key = sink.combine(metric_key, sink.hash(text.get(self.body)));
+        }
+        let data = metric.data.get(self.body);
+        let mut reader = Reader::new(&data[cursor.offset..]);
+        loop {
+            let offset = data.len() - reader.rest().len();
+            let Some(tag) = reader.tag()? else { return Ok(false) };
+            if tag.field != 1 {
+                reader.skip(tag)?;
+                continue;
+            }
+            if sink.is_full() {
+                cursor.offset = offset;
+                return Ok(true);
+            }
+            let message = bytes(tag, &mut reader)?;
+            let (point, mut key) = (&mut cursor.point, metric_key);
+            point.read(metric.kind, message, |run| key = sink.combine(key, sink.hash(run)))?;
+            let at = milliseconds(point.time_nanos);
+            match self.point(metric, message, metric.data.start + offset as u32, key, point, sink) {
+                Ok(()) if self.is_plausible(at) => {
+                    let (first, last) = cursor.times.unwrap_or((at, at));
+                    cursor.times = Some((first.min(at), last.max(at)));
+                }
+                Ok(()) => {}
+                Err(cause) => sink.reject(|| format!("metric {}: {cause}", quoted(metric.name.get(self.body)))),
+            }
+        }
+    }
+
+    #[inline]
+    fn is_plausible(&self, at: Timestamp) -> bool {
+        at >= TIME_MIN && at <= self.now + AHEAD_MS_MAX
+    }
+
+    #[inline]
+    fn point(
+        &self,
+        metric: &Metric,
+        message: &[u8],
+        offset: u32,
+        key: Key,
+        point: &mut Point,
+        sink: &mut impl Sink,
+    ) -> Result<(), String> {
+        check(metric.kind, point)?;
+        let mut hint = ResetHint::Unknown;
+        match (metric.temporality, self.options.delta) {
+            (CUMULATIVE, _) => {}
+            (DELTA, Delta::Native) => hint = ResetHint::Gauge,
+            (DELTA, Delta::Cumulative) => self.accumulate(metric, message, point, sink)?,
+            (DELTA, Delta::Reject) => return Err(DELTA_REJECTED.to_owned()),
+            _ => return Err("the aggregation temporality is unspecified".to_owned()),
+        }
+        let native = self.native(metric.kind, point)?;
+        let exemplars = match point.has_exemplars {
+            true => exemplars(metric.kind, message)?,
+            false => Vec::new(),
+        };
+        let at = milliseconds(point.time_nanos);
+        let start = match metric.kind {
+            Kind::Gauge => 0,
+            _ => milliseconds(point.start_nanos),
+        };
+        let sample = |value| {
+            let value = if point.is_stale { STALE_NAN } else { value };
+            FloatSample { at, value, start }
+        };
+        let plain = Locator { offset, detail: PLAIN };
+        if let Some(mut histogram) = native {
+            add_exemplars(&exemplars, sink);
+            histogram.reset_hint = hint;
+            let histogram = Arc::new(histogram);
+            sink.histogram(key, plain, HistogramSample { at, start, histogram });
+        } else if matches!(metric.kind, Kind::Gauge | Kind::Sum) {
+            add_exemplars(&exemplars, sink);
+            sink.float(key, plain, sample(point.value.unwrap_or(0.0)));
+        } else {
+            classic(
+                metric.kind,
+                point,
+                &exemplars,
+                sink,
+                |sink, detail, bound: f64, value| {
+                    let series = u128::from(detail) << 64 | u128::from(bound.to_bits());
+                    sink.float(sink.combine(key, series), Locator { offset, detail }, sample(value));
+                },
+            );
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn native(&self, kind: Kind, point: &Point) -> Result<Option<Histogram>, String> {
+        match kind {
+            Kind::Exponential => histogram::exponential(point).map(Some),
+            Kind::Histogram if self.options.histograms_to_nhcb => histogram::custom(point).map(Some),
+            _ => Ok(None),
+        }
+    }
+
+    /// Replaces a delta with its total. A stream is identified by its labels, whatever order its attributes come in.
+    #[cold]
+    fn accumulate(&self, metric: &Metric, message: &[u8], point: &mut Point, sink: &impl Sink) -> Result<(), String> {
+        if point.is_stale {
+            return Ok(());
+        }
+        if !self.is_plausible(milliseconds(point.time_nanos)) {
+            return Err("the timestamp of the delta is missing or too far in the future".to_owned());
+        }
+        if point.value.is_some_and(|value| !value.is_finite()) {
+            return Err("the delta is not a finite number".to_owned());
+        }
+        self.native(metric.kind, point)?;
+        let first = sink.combine(sink.hash(self.tenant.as_str().as_bytes()), metric.kind as Key);
+        let stream = |series: Series<'_>| {
+            let texts = series.labels.iter().flat_map(|(name, value)| [name, value]);
+            texts.fold(first, |key, text| sink.combine(key, sink.hash(text)))
+        };
+        let series = (Span::of(message, self.body), PLAIN);
+        let stream = self
+            .labeller
+            .lock()
+            .series((self.body, self.options), metric, series, stream)?;
+        self.accumulator.add(stream, metric.kind, point, self.now)
+    }
+
+    /// Adds `target_info` after the last metric of a resource.
+    fn target_info(&self, metric: &Metric, cursor: &mut Cursor, sink: &mut impl Sink) {
+        let Some((first, last)) = cursor.times.take() else {
+            return;
+        };
+        if !has_target_info(metric.resource.get(self.body)) {
+            return;
+        }
+        let key = sink.combine(cursor.resource_key, TARGET_INFO.into());
+        let (offset, detail) = (metric.data.start, TARGET_INFO);
+        let steps = (first..last).step_by(TARGET_INFO_STEP_MS as usize);
+        for at in steps
+            .take(TARGET_INFO_STEPS_MAX - cursor.target_info_steps)
+            .chain([last])
+        {
+            cursor.target_info_steps += usize::from(at != last);
+            let (value, start) = (1.0, 0);
+            sink.float(key, Locator { offset, detail }, FloatSample { at, value, start });
+        }
+    }
+
+    pub(crate) fn series<R>(&self, locator: Locator, read: impl FnOnce(Series<'_>) -> R) -> Result<R, String> {
+        let after = self
+            .metrics
+            .partition_point(|metric| metric.data.start <= locator.offset);
+        let metric = &self.metrics[after - 1];
+        if locator.detail == TARGET_INFO {
+            return labels::target_info(metric.resource.get(self.body), self.options, read);
+        }
+        let mut reader = Reader::new(&self.body[locator.offset as usize..]);
+        let message = reader
+            .tag()
+            .and_then(|_| reader.bytes())
+            .map_err(|fault| fault.to_string())?;
+        let series = (Span::of(message, self.body), locator.detail);
+        self.labeller
+            .lock()
+            .series((self.body, self.options), metric, series, read)
+    }
+}
+
+const DELTA_REJECTED: &str = "delta temporality is not enabled; export cumulative metrics, or start Narthex with \
+                              --enable-feature=otlp-deltatocumulative or otlp-native-delta-ingestion";
+
+#[inline]
+fn check(kind: Kind, point: &Point) -> Result<(), String> {
+    let (counts, bounds) = (point.bucket_counts.len(), point.bounds.len());
+    match kind {
+        _ if point.is_truncated => Err(format!("a data point has more than {BUCKETS_MAX} buckets")),
+        _ if point.is_stale => Ok(()),
+        Kind::Gauge | Kind::Sum if point.value.is_none() => Err("a data point has no value".to_owned()),
+        Kind::Histogram if counts > 0 && counts != bounds + 1 => {
+            Err(format!("a data point has {counts} bucket counts for {bounds} bounds"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Calls `emit` with the number, the bound and the value of each series of a classic histogram or summary.
+fn classic<S: Sink>(
+    kind: Kind,
+    point: &Point,
+    mut exemplars: &[Decoded],
+    sink: &mut S,
+    emit: impl Fn(&mut S, u32, f64, f64),
+) {
+    if kind == Kind::Summary || point.value.is_some() {
+        emit(sink, SUM, 0.0, point.value.unwrap_or(0.0));
+    }
+    emit(sink, COUNT, 0.0, point.count as f64);
+    let bounds = (FIRST_BOUND..).zip(&point.bounds);
+    if kind == Kind::Summary {
+        for ((detail, quantile), value) in bounds.zip(&point.quantile_values) {
+            emit(sink, detail, *quantile, *value);
+        }
+        return;
+    }
+    let mut cumulative = 0u64;
+    // An infinite bound would repeat the bucket that is added last.
+    for ((detail, bound), count) in bounds
+        .zip(&point.bucket_counts)
+        .filter(|((_, le), _)| **le != f64::INFINITY)
+    {
+        cumulative = cumulative.saturating_add(*count);
+        let within;
+        (within, exemplars) = exemplars.split_at(exemplars.partition_point(|(_, value, _)| value <= bound));
+        add_exemplars(within, sink);
+        emit(sink, detail, *bound, cumulative as f64);
+    }
+    add_exemplars(exemplars, sink);
+    emit(sink, INFINITE_BUCKET, 0.0, point.count as f64);
+}
+
+/// Whether a resource has an identity to join on, and further attributes to offer.
+fn has_target_info(resource: &[u8]) -> bool {
+    let (mut has_identity, mut has_others) = (false, false);
+    let result = attributes::for_each_field(resource, 1, |attribute| {
+        attributes::for_each_field(attribute, 1, |name| {
+            has_identity |= matches!(name, b"service.name" | b"service.instance.id" | b"job" | b"instance");
+            has_others |= IDENTIFYING.iter().all(|known| known.as_bytes() != name);
+            Ok(())
+        })
+    });
+    result.is_ok() && has_identity && has_others
+}
+
+/// The exemplars of a data point, ascending by value.
+fn exemplars(kind: Kind, message: &[u8]) -> Result<Vec<Decoded>, String> {
+    let mut all = Vec::new();
+    attributes::for_each_field(message, kind.exemplars_field().unwrap_or(0), |encoded| {
+        if all.len() < EXEMPLARS_MAX && encoded.len() <= attributes::BYTES_MAX {
+            let exemplar = Exemplar::decode(encoded).map_err(|error| format!("invalid exemplar: {error}"))?;
+            all.extend(decode_exemplar(exemplar));
+        }
+        Ok(())
+    })?;
+    all.sort_by(|(_, one, _), (_, other, _)| one.total_cmp(other));
+    Ok(all)
+}
+
+fn decode_exemplar(exemplar: Exemplar) -> Option<Decoded> {
+    let value = match exemplar.value? {
+        exemplar::Value::AsDouble(value) => value,
+        exemplar::Value::AsInt(value) => value as f64,
+    };
+    let mut labels = Vec::new();
+    for (name, id) in [("trace_id", exemplar.trace_id), ("span_id", exemplar.span_id)] {
+        if id.iter().any(|byte| *byte != 0) {
+            let digits = id.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+            let hex = digits.filter_map(|digit| char::from_digit(digit.into(), 16));
+            labels.push((name.to_owned(), hex.collect()));
+        }
+    }
+    let ids = labels.len();
+    labels.extend(exemplar.filtered_attributes.into_iter().map(attributes::pair));
+    let texts = labels.iter().flat_map(|(name, value): &(String, String)| [name, value]);
+    if texts.map(|text| text.chars().count()).sum::<usize>() > EXEMPLAR_CHARS_MAX {
+        labels.truncate(ids);
+    }
+    Some((labels, value, milliseconds(exemplar.time_unix_nano)))
+}
+
+#[inline]
+fn add_exemplars(exemplars: &[Decoded], sink: &mut impl Sink) {
+    if exemplars.is_empty() {
+        return;
+    }
+    // A series takes its exemplars in the order of time.
+    let mut exemplars: Vec<&Decoded> = exemplars.iter().collect();
+    exemplars.sort_by_key(|(_, _, at)| *at);
+    for (labels, value, at) in exemplars {
+        let pairs = labels.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes()));
+        sink.exemplar(&pairs.collect::<Vec<_>>(), *value, *at);
+    }
+}

@@ -1,0 +1,66 @@
+//! The interface between a decoder and the receiver.
+
+use model::{
+    metadata::Metadata,
+    sample::{FloatSample, HistogramSample},
+    time::Timestamp,
+};
+
+/// A hash of everything that determines the labels and the metadata of a series.
+pub type Key = u128;
+
+/// A label name and value, not validated.
+pub type Pair<'a> = (&'a [u8], &'a [u8]);
+
+/// Where a series stands in its body.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Locator {
+    /// The offset of its line or data point.
+    pub offset: u32,
+    /// What else the decoder needs to find its labels.
+    pub detail: u32,
+}
+
+/// The decoded identity of a series.
+#[derive(Debug, Clone, Copy)]
+pub struct Series<'a> {
+    /// Its labels, in any order.
+    pub labels: &'a [Pair<'a>],
+    /// The metadata of its family.
+    pub metadata: Option<&'a Metadata>,
+}
+
+/// Receives the samples of a body.
+pub trait Sink {
+    /// A collision-free hash of `bytes`.
+    fn hash(&self, bytes: &[u8]) -> Key;
+
+    /// A collision-free hash of two keys. The second may be a plain number.
+    fn combine(&self, first: Key, second: Key) -> Key;
+
+    /// Whether the cursor should pause after the current line or data point.
+    fn is_full(&self) -> bool;
+
+    /// Adds an exemplar to the sample that is added next. A timestamp of 0 stands for that of the sample.
+    fn exemplar(&mut self, labels: &[Pair<'_>], value: f64, at: Timestamp);
+
+    /// Adds a float sample.
+    fn float(&mut self, key: Key, locator: Locator, sample: FloatSample);
+
+    /// Adds a valid native histogram.
+    fn histogram(&mut self, key: Key, locator: Locator, sample: HistogramSample);
+
+    /// Reports a line or data point that cannot be stored.
+    fn reject(&mut self, cause: impl FnOnce() -> String);
+
+    /// Reports an Influx string field, which has no numeric value to store.
+    fn skip_string(&mut self);
+}
+
+/// Users' bytes for an error message: quoted, escaped and shortened.
+pub(crate) fn quoted(bytes: &[u8]) -> String {
+    const SHOWN_BYTES_MAX: usize = 60;
+    let text = String::from_utf8_lossy(&bytes[..bytes.len().min(SHOWN_BYTES_MAX)]);
+    let more = if bytes.len() > SHOWN_BYTES_MAX { "…" } else { "" };
+    format!("{text:?}{more}")
+}

@@ -1,0 +1,294 @@
+use super::*;
+use crate::otlp::{
+    self, Accumulator, Delta, Message, Options, Promoted, messages::collector::metrics::v1::ExportMetricsServiceRequest,
+};
+use model::tenant::Tenant;
+use serde_json::{Value, json};
+
+const NOW_NANOS: u64 = NOW as u64 * 1_000_000;
+
+fn attributes(pairs: &[(&str, &str)]) -> Value {
+    let attribute = |(key, value): &(&str, &str)| json!({"key": key, "value": {"stringValue": value}});
+    pairs.iter().map(attribute).collect()
+}
+
+/// A metric with one point, taken now unless it says otherwise.
+fn metric(name: &str, kind: &str, temporality: u8, mut point: Value) -> Value {
+    let fields = point.as_object_mut().unwrap();
+    fields.entry("timeUnixNano").or_insert(NOW_NANOS.to_string().into());
+    json!({"name": name, kind: {"dataPoints": [point], "aggregationTemporality": temporality, "isMonotonic": true}})
+}
+
+fn encode(resource: &[(&str, &str)], metrics: &[Value]) -> Vec<u8> {
+    let scope = json!({"scope": {"name": "lib", "version": "1"}, "metrics": metrics});
+    let request =
+        json!({"resourceMetrics": [{"resource": {"attributes": attributes(resource)}, "scopeMetrics": [scope]}]});
+    transcode(request.to_string().as_bytes()).unwrap()
+}
+
+fn transcode(json: &[u8]) -> Result<Vec<u8>, String> {
+    let mut body = Vec::new();
+    otlp::json::transcode(json, &mut body, 1 << 20).map(|()| body)
+}
+
+fn read_with(body: &[u8], options: &Options, deltas: &Accumulator) -> Result<Vec<String>, String> {
+    let document = otlp::Document::new(body, options, deltas, Tenant::default(), NOW)?;
+    decode(&Document::Otlp(Box::new(document)))
+}
+
+fn read(body: &[u8], options: &Options) -> Result<Vec<String>, String> {
+    read_with(body, options, &Accumulator::default())
+}
+
+fn every_kind() -> Vec<Value> {
+    let exemplar = json!({"asDouble": 3, "timeUnixNano": 5_000_000, "traceId": "0A".repeat(16)});
+    let explicit = json!({"count": "6", "sum": 9.5, "explicitBounds": [0.5, 5], "bucketCounts": [1, "2", 3], "exemplars": [exemplar]});
+    let positive = json!({"offset": -1, "bucketCounts": [1, 0, 2]});
+    let exponential = json!({"count": 4, "sum": 7, "scale": 0, "zeroCount": 1, "positive": positive});
+    let summary = json!({"count": 2, "sum": 3, "quantileValues": [{"quantile": 0.5, "value": 1.5}]});
+    let labelled = attributes(&[
+        ("a_b", "2"),
+        ("a.b", "1"),
+        ("1st", "x"),
+        ("_p", "y"),
+        ("job", "replaced"),
+    ]);
+    vec![
+        metric(
+            "requests.total",
+            "sum",
+            2,
+            json!({"asInt": "-7", "attributes": labelled}),
+        ),
+        metric("level", "gauge", 0, json!({"asDouble": "NaN"})),
+        metric("gone", "gauge", 0, json!({"flags": 1})),
+        metric("took", "histogram", 2, explicit),
+        metric("size", "exponentialHistogram", 2, exponential),
+        metric("pause", "summary", 0, summary),
+    ]
+}
+
+#[test]
+fn every_kind_of_metric_is_translated() {
+    let body = encode(&[("service.name", "api"), ("host.name", "h")], &every_kind());
+    let expected = [
+        r#"requests_total{a_b="1;2",job="api",key_1st="x",key_p="y"} -7 (counter)"#,
+        r#"level{job="api"} NaN (gauge)"#,
+        r#"gone{job="api"} stale (gauge)"#,
+        r#"took_sum{job="api"} 9.5 (histogram)"#,
+        r#"took_count{job="api"} 6 (histogram)"#,
+        r#"took_bucket{job="api",le="0.5"} 1 (histogram)"#,
+        r#"took_bucket{job="api",le="5"} 3 # {trace_id="0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a"} 3 @5 (histogram)"#,
+        r#"took_bucket{job="api",le="+Inf"} 6 (histogram)"#,
+        r#"size{job="api"} {count:4, sum:7, [-1e-128,1e-128]:1, (0.5,1]:1, (2,4]:2} (histogram)"#,
+        r#"pause_sum{job="api"} 3 (summary)"#,
+        r#"pause_count{job="api"} 2 (summary)"#,
+        r#"pause{job="api",quantile="0.5"} 1.5 (summary)"#,
+        r#"target_info{host_name="h",job="api"} 1 (gauge  Target metadata)"#,
+    ];
+    assert_eq!(read(&body, &Options::default()).unwrap(), expected);
+    // The generated encoder packs repeated fields and orders them differently.
+    let packed = ExportMetricsServiceRequest::decode(&body[..]).unwrap().encode_to_vec();
+    assert_eq!(read(&packed, &Options::default()).unwrap(), expected);
+}
+
+#[test]
+fn names_follow_the_strategy() {
+    for (kind, name, unit, expected) in [
+        (
+            "sum",
+            "http.sent",
+            "By",
+            ["http_sent_bytes_total", "http_sent", "http.sent_bytes_total"],
+        ),
+        (
+            "sum",
+            "total.jobs",
+            "{job}",
+            ["jobs_total", "total_jobs", "total.jobs_total"],
+        ),
+        (
+            "gauge",
+            "1cpu__use",
+            "1",
+            ["_1cpu_use_ratio", "_1cpu__use", "1cpu__use_ratio"],
+        ),
+        (
+            "gauge",
+            "speed.meters",
+            "m/s",
+            ["speed_meters_per_second", "speed_meters", "speed.meters_per_second"],
+        ),
+    ] {
+        let mut metric = metric(name, kind, 2, json!({"asInt": 1}));
+        metric["unit"] = unit.into();
+        let body = encode(&[], &[metric]);
+        let strategies = [(true, true), (true, false), (false, true), (false, false)];
+        for ((escape_names, add_suffixes), expected) in strategies.into_iter().zip(expected.into_iter().chain([name])) {
+            let options = Options {
+                escape_names,
+                add_suffixes,
+                ..Options::default()
+            };
+            assert_eq!(read(&body, &options).unwrap()[0].split('{').next(), Some(expected));
+        }
+    }
+}
+
+#[test]
+fn resource_and_scope_can_be_promoted() {
+    let resource = [
+        ("service.namespace", "shop"),
+        ("service.name", "api"),
+        ("zone", "a"),
+        ("own", "no"),
+    ];
+    let point = json!({"asInt": 1, "attributes": attributes(&[("own", "yes")])});
+    let options = Options {
+        promoted: Promoted::AllExcept(["service.name".to_owned(), "service.namespace".to_owned()].into()),
+        promote_scope: true,
+        ..Options::default()
+    };
+    assert_eq!(
+        read(&encode(&resource, &[metric("m", "gauge", 0, point)]), &options).unwrap()[0],
+        r#"m{job="shop/api",otel_scope_name="lib",otel_scope_version="1",own="yes",zone="a"} 1 (gauge)"#
+    );
+}
+
+#[test]
+fn a_bad_point_names_its_cause_and_costs_no_other() {
+    let buckets = |count: usize| json!({"bucketCounts": vec![0; count]});
+    for (kind, temporality, point, cause) in [
+        ("sum", 1, json!({"asInt": 1}), "otlp-deltatocumulative"),
+        ("sum", 0, json!({"asInt": 1}), "temporality is unspecified"),
+        ("gauge", 0, json!({}), "no value"),
+        (
+            "gauge",
+            0,
+            json!({"asInt": 1, "attributes": attributes(&[("..", "x")])}),
+            "no valid label name",
+        ),
+        ("histogram", 2, buckets(3), "3 bucket counts for 0 bounds"),
+        ("histogram", 2, buckets(20_000), "more than 16384 buckets"),
+        ("exponentialHistogram", 2, json!({"scale": -5}), "below the minimum"),
+        (
+            "exponentialHistogram",
+            2,
+            json!({"count": 1, "zeroCount": 2}),
+            "the count is 1",
+        ),
+    ] {
+        let good = metric("good", "gauge", 0, json!({"asInt": 1}));
+        let lines = read(
+            &encode(&[], &[metric("bad", kind, temporality, point), good]),
+            &Options::default(),
+        )
+        .unwrap();
+        assert!(
+            lines[0].contains("metric \"bad\"") && lines[0].contains(cause),
+            "{lines:?}"
+        );
+        assert_eq!(lines[1..], ["good{} 1 (gauge)"]);
+    }
+}
+
+#[test]
+fn a_delta_is_added_once_however_often_it_is_sent() {
+    let (options, deltas) = (
+        Options {
+            delta: Delta::Cumulative,
+            ..Options::default()
+        },
+        Accumulator::default(),
+    );
+    let send = |second: u64, kind: &str, mut point: Value| {
+        point["timeUnixNano"] = (NOW_NANOS + second * 1_000_000_000).into();
+        // Reads the body twice, like a retry.
+        read_with(&encode(&[], &[metric("m", kind, 1, point)]), &options, &deltas).unwrap()
+    };
+    let (ab, ba) = (
+        attributes(&[("a", "1"), ("b", "2")]),
+        attributes(&[("b", "2"), ("a", "1")]),
+    );
+    send(1, "sum", json!({"asInt": 5, "attributes": ab}));
+    assert!(send(2, "sum", json!({"asInt": 2, "attributes": ba}))[0].contains("} 7 @"));
+    assert!(send(1, "sum", json!({"asInt": 5, "attributes": ab}))[0].contains("older than"));
+    assert!(send(9_999, "sum", json!({"asInt": 5, "attributes": ab}))[0].contains("future"));
+    assert!(send(3, "sum", json!({"asInt": 1, "attributes": ab}))[0].contains("} 8 @"));
+
+    let explicit = json!({"count": 3, "sum": 2, "explicitBounds": [1], "bucketCounts": [1, 2]});
+    send(1, "histogram", explicit.clone());
+    let totals = send(2, "histogram", explicit);
+    let values: Vec<_> = totals.iter().map(|line| line.split(' ').nth(1).unwrap()).collect();
+    assert_eq!(values, ["4", "6", "2", "6"]);
+
+    let exponential =
+        |scale, offset| json!({"count": 2, "scale": scale, "positive": {"offset": offset, "bucketCounts": [1, 1]}});
+    send(1, "exponentialHistogram", exponential(1, 2));
+    let total = &send(2, "exponentialHistogram", exponential(0, 1))[0];
+    assert!(total.contains("{count:4, sum:0, (2,4]:3, (4,8]:1}"), "{total}");
+}
+
+#[test]
+fn invalid_json_is_refused_with_its_field() {
+    let point = |point: &str| {
+        format!(
+            r#"{{"resource_metrics":[{{"scopeMetrics":[{{"metrics":[{{"gauge":{{"dataPoints":[{point}]}}}}]}}]}}]}}"#
+        )
+    };
+    assert!(transcode(point(r#"{"asDouble":null,"future":[{}]}"#).as_bytes()).is_ok());
+    for (body, cause) in [
+        (point(r#"{"asInt":1.5}"#), "an integer for asInt"),
+        (point(r#"{"asDouble":"many"}"#), "a number for asDouble"),
+        (point(r#"{"timeUnixNano":-1}"#), "timeUnixNano"),
+        (point(r#"{"attributes":{"a":"b"}}"#), "an array for attributes"),
+        (r#"{"resourceSpans":[]}"#.to_owned(), "resourceMetrics"),
+        ("{} {}".to_owned(), "trailing"),
+    ] {
+        let error = transcode(body.as_bytes()).unwrap_err();
+        assert!(error.contains(cause), "{body}: {error}");
+    }
+}
+
+proptest! {
+    #![proptest_config(config())]
+
+    #[test]
+    fn json_keeps_every_float_and_text(value in any::<f64>(), text in ".{1,200}") {
+        let point = json!({"asDouble": value, "attributes": attributes(&[("l", &text)])});
+        let lines = read(&encode(&[], &[metric("m", "gauge", 0, point)]), &Options::default());
+        prop_assert_eq!(lines, Ok(vec![format!("m{{l={text:?}}} {value} (gauge)")]));
+    }
+
+    #[test]
+    fn an_observation_stays_inside_its_bucket(scale in -3..=20i32, exponent in -60.0..60.0f64, padding in 0..40usize) {
+        let index = (exponent * 2f64.powi(scale)).ceil() as i32 - 1;
+        let positive = json!({"offset": index - padding as i32, "bucketCounts": ([vec![0; padding], vec![1, 0]].concat())});
+        let point = json!({"count": 1, "scale": scale, "positive": positive});
+        let line = read(&encode(&[], &[metric("m", "exponentialHistogram", 2, point)]), &Options::default()).unwrap().remove(0);
+        let bounds: Vec<f64> = line.split(['(', ']']).nth(1).unwrap().split(',').map(|bound| bound.parse().unwrap()).collect();
+        prop_assert!(bounds[0] < exponent.exp2() && exponent.exp2() <= bounds[1], "{}", line);
+    }
+
+    /// `decode` checks keys, histograms and pausing.
+    #[test]
+    fn damaged_protobuf_is_read_consistently(
+        body in damaged(encode(&[("service.name", "api"), ("a", "b")], &every_kind())),
+        flags in any::<[bool; 3]>(),
+    ) {
+        let [escape_names, histograms_to_nhcb, promote_scope] = flags;
+        let options = Options { escape_names, histograms_to_nhcb, promote_scope, delta: Delta::Native, ..Options::default() };
+        if let Err(error) = read(&body, &options) {
+            prop_assert!(error.starts_with("invalid protobuf"), "{}", error);
+        }
+    }
+
+    #[test]
+    fn accepted_json_gives_valid_protobuf(
+        json in damaged(json!({"resourceMetrics": [{"scopeMetrics": [{"metrics": every_kind()}]}]}).to_string().into()),
+    ) {
+        if let Ok(body) = transcode(&json) {
+            prop_assert!(ExportMetricsServiceRequest::decode(&body[..]).is_ok());
+        }
+    }
+}

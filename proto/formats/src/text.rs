@@ -1,0 +1,121 @@
+//! The line-oriented formats, and what they share: lines, numbers and query parameters.
+
+pub mod prometheus;
+pub mod influx;
+
+use crate::sink::{Key, Pair, Sink, quoted};
+use model::label::METRIC_NAME;
+
+/// Labels that the URL adds to every series of a request.
+#[derive(Debug, Default)]
+struct ExtraLabels(Vec<(String, String)>);
+
+impl ExtraLabels {
+    const MAX: usize = 64;
+
+    /// Adds the value of an `extra_label` parameter.
+    fn add(&mut self, parameter: &str) -> Result<(), String> {
+        let shown = quoted(parameter.as_bytes());
+        let (name, value) = parameter
+            .split_once('=')
+            .filter(|(name, _)| !name.is_empty() && *name != METRIC_NAME)
+            .ok_or_else(|| {
+                format!("invalid extra_label {shown}: expected NAME=VALUE, such as extra_label=job=backup")
+            })?;
+        if self.has(name.as_bytes()) {
+            return Err(format!("invalid extra_label {shown}: the label is given twice"));
+        }
+        if self.0.len() == Self::MAX {
+            return Err(format!("more than {} extra_label parameters", Self::MAX));
+        }
+        self.0.push((name.to_owned(), value.to_owned()));
+        Ok(())
+    }
+
+    fn has(&self, name: &[u8]) -> bool {
+        self.0.iter().any(|(own, _)| own.as_bytes() == name)
+    }
+
+    /// The key that all series of a request in `format` start from.
+    fn key(&self, format: &str, sink: &impl Sink) -> Key {
+        let texts = self.0.iter().flat_map(|(name, value)| [name, value]);
+        let first = sink.combine(sink.hash(format.as_bytes()), self.0.len() as Key);
+        texts.fold(first, |key, text| sink.combine(key, sink.hash(text.as_bytes())))
+    }
+
+    /// Adds these labels to `pairs`, replacing those of the same name.
+    fn apply<'a>(&'a self, pairs: &mut Vec<Pair<'a>>) {
+        pairs.retain(|(name, _)| !self.has(name));
+        pairs.extend(self.0.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())));
+    }
+}
+
+/// The body without a UTF-8 byte-order mark. Refuses bodies that would be misread as a whole.
+fn utf8_body(body: &[u8]) -> Result<&[u8], String> {
+    if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
+        return Err("the body is UTF-16 text; convert it to UTF-8".to_owned());
+    }
+    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+    // Accepting this as one long comment would acknowledge samples without storing them.
+    if skip_blanks(body).starts_with(b"#") && !body.trim_ascii_end().contains(&b'\n') && body.trim_ascii() != b"# EOF" {
+        let text = "line 1: the body is a single comment; lines must end with LF or CRLF \
+                    (curl -d removes line breaks: use --data-binary)";
+        return Err(text.to_owned());
+    }
+    Ok(body)
+}
+
+pub(crate) fn line_number(body: &[u8], offset: usize) -> usize {
+    memchr::memchr_iter(b'\n', &body[..offset.min(body.len())]).count() + 1
+}
+
+/// The offset of the line feed at or after `from`, or the length of the body.
+#[inline]
+fn line_end(body: &[u8], from: usize) -> usize {
+    memchr::memchr(b'\n', &body[from..]).map_or(body.len(), |len| from + len)
+}
+
+#[inline]
+fn is_blank(byte: u8) -> bool {
+    matches!(byte, b' ' | b'\t' | b'\r')
+}
+
+#[inline]
+fn skip_blanks(mut text: &[u8]) -> &[u8] {
+    while let [first, rest @ ..] = text
+        && is_blank(*first)
+    {
+        text = rest;
+    }
+    text
+}
+
+/// Splits `text` before the first byte for which `ends` holds.
+#[inline]
+fn split_at_first(text: &[u8], ends: impl Fn(u8) -> bool) -> (&[u8], &[u8]) {
+    text.split_at(text.iter().position(|byte| ends(*byte)).unwrap_or(text.len()))
+}
+
+/// The next blank-separated word, and what follows it.
+#[inline]
+fn word(text: &[u8]) -> (&[u8], &[u8]) {
+    split_at_first(skip_blanks(text), is_blank)
+}
+
+/// A decimal float, `Inf` or `NaN`. A finite number beyond the range of a float is an error.
+#[inline]
+fn float(text: &[u8]) -> Option<f64> {
+    // Most values are counts, which are exact up to 15 digits.
+    if (1..=15).contains(&text.len()) {
+        let digit = |sum: i64, byte: &u8| byte.is_ascii_digit().then(|| sum * 10 + i64::from(byte - b'0'));
+        if let Some(count) = text.iter().try_fold(0, digit) {
+            return Some(count as f64);
+        }
+    }
+    let value: f64 = str::from_utf8(text).ok()?.parse().ok()?;
+    (value.is_finite() || !text.iter().any(u8::is_ascii_digit)).then_some(value)
+}
+
+fn integer<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
+    str::from_utf8(text).ok()?.parse().ok()
+}

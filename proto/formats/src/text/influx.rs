@@ -1,0 +1,298 @@
+//! Influx line protocol: `measurement,tag=value field=1,other=2 timestamp`.
+//!
+//! Each numeric or boolean field is a sample of the metric `measurement_field`, with the tags as labels.
+
+use super::{ExtraLabels, float, integer, line_end, line_number, skip_blanks, split_at_first, utf8_body};
+use crate::sink::{Locator, Pair, Series, Sink, quoted};
+use model::{label::METRIC_NAME, sample::FloatSample, time::Timestamp};
+use std::{borrow::Cow, ops::Range};
+
+/// The label that the parameter `db` or `bucket` becomes.
+const DATABASE_LABEL: &[u8] = b"db";
+
+/// Bytes of a measurement with its tags, as in InfluxDB.
+const SERIES_BYTES_MAX: usize = 65_535;
+
+/// Fields of one line.
+const FIELDS_MAX: usize = 10_000;
+
+/// Without `precision`, a timestamp below this (March 1973 in nanoseconds) is taken to have another unit.
+const NANOSECONDS_MIN: i64 = 100_000_000_000_000_000;
+
+/// A body of line protocol.
+pub struct Document<'a> {
+    pub(crate) body: &'a [u8],
+    /// Nanoseconds per unit of the timestamps, if the request states it.
+    precision: Option<i64>,
+    now: Timestamp,
+    database: String,
+    extra: ExtraLabels,
+}
+
+#[derive(Default)]
+pub(crate) struct Cursor {
+    offset: usize,
+    /// The fields of the current line: where the name stands, and the value unless it is a string.
+    fields: Vec<(Range<usize>, Option<f64>)>,
+}
+
+impl<'a> Document<'a> {
+    /// Prepares a body. `query` is the query string of the URL, and `now` the time of lines without a timestamp.
+    pub fn new(body: &'a [u8], query: &str, now: Timestamp) -> Result<Self, String> {
+        let mut document = Self {
+            body: utf8_body(body)?,
+            precision: None,
+            now,
+            database: String::new(),
+            extra: ExtraLabels::default(),
+        };
+        for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+            match &*name {
+                _ if value.is_empty() => {}
+                "extra_label" => document.extra.add(&value)?,
+                "precision" => document.precision = Some(precision(&value)?),
+                "db" | "bucket" => document.database = value.into_owned(),
+                // Clients send these by themselves; they address parts of InfluxDB that have no counterpart here.
+                "org" | "orgID" | "rp" | "consistency" | "u" | "p" => {}
+                _ => {
+                    let shown = quoted(name.as_bytes());
+                    return Err(format!(
+                        "unknown parameter {shown}; supported are precision, db, bucket and extra_label"
+                    ));
+                }
+            }
+        }
+        Ok(document)
+    }
+
+    pub(crate) fn fill(&self, cursor: &mut Cursor, sink: &mut impl Sink) -> bool {
+        let body = self.body;
+        let request_key = sink.combine(self.extra.key("influx", sink), sink.hash(self.database.as_bytes()));
+        // Most lines repeat the timestamp of the one before.
+        let mut last_time = (&b""[..], self.now);
+        while cursor.offset < body.len() {
+            if sink.is_full() {
+                return true;
+            }
+            let start = self.after_blanks(cursor.offset);
+            if matches!(body.get(start), None | Some(b'\n' | b'#')) {
+                cursor.offset = line_end(body, start) + 1;
+                continue;
+            }
+            match self.line(start, cursor, &mut last_time) {
+                Ok(series) => {
+                    let series_key = sink.combine(request_key, sink.hash(series));
+                    for (name, value) in &cursor.fields {
+                        let Some(value) = *value else {
+                            sink.skip_string();
+                            continue;
+                        };
+                        let key = sink.combine(series_key, sink.hash(&body[name.clone()]));
+                        let (offset, detail, at) = (start as u32, name.start as u32, last_time.1);
+                        sink.float(key, Locator { offset, detail }, FloatSample { at, value, start: 0 });
+                    }
+                }
+                Err(cause) => {
+                    sink.reject(|| format!("line {}: {cause}", line_number(body, start)));
+                    // Only this physical line is dropped, so that a stray quote does not cost the lines after it.
+                    cursor.offset = line_end(body, start) + 1;
+                }
+            }
+        }
+        false
+    }
+
+    /// Reads the line at `start` into `cursor.fields` and `last_time`, and returns its measurement and tags unparsed.
+    #[inline]
+    fn line(
+        &self,
+        start: usize,
+        cursor: &mut Cursor,
+        last_time: &mut (&'a [u8], Timestamp),
+    ) -> Result<&'a [u8], String> {
+        let body = self.body;
+        let series = series_text(&body[start..]);
+        if series.len() > SERIES_BYTES_MAX {
+            return Err(format!("the measurement and tags exceed {SERIES_BYTES_MAX} bytes"));
+        }
+        let mut offset = self.after_blanks(start + series.len());
+        if matches!(body.get(offset), None | Some(b'\n')) {
+            return Err("the fields are missing: expected `measurement,tag=value field=1`".to_owned());
+        }
+        cursor.fields.clear();
+        loop {
+            if cursor.fields.len() == FIELDS_MAX {
+                return Err(format!("more than {FIELDS_MAX} fields"));
+            }
+            let (name, rest) = token(&body[offset..], ends_field_name);
+            let Some(rest) = rest.strip_prefix(b"=").filter(|_| !name.is_empty()) else {
+                return Err(format!("invalid field {}: expected name=value", quoted(name)));
+            };
+            let (value, rest) = field_value(rest).map_err(|cause| format!("field {}: {cause}", quoted(name)))?;
+            cursor.fields.push((offset..offset + name.len(), value));
+            offset = body.len() - rest.len();
+            if !rest.starts_with(b",") {
+                break;
+            }
+            offset += 1;
+        }
+        let offset = self.after_blanks(offset);
+        let end = offset + last_time.0.len();
+        if body.get(end) == Some(&b'\n') && body[offset..end] == *last_time.0 {
+            cursor.offset = end + 1;
+            return Ok(series);
+        }
+        let end = line_end(body, offset);
+        let time = body[offset..end].trim_ascii_end();
+        if time != last_time.0 {
+            *last_time = (time, self.timestamp(time)?);
+        }
+        cursor.offset = end + 1;
+        Ok(series)
+    }
+
+    #[inline]
+    fn after_blanks(&self, offset: usize) -> usize {
+        self.body.len() - skip_blanks(&self.body[offset..]).len()
+    }
+
+    fn timestamp(&self, text: &[u8]) -> Result<Timestamp, String> {
+        if text.is_empty() {
+            return Ok(self.now);
+        }
+        let count: i64 =
+            integer(text).ok_or_else(|| format!("invalid timestamp {}: expected an integer", quoted(text)))?;
+        if self.precision.is_none() && count < NANOSECONDS_MIN {
+            return Err(format!(
+                "timestamp {count} is not in nanoseconds; add precision=s, ms or us to the URL"
+            ));
+        }
+        let nanoseconds = count.checked_mul(self.precision.unwrap_or(1));
+        let nanoseconds = nanoseconds.ok_or_else(|| format!("timestamp {count} is out of range for the precision"))?;
+        Ok(nanoseconds.div_euclid(1_000_000))
+    }
+
+    pub(crate) fn series<R>(&self, locator: Locator, read: impl FnOnce(Series<'_>) -> R) -> Result<R, String> {
+        let (measurement, mut rest) = token(series_text(&self.body[locator.offset as usize..]), |byte| byte == b',');
+        if measurement.is_empty() {
+            return Err("the measurement is missing".to_owned());
+        }
+        let (field, _) = token(&self.body[locator.detail as usize..], ends_field_name);
+        let name = [&*unescape(measurement), b"_", &*unescape(field)].concat();
+        let mut tags = Vec::with_capacity(16);
+        while let [_comma, more @ ..] = rest {
+            let tag;
+            (tag, rest) = token(more, |byte| byte == b',');
+            match token(tag, |byte| byte == b'=') {
+                (name @ [_, ..], [_equals, value @ ..]) => tags.push((unescape(name), unescape(value))),
+                _ => return Err(format!("invalid tag {}: expected name=value", quoted(tag))),
+            }
+        }
+        let mut pairs: Vec<Pair<'_>> = Vec::with_capacity(tags.len() + 2);
+        pairs.push((METRIC_NAME.as_bytes(), &name));
+        pairs.extend(tags.iter().map(|(name, value)| (&**name, &**value)));
+        if pairs.iter().all(|(name, _)| *name != DATABASE_LABEL) {
+            pairs.push((DATABASE_LABEL, self.database.as_bytes()));
+        }
+        self.extra.apply(&mut pairs);
+        Ok(read(Series {
+            labels: &pairs,
+            metadata: None,
+        }))
+    }
+}
+
+fn precision(unit: &str) -> Result<i64, String> {
+    match unit {
+        "n" | "ns" => Ok(1),
+        "u" | "us" | "µ" => Ok(1_000),
+        "ms" => Ok(1_000_000),
+        "s" => Ok(1_000_000_000),
+        "m" => Ok(60_000_000_000),
+        "h" => Ok(3_600_000_000_000),
+        _ => Err(format!(
+            "invalid precision {}: use ns, us, ms, s, m or h",
+            quoted(unit.as_bytes())
+        )),
+    }
+}
+
+#[inline]
+fn ends_field_name(byte: u8) -> bool {
+    matches!(byte, b'=' | b',' | b' ' | b'\n')
+}
+
+/// Whether a backslash before `byte` escapes it. Any other backslash is text, as in InfluxDB 1 and 2.
+#[inline]
+fn is_escapable(byte: u8) -> bool {
+    matches!(byte, b' ' | b',' | b'=')
+}
+
+/// The measurement and tags that `text` begins with: everything before the first unescaped space.
+#[inline]
+fn series_text(text: &[u8]) -> &[u8] {
+    let mut from = 0;
+    while let Some(len) = memchr::memchr2(b' ', b'\n', &text[from..]) {
+        let end = from + len;
+        if text[end] == b'\n' || !text[..end].ends_with(b"\\") {
+            return &text[..end];
+        }
+        from = end + 1;
+    }
+    text
+}
+
+/// Splits `text` before the first unescaped byte for which `ends` holds.
+#[inline]
+fn token(text: &[u8], ends: impl Fn(u8) -> bool) -> (&[u8], &[u8]) {
+    let is_end = |index: &usize| ends(text[*index]) && !(is_escapable(text[*index]) && text[..*index].ends_with(b"\\"));
+    text.split_at((0..text.len()).find(is_end).unwrap_or(text.len()))
+}
+
+fn unescape(text: &[u8]) -> Cow<'_, [u8]> {
+    if !text.contains(&b'\\') {
+        return Cow::Borrowed(text);
+    }
+    let is_escape = |index: &usize| text[*index] == b'\\' && text.get(index + 1).copied().is_some_and(is_escapable);
+    let kept = (0..text.len()).filter(|index| !is_escape(index));
+    Cow::Owned(kept.map(|index| text[index]).collect())
+}
+
+/// The value that `text` begins with, `None` for a string, and the rest of the text.
+#[inline]
+fn field_value(text: &[u8]) -> Result<(Option<f64>, &[u8]), String> {
+    let ends = |byte| matches!(byte, b',' | b' ' | b'\t' | b'\r' | b'\n');
+    if let Some(string) = text.strip_prefix(b"\"") {
+        let rest = after_string(string).filter(|rest| rest.first().copied().is_none_or(ends));
+        return rest
+            .map(|rest| (None, rest))
+            .ok_or_else(|| "the closing quote is missing".to_owned());
+    }
+    let (literal, rest) = split_at_first(text, ends);
+    let value = match literal {
+        [.., b'0'..=b'9' | b'.'] => float(literal),
+        [digits @ .., b'i'] => integer::<i64>(digits).map(|value| value as f64),
+        [digits @ .., b'u'] => integer::<u64>(digits).map(|value| value as f64),
+        b"t" | b"T" | b"true" | b"True" | b"TRUE" => Some(1.0),
+        b"f" | b"F" | b"false" | b"False" | b"FALSE" => Some(0.0),
+        _ => float(literal),
+    };
+    match value {
+        Some(_) => Ok((value, rest)),
+        None => Err(format!(
+            "invalid value {}: expected a number, a boolean or a quoted string",
+            quoted(literal)
+        )),
+    }
+}
+
+/// What follows the closing quote. A string may span lines.
+fn after_string(mut text: &[u8]) -> Option<&[u8]> {
+    loop {
+        let index = memchr::memchr2(b'"', b'\\', text)?;
+        if text[index] == b'"' {
+            return Some(&text[index + 1..]);
+        }
+        text = text.get(index + 2..)?;
+    }
+}

@@ -1,0 +1,413 @@
+//! The Prometheus text format 0.0.4 and OpenMetrics 1.0, with quoted UTF-8 names.
+//!
+//! They differ in the unit of timestamps and in `# EOF`. Exemplars and `# UNIT` are accepted in both.
+
+use super::{
+    ExtraLabels, float, integer, is_blank, line_end, line_number, skip_blanks, split_at_first, utf8_body, word,
+};
+use crate::sink::{Key, Locator, Pair, Series, Sink, quoted};
+use model::{
+    label::METRIC_NAME,
+    metadata::{Metadata, MetricType},
+    sample::FloatSample,
+    time::Timestamp,
+};
+use parking_lot::Mutex;
+use std::borrow::Cow;
+
+/// [`Locator::detail`] is the offset of the metadata comments before a sample, or this.
+const NO_FAMILY: u32 = u32::MAX;
+
+/// Bounds the memory for parsing one line. The receiver's label limit is far lower.
+const LABELS_MAX: usize = 65_536;
+
+const EOF: &[u8] = b"# EOF";
+
+type Label<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
+
+/// A body of text.
+pub struct Document<'a> {
+    pub(crate) body: &'a [u8],
+    is_open_metrics: bool,
+    default_time: Timestamp,
+    extra: ExtraLabels,
+    /// The metadata that was decoded last, and its offset.
+    family: Mutex<Option<(u32, Metadata)>>,
+}
+
+#[derive(Default)]
+pub(crate) struct Cursor {
+    offset: usize,
+    /// The offset and the key of the latest metadata comments.
+    family: Option<(u32, Key)>,
+}
+
+/// The parts of a sample line.
+struct Line<'a> {
+    series: &'a [u8],
+    /// The value and the timestamp.
+    numbers: &'a [u8],
+    exemplar: Option<&'a [u8]>,
+}
+
+impl<'a> Document<'a> {
+    /// Prepares a body. It is OpenMetrics if `content_type` says so or if it ends with `# EOF`. `query` is the query
+    /// string of the URL, and `now` the time of samples without a timestamp.
+    pub fn new(body: &'a [u8], content_type: &str, query: &str, now: Timestamp) -> Result<Self, String> {
+        let body = utf8_body(body)?;
+        let last_line = body.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
+        let has_eof = last_line.is_some_and(|line| skip_blanks(line) == EOF);
+        let mut document = Self {
+            body,
+            is_open_metrics: has_eof || content_type.starts_with("application/openmetrics-text"),
+            default_time: now,
+            extra: ExtraLabels::default(),
+            family: Mutex::default(),
+        };
+        for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+            match &*name {
+                "extra_label" => document.extra.add(&value)?,
+                "timestamp" => {
+                    document.default_time = integer(value.as_bytes()).ok_or_else(|| {
+                        let shown = quoted(value.as_bytes());
+                        format!("invalid timestamp parameter {shown}: expected Unix milliseconds")
+                    })?;
+                }
+                _ => {
+                    let shown = quoted(name.as_bytes());
+                    return Err(format!(
+                        "unknown parameter {shown}; supported are extra_label and timestamp"
+                    ));
+                }
+            }
+        }
+        Ok(document)
+    }
+
+    pub(crate) fn fill(&self, cursor: &mut Cursor, sink: &mut impl Sink) -> bool {
+        let body = self.body;
+        let request_key = self.extra.key("prometheus", sink);
+        // The family whose comments are being read; its first sample ends them.
+        let mut commented: Option<Cow<'_, [u8]>> = None;
+        // Most lines repeat the timestamp of the one before.
+        let mut last_time = (&b""[..], self.default_time);
+        while cursor.offset < body.len() {
+            if commented.is_none() && sink.is_full() {
+                return true;
+            }
+            let start = cursor.offset;
+            let stop = memchr::memchr2(b'\n', b'#', &body[start..]).map_or(body.len(), |len| start + len);
+            let has_hash = body.get(stop) == Some(&b'#');
+            let end = if has_hash { line_end(body, stop) } else { stop };
+            cursor.offset = end + 1;
+            let line = skip_blanks(&body[start..end]);
+            let result = match line.first() {
+                None => Ok(()),
+                Some(b'#') => comment(line).map(|comment| {
+                    let Some(Comment { family, .. }) = comment else { return };
+                    let (offset, key) = match cursor.family {
+                        Some(continued) if commented.as_ref() == Some(&family) => continued,
+                        _ => (start as u32, request_key),
+                    };
+                    cursor.family = Some((offset, sink.combine(key, sink.hash(line))));
+                    commented = Some(family);
+                }),
+                Some(_) => {
+                    commented = None;
+                    let (detail, key) = cursor.family.unwrap_or((NO_FAMILY, request_key));
+                    let offset = start as u32;
+                    self.sample(line, has_hash, key, Locator { offset, detail }, &mut last_time, sink)
+                }
+            };
+            if let Err(cause) = result {
+                sink.reject(|| {
+                    // A fault in the labels also displaces the value, so it is reported first.
+                    let in_labels = line
+                        .first()
+                        .filter(|first| **first != b'#')
+                        .and_then(|_| labels(line).err());
+                    format!("line {}: {}", line_number(body, start), in_labels.unwrap_or(cause))
+                });
+            }
+        }
+        false
+    }
+
+    #[inline]
+    fn sample(
+        &self,
+        line: &'a [u8],
+        has_hash: bool,
+        family: Key,
+        locator: Locator,
+        last_time: &mut (&'a [u8], Timestamp),
+        sink: &mut impl Sink,
+    ) -> Result<(), String> {
+        let line = split(line, has_hash)?;
+        let (value, time) = value_and_time(line.numbers)?;
+        if time != last_time.0 {
+            *last_time = (time, self.timestamp(time)?);
+        }
+        if let Some(text) = line.exemplar {
+            exemplar(text, sink).map_err(|cause| format!("invalid exemplar: {cause}"))?;
+        }
+        let (at, start) = (last_time.1, 0);
+        let key = sink.combine(family, sink.hash(line.series));
+        sink.float(key, locator, FloatSample { at, value, start });
+        Ok(())
+    }
+
+    fn timestamp(&self, text: &[u8]) -> Result<Timestamp, String> {
+        match text {
+            [] => Ok(self.default_time),
+            _ if self.is_open_metrics => seconds(text),
+            _ => integer(text).ok_or_else(|| {
+                let shown = quoted(text);
+                format!("invalid timestamp {shown}: expected whole Unix milliseconds (for seconds, end with # EOF)")
+            }),
+        }
+    }
+
+    pub(crate) fn series<R>(&self, locator: Locator, read: impl FnOnce(Series<'_>) -> R) -> Result<R, String> {
+        let start = locator.offset as usize;
+        let line = skip_blanks(&self.body[start..line_end(self.body, start)]);
+        // Exactly the bytes that the key was made of.
+        let (labels, rest) = labels(split(line, line.contains(&b'#'))?.series)?;
+        if !rest.is_empty() {
+            return Err(format!("unexpected {} after the labels", quoted(rest)));
+        }
+        let mut pairs = pairs(&labels);
+        self.extra.apply(&mut pairs);
+        let mut family = self.family.lock();
+        if family.as_ref().map(|(offset, _)| *offset) != Some(locator.detail) {
+            *family = (locator.detail != NO_FAMILY).then(|| (locator.detail, self.metadata(locator.detail as usize)));
+        }
+        let name = pairs.iter().find(|(name, _)| *name == METRIC_NAME.as_bytes());
+        let metadata = family.as_ref().map(|(_, metadata)| metadata);
+        Ok(read(Series {
+            labels: &pairs,
+            metadata: metadata.filter(|metadata| name.is_some_and(|(_, name)| is_member(name, metadata))),
+        }))
+    }
+
+    /// The metadata in the comments of one family that begin at `offset`.
+    fn metadata(&self, offset: usize) -> Metadata {
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let lines = self.body[offset..].split(|byte| *byte == b'\n').map(skip_blanks);
+        let comments = lines.filter(|line| !line.is_empty()).take_while(|line| line[0] == b'#');
+        let (mut metadata, mut name) = (Metadata::default(), None);
+        for Comment { family, content } in comments.filter_map(|line| comment(line).ok().flatten()) {
+            if *name.get_or_insert_with(|| family.clone()) != family {
+                break;
+            }
+            match content {
+                Content::Help(help) => metadata.help = text(&unescape(help)),
+                Content::Unit(unit) => metadata.unit = text(unit),
+                Content::Type(kind) => metadata.kind = kind,
+            }
+        }
+        metadata.family = text(&name.unwrap_or_default());
+        metadata
+    }
+}
+
+fn is_member(name: &[u8], metadata: &Metadata) -> bool {
+    let suffixes: &[&str] = match metadata.kind {
+        MetricType::Counter => &["_total", "_created"],
+        MetricType::Histogram => &["_bucket", "_count", "_sum", "_created"],
+        MetricType::GaugeHistogram => &["_bucket", "_gcount", "_gsum"],
+        MetricType::Summary => &["_count", "_sum", "_created"],
+        MetricType::Info => &["_info"],
+        MetricType::Unknown | MetricType::Gauge | MetricType::StateSet => &[],
+    };
+    name.strip_prefix(metadata.family.as_bytes())
+        .is_some_and(|suffix| suffix.is_empty() || suffixes.iter().any(|known| known.as_bytes() == suffix))
+}
+
+/// Splits a sample line. Without a `#` there is no exemplar, so the last brace ends the series and the labels need not
+/// be read; they are checked when the series is decoded.
+#[inline]
+fn split(line: &[u8], has_hash: bool) -> Result<Line<'_>, String> {
+    let series_len = match has_hash {
+        true => line.len() - labels(line)?.1.len(),
+        false => memchr::memrchr(b'}', line).map_or_else(|| word(line).0.len(), |brace| brace + 1),
+    };
+    let (series, rest) = line.split_at(series_len);
+    let (numbers, exemplar) = match has_hash {
+        true => split_at_first(rest, |byte| byte == b'#'),
+        false => (rest, &[][..]),
+    };
+    Ok(Line {
+        series,
+        numbers,
+        exemplar: exemplar.get(1..),
+    })
+}
+
+/// The value, and the text of the timestamp, which is empty if there is none.
+#[inline]
+fn value_and_time(numbers: &[u8]) -> Result<(f64, &[u8]), String> {
+    let (text, rest) = word(numbers);
+    let (time, rest) = word(rest);
+    match float(text) {
+        Some(value) if skip_blanks(rest).is_empty() => Ok((value, time)),
+        Some(_) => Err(format!("unexpected {} after the timestamp", quoted(skip_blanks(rest)))),
+        None if text.is_empty() => Err("the value is missing".to_owned()),
+        None => Err(format!("invalid value {}: expected a number", quoted(text))),
+    }
+}
+
+fn seconds(text: &[u8]) -> Result<Timestamp, String> {
+    // Rounding, because the float nearest to a whole millisecond may lie just below it.
+    let milliseconds = float(text).map(|seconds| (seconds * 1000.0).round());
+    match milliseconds.filter(|milliseconds| milliseconds.abs() < i64::MAX as f64) {
+        Some(milliseconds) => Ok(milliseconds as Timestamp),
+        None => Err(format!("invalid timestamp {}: expected Unix seconds", quoted(text))),
+    }
+}
+
+fn exemplar(text: &[u8], sink: &mut impl Sink) -> Result<(), String> {
+    let text = skip_blanks(text);
+    if !text.starts_with(b"{") {
+        return Err("expected {labels} after \"#\"; a comment needs a line of its own".to_owned());
+    }
+    let (labels, rest) = labels(text)?;
+    let (value, time) = value_and_time(rest)?;
+    let at = if time.is_empty() { 0 } else { seconds(time)? };
+    sink.exemplar(&pairs(&labels), value, at);
+    Ok(())
+}
+
+fn pairs<'a>(labels: &'a [Label<'_>]) -> Vec<Pair<'a>> {
+    labels.iter().map(|(name, value)| (&**name, &**value)).collect()
+}
+
+/// Parses `name{label="value",…}` and returns the labels, the name among them, and the rest of the text.
+fn labels(text: &[u8]) -> Result<(Vec<Label<'_>>, &[u8]), String> {
+    let named = |name| (Cow::Borrowed(METRIC_NAME.as_bytes()), name);
+    let mut labels = Vec::with_capacity(16);
+    let (name, after_name) = split_at_first(text, |byte| is_blank(byte) || byte == b'{');
+    if !name.is_empty() {
+        if !is_plain_name(name, b":_") {
+            let shown = quoted(name);
+            return Err(format!(
+                "invalid metric name {shown}: use letters, digits, _ and :, or quote it in braces: {{\"my.name\"}}"
+            ));
+        }
+        labels.push(named(Cow::Borrowed(name)));
+    }
+    let Some(mut rest) = skip_blanks(after_name).strip_prefix(b"{") else {
+        return Ok((labels, after_name));
+    };
+    while labels.len() < LABELS_MAX {
+        rest = skip_blanks(rest);
+        let (name, is_quoted) = match rest.first() {
+            None => return Err("the closing \"}\" is missing".to_owned()),
+            Some(b'}') => return Ok((labels, &rest[1..])),
+            Some(b'"') => (string(&mut rest)?, true),
+            Some(_) => {
+                let name;
+                (name, rest) = split_at_first(rest, |byte| is_blank(byte) || b"=,}".contains(&byte));
+                if !is_plain_name(name, b"_") {
+                    let shown = quoted(name);
+                    return Err(format!(
+                        "invalid label name {shown}: use letters, digits and _, or quote it"
+                    ));
+                }
+                (Cow::Borrowed(name), false)
+            }
+        };
+        match skip_blanks(rest).strip_prefix(b"=").map(skip_blanks) {
+            Some(value @ [b'"', ..]) => {
+                rest = value;
+                labels.push((name, string(&mut rest)?));
+            }
+            Some(_) => return Err(format!("the value of label {} needs double quotes", quoted(&name))),
+            None if is_quoted => labels.push(named(name)),
+            None => return Err(format!("expected \"=\" after label {}", quoted(&name))),
+        }
+        rest = skip_blanks(rest);
+        match rest.first() {
+            Some(b',') => rest = &rest[1..],
+            Some(b'}') | None => {}
+            Some(_) => return Err(format!("expected \",\" or \"}}\" before {}", quoted(rest))),
+        }
+    }
+    Err(format!("more than {LABELS_MAX} labels"))
+}
+
+fn is_plain_name(name: &[u8], punctuation: &[u8]) -> bool {
+    let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || punctuation.contains(byte);
+    name.first().is_some_and(|first| !first.is_ascii_digit()) && name.iter().all(is_allowed)
+}
+
+/// Takes the quoted string that `rest` begins with.
+fn string<'a>(rest: &mut &'a [u8]) -> Result<Cow<'a, [u8]>, String> {
+    let text = &rest[1..];
+    let mut index = 0;
+    while let Some(byte) = text.get(index) {
+        if *byte == b'"' {
+            *rest = &text[index + 1..];
+            return Ok(unescape(&text[..index]));
+        }
+        index += if *byte == b'\\' { 2 } else { 1 };
+    }
+    Err(format!("the closing quote of {} is missing", quoted(text)))
+}
+
+/// Replaces `\\`, `\"` and `\n`. Other backslashes stay, as in Prometheus.
+fn unescape(mut text: &[u8]) -> Cow<'_, [u8]> {
+    if !text.contains(&b'\\') {
+        return Cow::Borrowed(text);
+    }
+    let mut plain = Vec::with_capacity(text.len());
+    loop {
+        let byte;
+        (byte, text) = match text {
+            [] => return Cow::Owned(plain),
+            [b'\\', b'n', rest @ ..] => (b'\n', rest),
+            [b'\\', byte @ (b'\\' | b'"'), rest @ ..] | [byte, rest @ ..] => (*byte, rest),
+        };
+        plain.push(byte);
+    }
+}
+
+/// A `# HELP`, `# TYPE` or `# UNIT` line.
+struct Comment<'a> {
+    family: Cow<'a, [u8]>,
+    content: Content<'a>,
+}
+
+enum Content<'a> {
+    Help(&'a [u8]),
+    Type(MetricType),
+    Unit(&'a [u8]),
+}
+
+/// Parses a line that begins with `#`; `None` for a plain comment.
+fn comment(line: &[u8]) -> Result<Option<Comment<'_>>, String> {
+    let (keyword, rest) = word(&line[1..]);
+    let mut rest = skip_blanks(rest);
+    if !matches!(keyword, b"HELP" | b"TYPE" | b"UNIT") || rest.is_empty() {
+        return Ok(None);
+    }
+    let family = if rest[0] == b'"' {
+        string(&mut rest)?
+    } else {
+        let name;
+        (name, rest) = word(rest);
+        Cow::Borrowed(name)
+    };
+    let text = rest.trim_ascii();
+    let content = match keyword {
+        b"HELP" => Content::Help(text),
+        b"UNIT" => Content::Unit(text),
+        _ if text == b"untyped" => Content::Type(MetricType::Unknown),
+        _ => {
+            let mut kinds = (0..=7).map(MetricType::from_wire);
+            let kind = kinds.find(|kind| kind.as_str().as_bytes() == text);
+            Content::Type(kind.ok_or_else(|| format!("unknown metric type {}", quoted(text)))?)
+        }
+    };
+    Ok(Some(Comment { family, content }))
+}

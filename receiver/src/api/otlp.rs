@@ -1,0 +1,170 @@
+//! The OTLP routes, over HTTP and gRPC.
+//!
+//! gRPC is served as an HTTP route, so that it passes the same authentication and the same body limits.
+
+use super::http::receive;
+use crate::write::{
+    Ingested, Receiver, WriteRequest,
+    budget::Reservation,
+    protocol::{Protocol, media_type},
+    response::WriteAnswer,
+};
+use axum::{
+    Router,
+    body::Body,
+    extract::{Request, State},
+    response::{IntoResponse, Response},
+    routing::{get, post},
+};
+use bytes::Bytes;
+use formats::otlp::response;
+use http::{HeaderMap, HeaderValue, StatusCode, header};
+use http_body_util::{BodyExt, Full};
+use std::{fmt::Write, sync::Arc};
+
+/// Where OTLP/HTTP is accepted: the standard path and those of Prometheus, Thanos and Mimir.
+pub const PATHS: [&str; 4] = [
+    "/v1/metrics",
+    "/api/v1/otlp/v1/metrics",
+    "/api/v1/otlp",
+    "/otlp/v1/metrics",
+];
+
+/// The method of OTLP/gRPC.
+pub const GRPC_PATH: &str = "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export";
+
+const HELP: &str = "This is Narthex's OTLP metrics endpoint. POST an ExportMetricsServiceRequest as \
+                    application/x-protobuf or application/json.\n";
+
+const PROTOBUF: &str = "application/x-protobuf";
+const JSON: &str = "application/json";
+const GRPC: &str = "application/grpc";
+
+/// gRPC status codes. Senders retry only the last.
+const INVALID_ARGUMENT: u8 = 3;
+const UNIMPLEMENTED: u8 = 12;
+const UNAVAILABLE: u8 = 14;
+
+/// Bytes of an error in `grpc-message`, before percent-encoding. Clients limit headers to 8 KiB.
+const GRPC_MESSAGE_BYTES_MAX: usize = 1024;
+
+/// All routes of OTLP.
+pub fn routes(receiver: Arc<Receiver>) -> Router {
+    let mut router = Router::new().route(GRPC_PATH, post(grpc));
+    for path in PATHS {
+        router = router.route(path, get(async || HELP).post(http));
+    }
+    router.with_state(receiver)
+}
+
+async fn http(State(receiver): State<Arc<Receiver>>, request: Request) -> Response {
+    let media_type = media_type(request.headers());
+    let is_json = media_type == JSON;
+    let protocol = if is_json { Protocol::OtlpJson } else { Protocol::Otlp };
+    let result = export(&receiver, protocol, request, |_| match &*media_type {
+        JSON | PROTOBUF | "application/protobuf" => Ok(()),
+        other => {
+            let text = format!("content type {other:?} is not supported; OTLP is {PROTOBUF} or {JSON}");
+            Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, text))
+        }
+    });
+    let content_type = [(header::CONTENT_TYPE, if is_json { JSON } else { PROTOBUF })];
+    match result.await {
+        Ok((rejected, message)) => (content_type, response::success(rejected, &message, is_json)).into_response(),
+        // The sender may understand neither form.
+        Err(answer) if answer.status == StatusCode::UNSUPPORTED_MEDIA_TYPE => answer.into_response(),
+        Err(answer) => {
+            let status = response::failure(grpc_code(&answer), answer.body.trim_end(), is_json);
+            (answer.status, answer.headers, content_type, status).into_response()
+        }
+    }
+}
+
+async fn grpc(State(receiver): State<Arc<Receiver>>, request: Request) -> Response {
+    let headers = [("content-type", GRPC), ("grpc-accept-encoding", "identity,gzip,zstd")];
+    let mut trailers = HeaderMap::new();
+    match export(&receiver, Protocol::Otlp, request, unframe).await {
+        Ok((rejected, message)) => {
+            let message = response::success(rejected, &message, false);
+            let frame = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+            trailers.insert("grpc-status", HeaderValue::from(0));
+            let body = Full::new(Bytes::from(frame)).with_trailers(std::future::ready(Some(Ok(trailers))));
+            (headers, Body::new(body)).into_response()
+        }
+        Err(answer) => {
+            trailers.insert("grpc-status", HeaderValue::from(u16::from(grpc_code(&answer))));
+            trailers.insert("grpc-message", grpc_message(answer.body.trim_end()));
+            (headers, trailers, Body::empty()).into_response()
+        }
+    }
+}
+
+/// Reads a request, lets `prepare` check and adapt it, and stores it. Rejected points are a partial success, with their
+/// number and a message.
+async fn export(
+    receiver: &Receiver,
+    protocol: Protocol<'_>,
+    request: Request,
+    prepare: impl FnOnce(&mut WriteRequest) -> Result<(), (StatusCode, String)>,
+) -> Result<(u64, String), WriteAnswer> {
+    let (parts, body) = request.into_parts();
+    let mut reservation = Reservation::new(&receiver.budget);
+    let mut request = receive(receiver, protocol, parts, body, &mut reservation).await?;
+    if let Err((status, text)) = prepare(&mut request) {
+        return Err(receiver.answer_unread(protocol, &request.headers, WriteAnswer::refused(status, text)));
+    }
+    let Ingested {
+        answer,
+        rejected_points,
+    } = receiver.ingest(protocol, &request).await;
+    match answer.status.is_success() || answer.is_partial {
+        true => Ok((rejected_points, answer.body.trim_end().to_owned())),
+        false => Err(answer),
+    }
+}
+
+/// Replaces a gRPC body with its one message, and states its compression as HTTP does.
+fn unframe(request: &mut WriteRequest) -> Result<(), (StatusCode, String)> {
+    let refuse = |status, text: &str| (status, text.to_owned());
+    let is_compressed = match request.body.split_first_chunk() {
+        Some((&[flag @ (0 | 1), a, b, c, d], rest)) if u32::from_be_bytes([a, b, c, d]) as usize == rest.len() => {
+            flag == 1
+        }
+        _ => {
+            return Err(refuse(
+                StatusCode::BAD_REQUEST,
+                "the body is not exactly one gRPC message",
+            ));
+        }
+    };
+    let encoding = match request.headers.get("grpc-encoding") {
+        _ if !is_compressed => HeaderValue::from_static("identity"),
+        Some(name) if name == "gzip" || name == "zstd" => name.clone(),
+        _ => {
+            let text = "the compression is not supported; use gzip, zstd or none";
+            return Err(refuse(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
+        }
+    };
+    request.headers.insert(header::CONTENT_ENCODING, encoding);
+    request.body = request.body.slice(5..);
+    Ok(())
+}
+
+fn grpc_code(answer: &WriteAnswer) -> u8 {
+    match answer.status {
+        StatusCode::SERVICE_UNAVAILABLE => UNAVAILABLE,
+        StatusCode::UNSUPPORTED_MEDIA_TYPE => UNIMPLEMENTED,
+        _ => INVALID_ARGUMENT,
+    }
+}
+
+fn grpc_message(text: &str) -> HeaderValue {
+    let mut encoded = String::new();
+    for byte in text[..text.floor_char_boundary(GRPC_MESSAGE_BYTES_MAX)].bytes() {
+        match byte {
+            b' '..=b'~' if byte != b'%' => encoded.push(byte.into()),
+            _ => drop(write!(encoded, "%{byte:02X}")),
+        }
+    }
+    HeaderValue::try_from(encoded).expect("the text is printable ASCII")
+}

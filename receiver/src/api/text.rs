@@ -1,0 +1,73 @@
+//! The routes for Prometheus and OpenMetrics text and for Influx line protocol.
+
+use super::http::receive;
+use crate::write::{Receiver, budget::Reservation, protocol::Protocol, response::WriteAnswer};
+use axum::{
+    Json, Router,
+    extract::{Request, State},
+    response::{IntoResponse, Response},
+    routing::get,
+};
+use http::{StatusCode, header};
+use std::sync::Arc;
+
+/// Where Prometheus and OpenMetrics text is accepted.
+pub const IMPORT_PATHS: [&str; 2] = ["/api/v1/import/prometheus", "/prometheus/api/v1/import/prometheus"];
+
+/// Where Influx line protocol is accepted.
+pub const INFLUX_PATHS: [&str; 2] = ["/write", "/api/v2/write"];
+
+/// What Influx clients call to check their connection.
+pub const PING_PATH: &str = "/ping";
+
+const IMPORT_HELP: &str =
+    "POST Prometheus or OpenMetrics text here: curl --data-binary 'my_metric{job=\"demo\"} 1' URL\n";
+const INFLUX_HELP: &str = "POST Influx line protocol here: curl --data-binary 'weather,city=Oslo celsius=3.5' URL\n";
+
+/// All routes of the text formats.
+pub fn routes(receiver: Arc<Receiver>) -> Router {
+    let mut router = Router::new().route(PING_PATH, get(async || StatusCode::NO_CONTENT));
+    for path in IMPORT_PATHS {
+        router = router.route(path, get(async || IMPORT_HELP).post(import).put(import));
+    }
+    for path in INFLUX_PATHS {
+        router = router.route(path, get(async || INFLUX_HELP).post(influx));
+    }
+    router.with_state(receiver)
+}
+
+async fn import(State(receiver): State<Arc<Receiver>>, request: Request) -> WriteAnswer {
+    let uri = request.uri().clone();
+    let query = uri.query().unwrap_or_default();
+    ingest(&receiver, Protocol::Text { query }, request).await
+}
+
+async fn influx(State(receiver): State<Arc<Receiver>>, request: Request) -> Response {
+    let uri = request.uri().clone();
+    let query = uri.query().unwrap_or_default();
+    let mut answer = ingest(&receiver, Protocol::Influx { query }, request).await;
+    if answer.status.is_success() {
+        return answer.into_response();
+    }
+    // Telegraf drops a batch whose error says "partial write", and retries it otherwise.
+    let prefix = if answer.is_partial { "partial write: " } else { "" };
+    let message = format!("{prefix}{}", answer.body.trim_end());
+    let code = if answer.status.is_server_error() {
+        "unavailable"
+    } else {
+        "invalid"
+    };
+    // Clients of InfluxDB 1 read `error`, and those of InfluxDB 2 `code` and `message`.
+    let body = serde_json::json!({"code": code, "message": message, "error": message});
+    answer.headers.remove(header::CONTENT_TYPE);
+    (answer.status, answer.headers, Json(body)).into_response()
+}
+
+async fn ingest(receiver: &Receiver, protocol: Protocol<'_>, request: Request) -> WriteAnswer {
+    let (parts, body) = request.into_parts();
+    let mut reservation = Reservation::new(&receiver.budget);
+    match receive(receiver, protocol, parts, body, &mut reservation).await {
+        Ok(request) => receiver.ingest(protocol, &request).await.answer,
+        Err(answer) => answer,
+    }
+}

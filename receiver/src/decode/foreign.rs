@@ -1,0 +1,144 @@
+//! Fills slices from the protocols other than remote write, whose decoders are in the crate `formats`.
+
+use super::{Broken, KNOWN_WEIGHT, METADATA_BYTES_MAX, Mark, Origin, Request, Slice, v2};
+use crate::{
+    rejections::Rejections,
+    series::{
+        cache::{Key, RouteReader, Routes},
+        validate::{Refusal, admit, admit_exemplar},
+    },
+};
+use formats::{
+    Cursor, Document,
+    sink::{self, Locator, Pair, Series, Sink},
+};
+use model::{
+    label::Labels,
+    metadata::Metadata,
+    sample::{FloatSample, HistogramSample},
+    time::Timestamp,
+    verdict::Reason,
+};
+
+/// Fills a slice, and returns whether the request goes on.
+pub(crate) fn fill(
+    document: &Document<'_>,
+    cursor: &mut Cursor,
+    request: &Request<'_>,
+    routes: &Routes,
+    slice: &mut Slice,
+    rejections: &mut Rejections,
+) -> Result<bool, Broken> {
+    let mut sink = SliceSink {
+        request,
+        routes: routes.reader(),
+        slice,
+        rejections,
+        exemplars_since: None,
+    };
+    document.fill(cursor, &mut sink).map_err(Broken)
+}
+
+struct SliceSink<'a> {
+    request: &'a Request<'a>,
+    routes: RouteReader<'a>,
+    slice: &'a mut Slice,
+    rejections: &'a mut Rejections,
+    /// Where the next series begins, if it already has exemplars.
+    exemplars_since: Option<Mark>,
+}
+
+impl SliceSink<'_> {
+    /// Ends a series of one sample.
+    #[inline(always)]
+    fn close(&mut self, key: sink::Key, Locator { offset, detail }: Locator) {
+        let key = Key::from_wide(key);
+        let origin = Origin {
+            start: offset,
+            len: detail,
+            key,
+        };
+        self.slice.counts.seen += 1;
+        self.slice.weight += KNOWN_WEIGHT;
+        let mark = self.exemplars_since.take().unwrap_or_else(|| self.slice.mark());
+        self.slice.close_series(self.routes.find(key), origin, mark);
+    }
+}
+
+impl Sink for SliceSink<'_> {
+    #[inline]
+    fn hash(&self, bytes: &[u8]) -> sink::Key {
+        self.request.hasher.key(bytes).wide()
+    }
+
+    #[inline]
+    fn combine(&self, first: sink::Key, second: sink::Key) -> sink::Key {
+        let hasher = self.request.hasher;
+        hasher.combine(Key::from_wide(first), Key::from_wide(second)).wide()
+    }
+
+    #[inline]
+    fn is_full(&self) -> bool {
+        self.slice.is_full()
+    }
+
+    fn exemplar(&mut self, labels: &[Pair<'_>], value: f64, at: Timestamp) {
+        self.exemplars_since.get_or_insert(self.slice.mark());
+        match admit_exemplar(labels.iter().copied().map(Ok::<_, Refusal>), self.request.limits) {
+            Ok(labels) => self.slice.add_exemplar(labels, value, at),
+            Err(_) => self.slice.counts.dropped_exemplars += 1,
+        }
+    }
+
+    #[inline]
+    fn float(&mut self, key: sink::Key, locator: Locator, sample: FloatSample) {
+        self.slice.batch.floats.push(sample);
+        self.close(key, locator);
+    }
+
+    fn histogram(&mut self, key: sink::Key, locator: Locator, sample: HistogramSample) {
+        self.slice.push_histogram(sample);
+        self.close(key, locator);
+    }
+
+    fn reject(&mut self, cause: impl FnOnce() -> String) {
+        self.slice.counts.seen += 1;
+        self.rejections.add_unreadable(cause);
+    }
+
+    fn skip_string(&mut self) {
+        self.slice.counts.skipped_strings += 1;
+    }
+}
+
+impl Origin {
+    pub(super) fn locator(&self) -> Locator {
+        Locator {
+            offset: self.start,
+            detail: self.len,
+        }
+    }
+}
+
+/// The validated labels of a series, and its metadata unless they are the `known` ones.
+pub(super) fn labels_and_metadata(
+    request: &Request<'_>,
+    document: &Document<'_>,
+    origin: &Origin,
+    known: Option<&Metadata>,
+) -> Result<(Labels, Option<Metadata>), Refusal> {
+    let read = |Series { labels, metadata }: Series<'_>| {
+        let mut labels = admit(labels.iter().copied().map(Ok::<_, Refusal>), request.limits)?;
+        if let Some(metadata) = metadata.filter(|_| request.type_and_unit_labels) {
+            labels = v2::typed(labels, metadata.kind, &metadata.unit, request.limits)?;
+        }
+        // Text that is too long to be kept is not copied for every series of its family.
+        let is_new =
+            |metadata: &&Metadata| super::metadata_len(metadata) <= METADATA_BYTES_MAX && Some(*metadata) != known;
+        Ok((labels, metadata.filter(is_new).cloned()))
+    };
+    document.series(origin.locator(), read).unwrap_or_else(|text| {
+        let reason = Reason::InvalidLabel;
+        Err(Refusal::Invalid { reason, text })
+    })
+}

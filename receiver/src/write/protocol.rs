@@ -1,0 +1,110 @@
+//! The protocols of a write, and what differs between them before their samples are read.
+
+use crate::decode::headers::{self, Refusal, Version};
+use formats::{
+    Document, otlp,
+    text::{influx, prometheus},
+};
+use http::{HeaderMap, header};
+use model::{tenant::Tenant, time::Timestamp};
+use proto::compression::Encoding;
+
+/// The protocol of a request body.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Protocol<'a> {
+    /// Prometheus remote write; the headers select the version.
+    RemoteWrite,
+    /// An OTLP `ExportMetricsServiceRequest` in protobuf.
+    Otlp,
+    /// The same in JSON.
+    OtlpJson,
+    /// Prometheus or OpenMetrics text.
+    Text {
+        /// The query string of the URL.
+        query: &'a str,
+    },
+    /// Influx line protocol.
+    Influx {
+        /// The query string of the URL.
+        query: &'a str,
+    },
+}
+
+/// What a decoder needs besides the body.
+pub(super) struct Context<'a> {
+    pub(super) headers: &'a HeaderMap,
+    pub(super) tenant: &'a Tenant,
+    pub(super) received: Timestamp,
+    pub(super) options: &'a otlp::Options,
+    pub(super) deltas: &'a otlp::Accumulator,
+    pub(super) decoded_bytes_max: usize,
+}
+
+impl Protocol<'_> {
+    /// The version of remote write whose rules apply.
+    #[inline]
+    pub(super) fn version(self, headers: &HeaderMap) -> Result<Version, Refusal> {
+        match self {
+            Self::RemoteWrite => headers::version(headers),
+            _ => Ok(Version::V1),
+        }
+    }
+
+    /// The value of the metric label `version`.
+    pub(super) fn name(self, version: Version) -> &'static str {
+        match self {
+            Self::RemoteWrite => version.as_str(),
+            Self::Otlp | Self::OtlpJson => "otlp",
+            Self::Text { .. } => "text",
+            Self::Influx { .. } => "influx",
+        }
+    }
+
+    /// Without a header, remote write is snappy. The others are plain, or gzip if they begin like it.
+    #[inline]
+    pub(super) fn encoding(self, headers: &HeaderMap, body: &[u8]) -> Result<Encoding, Refusal> {
+        Ok(match headers::encoding(headers)? {
+            Encoding::Unstated if self != Self::RemoteWrite && body.starts_with(b"\x1f\x8b") => Encoding::Gzip,
+            Encoding::Unstated if self != Self::RemoteWrite => Encoding::Identity,
+            stated => stated,
+        })
+    }
+
+    /// The decoder of a decompressed body, none for remote write, and the memory that it holds.
+    pub(super) fn open<'a>(
+        self,
+        body: &'a [u8],
+        transcoded: &'a mut Vec<u8>,
+        context: &Context<'a>,
+    ) -> Result<(Option<Document<'a>>, usize), String> {
+        let now = context.received;
+        let otlp = |body, more: usize| {
+            let document = otlp::Document::new(body, context.options, context.deltas, context.tenant.clone(), now)?;
+            let bytes = document.bytes() + more;
+            Ok((Some(Document::Otlp(Box::new(document))), bytes))
+        };
+        match self {
+            Self::RemoteWrite => Ok((None, 0)),
+            Self::Otlp => otlp(body, 0),
+            Self::OtlpJson => {
+                otlp::json::transcode(body, transcoded, context.decoded_bytes_max)?;
+                otlp(transcoded, transcoded.len())
+            }
+            Self::Text { query } => {
+                let document = prometheus::Document::new(body, &media_type(context.headers), query, now)?;
+                Ok((Some(Document::Prometheus(document)), 0))
+            }
+            Self::Influx { query } => Ok((Some(Document::Influx(influx::Document::new(body, query, now)?)), 0)),
+        }
+    }
+}
+
+/// The content type in lower case and without parameters; empty if there is none.
+pub(crate) fn media_type(headers: &HeaderMap) -> String {
+    let value = headers
+        .get(header::CONTENT_TYPE)
+        .map(|value| String::from_utf8_lossy(value.as_bytes()));
+    let value = value.unwrap_or_default();
+    value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
+}
