@@ -150,6 +150,8 @@ pub async fn assemble_server(
     if let Some(membership) = &membership {
         let taking = build.receiver(membership)?;
         router = router.merge(receiver::http::routes(taking.clone()));
+        router = router.merge(receiver::api::text::routes(taking.clone()));
+        router = router.merge(receiver::api::otlp::routes(taking.clone()));
         router = router.merge(membership::member::http::routes(membership.clone()));
         receiver = Some(taking);
     }
@@ -238,10 +240,11 @@ impl Build<'_> {
             router: tenancy::guard(router, tenancy, &web, &self.env)?,
             writes: receiver.filter(|_| tenancy::is_open(tenancy)),
         };
+        let services = receive::with_otlp(services_of(service, thanos, self.env)?, &front);
         Ok(Assembly {
             front,
             web,
-            services: services_of(service, thanos, self.env)?,
+            services,
             bucket_shown: local.bucket_shown,
             security: self.security,
             ready,

@@ -6,6 +6,7 @@ mod store;
 mod tenancy;
 mod values;
 mod compact;
+mod otlp;
 mod unused;
 pub(crate) mod rules;
 mod server;
@@ -19,6 +20,7 @@ pub use compact::CompactSettings;
 pub(crate) use compact::is_compactor_flag;
 pub(crate) use file::merge;
 pub use file::{is_role, with_config_file};
+pub use otlp::OtlpSettings;
 pub use rules::RuleSettings;
 pub use server::ServerSettings;
 pub use store::StoreSettings;
@@ -33,7 +35,7 @@ use values::{one_of, origin, positive, some_time};
 
 /// What [`Settings::enable_feature`] takes. Those that Prometheus still knows by name and has switched on for good are taken as well, so that
 /// a command line moves over as it is.
-const FEATURES: [&str; 12] = [
+const FEATURES: [&str; 14] = [
     "promql-experimental-functions",
     "promql-delayed-name-removal",
     "promql-extended-range-selectors",
@@ -42,6 +44,8 @@ const FEATURES: [&str; 12] = [
     "type-and-unit-labels",
     "use-start-timestamps",
     "search-api",
+    "otlp-deltatocumulative",
+    "otlp-native-delta-ingestion",
     "promql-at-modifier",
     "promql-negative-offset",
     "promql-duration-expr",
@@ -331,7 +335,8 @@ pub struct Settings {
     pub query_experimental_functions: bool,
 
     /// Features to enable, by their Prometheus names (repeatable or comma-separated). `type-and-unit-labels` also turns
-    /// remote write 2.0 metadata into labels; `search-api` serves the experimental /api/v1/search/ routes
+    /// the metadata of writes into labels; `search-api` serves the experimental /api/v1/search/ routes; the `otlp-`
+    /// features accept delta temporality
     #[arg(
         long = "enable-feature",
         env = "NARTHEX_ENABLE_FEATURE",

@@ -28,6 +28,8 @@ pub struct Series<'a> {
     pub labels: &'a [Pair<'a>],
     /// The metadata of its family.
     pub metadata: Option<&'a Metadata>,
+    /// Whether the metadata may become the labels `__type__` and `__unit__`.
+    pub is_typed: bool,
 }
 
 /// Receives the samples of a body.

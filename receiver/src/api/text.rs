@@ -12,7 +12,7 @@ use http::{StatusCode, header};
 use std::sync::Arc;
 
 /// Where Prometheus and OpenMetrics text is accepted.
-pub const IMPORT_PATHS: [&str; 2] = ["/api/v1/import/prometheus", "/prometheus/api/v1/import/prometheus"];
+pub const IMPORT_PATH: &str = "/api/v1/import/prometheus";
 
 /// Where Influx line protocol is accepted.
 pub const INFLUX_PATHS: [&str; 2] = ["/write", "/api/v2/write"];
@@ -27,9 +27,7 @@ const INFLUX_HELP: &str = "POST Influx line protocol here: curl --data-binary 'w
 /// All routes of the text formats.
 pub fn routes(receiver: Arc<Receiver>) -> Router {
     let mut router = Router::new().route(PING_PATH, get(async || StatusCode::NO_CONTENT));
-    for path in IMPORT_PATHS {
-        router = router.route(path, get(async || IMPORT_HELP).post(import).put(import));
-    }
+    router = router.route(IMPORT_PATH, get(async || IMPORT_HELP).post(import).put(import));
     for path in INFLUX_PATHS {
         router = router.route(path, get(async || INFLUX_HELP).post(influx));
     }

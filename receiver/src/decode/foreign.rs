@@ -127,15 +127,18 @@ pub(super) fn labels_and_metadata(
     origin: &Origin,
     known: Option<&Metadata>,
 ) -> Result<(Labels, Option<Metadata>), Refusal> {
-    let read = |Series { labels, metadata }: Series<'_>| {
-        let mut labels = admit(labels.iter().copied().map(Ok::<_, Refusal>), request.limits)?;
-        if let Some(metadata) = metadata.filter(|_| request.type_and_unit_labels) {
+    let read = |series: Series<'_>| {
+        let mut labels = admit(series.labels.iter().copied().map(Ok::<_, Refusal>), request.limits)?;
+        if let Some(metadata) = series
+            .metadata
+            .filter(|_| series.is_typed && request.type_and_unit_labels)
+        {
             labels = v2::typed(labels, metadata.kind, &metadata.unit, request.limits)?;
         }
         // Text that is too long to be kept is not copied for every series of its family.
         let is_new =
             |metadata: &&Metadata| super::metadata_len(metadata) <= METADATA_BYTES_MAX && Some(*metadata) != known;
-        Ok((labels, metadata.filter(is_new).cloned()))
+        Ok((labels, series.metadata.filter(is_new).cloned()))
     };
     document.series(origin.locator(), read).unwrap_or_else(|text| {
         let reason = Reason::InvalidLabel;

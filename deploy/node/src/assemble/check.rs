@@ -43,6 +43,7 @@ pub(crate) fn check(role: Role, server: &ServerSettings, env: &Env) -> anyhow::R
     }
     if role.ingests() {
         member::check(&settings.to_ring_settings(), settings.grpc_address, env)?;
+        server.otlp.options(&settings.enable_feature)?;
         super::rules::check(server, env)?;
         tenancy::follow_shaping(tenants, &files, drop)?;
     }

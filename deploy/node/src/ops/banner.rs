@@ -95,6 +95,7 @@ pub fn welcome(role: Role, settings: &Settings, address: SocketAddr, web: &Web, 
     };
     let place = place(address, web);
     let send = format!("  Send     paste into prometheus.yml:\n\n{block}\n");
+    let send = format!("{send}  Try      curl --data-binary 'hello 1' {place}/api/v1/import/prometheus\n");
     let query = format!("  Query    {place}   (Prometheus API; in Grafana a data source of type Prometheus)\n");
     let store = format!(
         "  StoreAPI {}   (for `narthex query --endpoint`, or a Thanos querier)\n",

@@ -1,6 +1,7 @@
 //! OpenAPI descriptions of the routes outside the querier. An end-to-end test calls each of them.
 
 use querier::status::OtherCall;
+use receiver::api::{otlp, text};
 
 /// What every process answers.
 const ALWAYS: &[OtherCall] = &[
@@ -125,6 +126,58 @@ const WRITE: OtherCall = OtherCall {
     ],
 };
 
+const TEXT: OtherCall = OtherCall {
+    path: text::IMPORT_PATH,
+    methods: &["get", "post", "put"],
+    about: "Prometheus or OpenMetrics text. Takes the parameters extra_label and timestamp.",
+    body: "text/plain",
+    ..WRITE
+};
+
+const INFLUX: OtherCall = OtherCall {
+    about: "Influx line protocol. Takes the parameters precision, db, bucket and extra_label.",
+    body: "text/plain",
+    answers: &[
+        ("200", "For GET: usage instructions.", "text/plain"),
+        ("204", "Every sample is stored, and synced to disk.", ""),
+        (
+            "400",
+            "The lines named in the body were rejected; the others are stored.",
+            "application/json",
+        ),
+        ("503", "Temporary failure; retry the request.", "application/json"),
+    ],
+    ..WRITE
+};
+
+const PING: OtherCall = OtherCall {
+    path: text::PING_PATH,
+    methods: &["get"],
+    about: "The connection check of Influx clients.",
+    body: "",
+    answers: &[("204", "The process is running.", "")],
+    ..WRITE
+};
+
+const OTLP: OtherCall = OtherCall {
+    about: "OTLP metrics in protobuf or JSON. The response has the content type of the request.",
+    answers: &[
+        (
+            "200",
+            "The points are stored, except those counted in partial_success.",
+            "application/x-protobuf",
+        ),
+        (
+            "400",
+            "The request is malformed or too large.",
+            "application/x-protobuf",
+        ),
+        ("415", "Unsupported content type or encoding.", "text/plain"),
+        ("503", "Temporary failure; retry the request.", "application/x-protobuf"),
+    ],
+    ..WRITE
+};
+
 const RULES: OtherCall = OtherCall {
     path: "",
     methods: &["get"],
@@ -170,6 +223,9 @@ pub(crate) fn other_calls(takes_samples: bool) -> Vec<OtherCall> {
     if takes_samples {
         let paths = receiver::http::PATHS.into_iter().chain(receiver::http::TENANT_PATHS);
         calls.extend(paths.map(|path| OtherCall { path, ..WRITE }));
+        calls.extend(otlp::PATHS.map(|path| OtherCall { path, ..OTLP }));
+        calls.extend(text::INFLUX_PATHS.map(|path| OtherCall { path, ..INFLUX }));
+        calls.extend([TEXT, PING]);
         calls.extend(RING);
         let methods: [&[&str]; 3] = [&["get"], &["get", "post", "delete"], &["get", "delete"]];
         calls.extend(

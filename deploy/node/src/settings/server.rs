@@ -22,6 +22,10 @@ pub struct ServerSettings {
     #[arg(long = "query.auto-downsampling", env = "NARTHEX_QUERY_AUTO_DOWNSAMPLING", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Querying")]
     pub query_auto_downsampling: bool,
 
+    /// OTLP ingestion.
+    #[command(flatten)]
+    pub otlp: super::OtlpSettings,
+
     /// Compaction and retention.
     #[command(flatten)]
     pub compact: CompactSettings,

@@ -10,6 +10,7 @@ pub(crate) fn unused_by_role(role: Role, name: &str) -> Option<&'static str> {
     let for_receivers = under(&[
         "wal.",
         "write.",
+        "otlp.",
         "ring.",
         "cluster.",
         "limits.",

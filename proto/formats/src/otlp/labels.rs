@@ -124,6 +124,7 @@ impl Labeller {
         Ok(read(Series {
             labels: &pairs,
             metadata: Some(metadata),
+            is_typed: true,
         }))
     }
 }
@@ -159,6 +160,7 @@ pub(super) fn target_info<R>(
     Ok(read(Series {
         labels: &pairs.collect::<Vec<_>>(),
         metadata: Some(&metadata),
+        is_typed: false,
     }))
 }
 

@@ -198,6 +198,7 @@ impl<'a> Document<'a> {
         Ok(read(Series {
             labels: &pairs,
             metadata: None,
+            is_typed: false,
         }))
     }
 }

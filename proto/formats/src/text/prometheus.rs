@@ -187,6 +187,7 @@ impl<'a> Document<'a> {
         Ok(read(Series {
             labels: &pairs,
             metadata: metadata.filter(|metadata| name.is_some_and(|(_, name)| is_member(name, metadata))),
+            is_typed: true,
         }))
     }
 

@@ -194,7 +194,8 @@ fn credentials(headers: &HeaderMap) -> Credentials {
     let Some((scheme, rest)) = value.and_then(|value| value.split_once(' ')) else {
         return Credentials::None;
     };
-    if scheme.eq_ignore_ascii_case("bearer") {
+    // Influx clients say "Token".
+    if scheme.eq_ignore_ascii_case("bearer") || scheme.eq_ignore_ascii_case("token") {
         return Credentials::Bearer(rest.trim().into());
     }
     if !scheme.eq_ignore_ascii_case("basic") {

@@ -1,6 +1,7 @@
 //! The permission that each HTTP route needs. With authentication on, a route that is not listed here is denied.
 
 use axum::extract::{MatchedPath, Request};
+use receiver::api::{otlp, text};
 
 /// What a caller needs for a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +45,12 @@ impl Permission {
 pub const ROUTES: &[(Permission, &[&str])] = &[
     (Permission::Write, &receiver::http::PATHS),
     (Permission::Write, &receiver::http::TENANT_PATHS),
+    (Permission::Write, &otlp::PATHS),
+    (Permission::Write, &text::INFLUX_PATHS),
+    (
+        Permission::Write,
+        &[otlp::GRPC_PATH, text::IMPORT_PATH, text::PING_PATH],
+    ),
     (Permission::AdminTenant, &rules::api::PATHS),
     (Permission::AdminCluster, &[rules::api::RELOAD_PATH]),
     (Permission::Public, &["/-/healthy", "/-/ready"]),
