@@ -100,10 +100,22 @@ pub async fn upload_block_with_labels(
     labels: BTreeMap<String, String>,
     now: Timestamp,
 ) -> Result<Uploaded, UploadError> {
+    upload_block_as(store, fs, dir, labels, "bucket.upload", now).await
+}
+
+/// Like [`upload_block_with_labels`], and records `source` as the component that made the block.
+pub async fn upload_block_as(
+    store: &dyn ObjectStore,
+    fs: &dyn Fs,
+    dir: &Path,
+    labels: BTreeMap<String, String>,
+    source: &str,
+    now: Timestamp,
+) -> Result<Uploaded, UploadError> {
     let block = Block::open(fs, dir)?;
     let mut meta = block.meta().clone();
     let thanos = meta.thanos.get_or_insert_default();
-    (thanos.version, thanos.labels, thanos.source) = (1, labels, "bucket.upload".to_owned());
+    (thanos.version, thanos.labels, thanos.source) = (1, labels, source.to_owned());
     upload_described(store, fs, dir, &block, describe(&block, meta, now)?, false).await
 }
 

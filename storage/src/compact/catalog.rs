@@ -145,7 +145,7 @@ impl Catalog {
         let owners = owners(&settings.default_tenant, &metas);
         let mut live = BTreeMap::new();
         for ((stored, meta), owner) in stored.into_iter().zip(metas).zip(owners) {
-            if stored.marked_at.is_some() {
+            if stored.marked_at.is_some() || !settings.selector.selects(meta) {
                 continue;
             }
             let owner = owner.map(|(tenant, visible)| (tenant.as_str().to_owned(), visible));

@@ -3,6 +3,7 @@
 use super::{
     catalog::{Catalog, Stored, sources_of},
     retention::millis,
+    settings::CompactorSettings,
 };
 use crate::bucket::{BucketError, ObjectStore, check_files, delete_block, list_block, record_removal};
 use model::env::Clock;
@@ -24,7 +25,7 @@ pub(super) struct Garbage<'a> {
 }
 
 /// Finds the blocks to delete.
-pub(super) fn find_garbage(catalog: &Catalog, delete_delay: Duration) -> Vec<Garbage<'_>> {
+pub(super) fn find_garbage<'a>(catalog: &'a Catalog, settings: &CompactorSettings) -> Vec<Garbage<'a>> {
     let (mut healthy, mut damaged) = (HashSet::new(), HashSet::new());
     for stored in catalog.blocks.values().filter(|stored| stored.marked_at.is_none()) {
         if let Some(meta) = stored.valid_meta() {
@@ -37,13 +38,13 @@ pub(super) fn find_garbage(catalog: &Catalog, delete_delay: Duration) -> Vec<Gar
     let mut garbage = Vec::new();
     for stored in catalog.blocks.values() {
         let is_due = match (stored.marked_at, &stored.meta) {
-            (Some(at), Some(_)) => age(at) >= millis(delete_delay),
+            (Some(at), Some(_)) => age(at) >= millis(settings.delete_delay),
             // An interrupted deletion.
             (Some(_), None) => true,
             (None, None) => age(stored.listing.modified) >= ABANDONED_AFTER_MS,
             (None, Some(_)) => false,
         };
-        if !is_due {
+        if !is_due || stored.valid_meta().is_some_and(|meta| !settings.selector.selects(meta)) {
             continue;
         }
         let mut orphaned = None;

@@ -125,7 +125,7 @@ impl Pass<'_> {
     }
 
     async fn clean_up(&mut self, catalog: &Catalog) {
-        let garbage = find_garbage(catalog, self.settings.delete_delay);
+        let garbage = find_garbage(catalog, self.settings);
         await_uploads(&garbage, &*self.env.clock).await;
         for block in garbage {
             match block.delete(self.store).await {
@@ -317,7 +317,7 @@ impl Pass<'_> {
 pub(super) fn preview(catalog: &Catalog, settings: &CompactorSettings, free: u64) -> Vec<String> {
     let mut lines = Vec::new();
     if matches!(settings.scope, Scope::All | Scope::Cleanup) {
-        let garbage = find_garbage(catalog, settings.delete_delay);
+        let garbage = find_garbage(catalog, settings);
         lines.extend(
             garbage
                 .iter()

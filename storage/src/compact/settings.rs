@@ -52,6 +52,8 @@ pub struct CompactorSettings {
     pub stand_down: bool,
     /// Which work to do.
     pub scope: Scope,
+    /// The blocks to work on, so that several compactors can share a bucket.
+    pub selector: crate::bucket::Selector,
 }
 
 impl CompactorSettings {
@@ -64,6 +66,7 @@ impl CompactorSettings {
             delete_delay: Duration::from_secs(48 * 3600),
             retention: Retention::default(),
             downsample: true,
+            selector: Default::default(),
             deduplication: None,
             stand_down: false,
             scope: Scope::All,

@@ -78,9 +78,23 @@ impl Import<'_> {
     /// that an import can be repeated, and another one for any other; `decompress` undoes what Prometheus compressed.
     /// Memory: symbols of one block, and about 16 bytes for each float of two hours of the head.
     pub fn run(&self, new_ulid: &NewUlid<'_>, decompress: &mut Decompress<'_>) -> Result<Imported, ImportError> {
+        self.write(true, new_ulid, decompress)
+    }
+
+    /// Like [`Self::run`], but writes only the samples of the head that no existing block has.
+    pub fn run_head(&self, new_ulid: &NewUlid<'_>, decompress: &mut Decompress<'_>) -> Result<Imported, ImportError> {
+        self.write(false, new_ulid, decompress)
+    }
+
+    fn write(
+        &self,
+        with_blocks: bool,
+        new_ulid: &NewUlid<'_>,
+        decompress: &mut Decompress<'_>,
+    ) -> Result<Imported, ImportError> {
         let mut imported = Imported::default();
         let old = self.open_blocks(&mut imported)?;
-        for block in &old {
+        for block in old.iter().filter(|_| with_blocks) {
             imported.blocks.extend(self.rewrite(block)?);
         }
         let read = |range: TimeRange, decompress: &mut Decompress<'_>| {
