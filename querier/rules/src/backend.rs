@@ -32,7 +32,10 @@ pub enum Failure {
 impl From<QueryError> for Failure {
     fn from(error: QueryError) -> Self {
         match error {
-            QueryError::PoolExhausted(_) | QueryError::Select(SelectError::Unavailable(_)) => {
+            QueryError::PoolExhausted(_)
+            | QueryError::Timeout(_)
+            | QueryError::Canceled(_)
+            | QueryError::Select(SelectError::Unavailable(_) | SelectError::Canceled(_)) => {
                 Self::Temporary(error.to_string())
             }
             _ => Self::Permanent(error.to_string()),

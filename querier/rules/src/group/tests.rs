@@ -26,7 +26,7 @@ fn unless<'a, T: Send + 'a>(
     work: BoxFuture<'a, Result<T, Failure>>,
 ) -> BoxFuture<'a, Result<T, Failure>> {
     match fails.load(Relaxed) {
-        true => Box::pin(async { Err(Failure::Temporary("unavailable".to_owned())) }),
+        true => Box::pin(async { Err(promql::engine::QueryError::Timeout("query execution".to_owned()).into()) }),
         false => work,
     }
 }
@@ -191,6 +191,21 @@ async fn missed_recordings_are_caught_up_within_the_bound() {
             failures: 0,
             missed: 99
         }
+    );
+}
+
+#[tokio::test]
+async fn recordings_that_time_out_are_caught_up() {
+    let world = World::new("0x30").await;
+    let mut group = world.start(RECORD);
+    run(&mut group, 0..2).await;
+    world.reads_fail.store(true, Relaxed);
+    run(&mut group, 2..6).await;
+    world.reads_fail.store(false, Relaxed);
+    run(&mut group, 6..7).await;
+    assert_eq!(
+        world.value("count_over_time(copy[1h])", 6).await,
+        Some(Point::Float(7.0))
     );
 }
 
