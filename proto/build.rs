@@ -10,7 +10,13 @@ use std::{env, error::Error, fs, path::PathBuf};
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=interface");
     let files = protox::compile(
-        ["hints.proto", "info.proto", "prometheus.proto", "store.proto"],
+        [
+            "hints.proto",
+            "info.proto",
+            "inventory.proto",
+            "prometheus.proto",
+            "store.proto",
+        ],
         ["interface"],
     )?;
     let out = PathBuf::from(env::var("OUT_DIR")?).join("interface.bin");

@@ -1,4 +1,5 @@
-//! Thanos's read protocol over gRPC: `thanos.Store`, `thanos.info.Info`, `thanos.Exemplars` and `thanos.Metadata`.
+//! Thanos's read protocol over gRPC: `thanos.Store`, `thanos.info.Info`, `thanos.Exemplars`, `thanos.Metadata`,
+//! `thanos.Rules` and `thanos.Targets`.
 //!
 //! It is how processes read from each other, in both directions compatible with Thanos: [`routes`] serves any
 //! [`SelectTenants`](model::select::SelectTenants), and [`StoreClient`] asks another process, ours or Thanos's. Chunks pass through as stored
@@ -8,6 +9,7 @@ mod message;
 mod aggregate;
 mod series;
 mod convert;
+pub mod inventory;
 mod server;
 mod client;
 mod reflect;
@@ -15,6 +17,7 @@ mod reflect;
 mod conformance;
 
 pub use client::{ClientTls, EndpointInfo, SeriesStream, StoreClient};
+pub use convert::selectors_to_query;
 pub use reflect::add_reflection;
 pub use series::{SeriesError, WireSeries};
 pub use server::{Description, EncodeChunks, ParseSelectors, StoreService, routes};

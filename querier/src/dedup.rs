@@ -3,6 +3,7 @@
 mod penalty;
 pub mod gap_fill;
 mod projecting;
+pub(crate) mod rules;
 
 pub(crate) use projecting::Downsampling;
 

@@ -54,6 +54,11 @@ pub trait StatusProvider: Send + Sync {
         None
     }
 
+    /// Reports the rules and scrape targets of the processes that this one queries.
+    fn inventory(&self) -> Option<Arc<dyn proto::thanos::inventory::Inventory>> {
+        None
+    }
+
     /// When the process started.
     fn started(&self) -> Timestamp;
 

@@ -34,9 +34,15 @@ const HOUSE: &[(&str, &str, &[&str])] = &[
         &["model", "config", "proto", "storage", "objstore", "promql", "querier"],
     ),
     (
+        "querier/sidecar",
+        "sidecar",
+        &["model", "config", "proto", "storage", "rules"],
+    ),
+    (
         "deploy/node",
         "node",
         &[
+            "sidecar",
             "rules",
             "formats",
             "model",

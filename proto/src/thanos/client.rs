@@ -3,6 +3,8 @@
 //! The querier builds a source of each endpoint upon it. Nothing is read ahead beyond the window of the connection, so a slow
 //! reader slows the other side down; dropping a stream cancels it over there.
 
+mod inventory;
+
 use super::{
     MESSAGE_BYTES_MAX, NATIVE_KEY, PLACEHOLDER_LABEL, TENANT_KEY, aggregate, convert,
     message::{self as wire, SeriesResult},

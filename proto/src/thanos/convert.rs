@@ -102,7 +102,7 @@ pub(super) fn label_list_from_wire(list: wire::RawLabelList) -> LabelList {
 }
 
 /// Selectors as one expression: `{a="b"} or {c=~"d"}`, which is how the wire carries them.
-pub(super) fn selectors_to_query(selectors: &[Vec<Matcher>]) -> String {
+pub fn selectors_to_query(selectors: &[Vec<Matcher>]) -> String {
     let mut query = String::new();
     for (index, matchers) in selectors.iter().enumerate() {
         query.push_str(if index == 0 { "{" } else { " or {" });

@@ -366,8 +366,12 @@ pub(crate) struct InfoResponse {
     pub(crate) component_type: String,
     #[prost(message, optional, tag = "3")]
     pub(crate) store: Option<StoreInfo>,
+    #[prost(message, optional, tag = "4")]
+    pub(crate) rules: Option<Served>,
     #[prost(message, optional, tag = "5")]
     pub(crate) metric_metadata: Option<Served>,
+    #[prost(message, optional, tag = "6")]
+    pub(crate) targets: Option<Served>,
     #[prost(message, optional, tag = "7")]
     pub(crate) exemplars: Option<ExemplarsInfo>,
     #[prost(message, optional, tag = "10901")]

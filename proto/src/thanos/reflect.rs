@@ -8,11 +8,13 @@ use tonic::service::Routes;
 use tonic_reflection::server::{Builder, Error};
 
 /// What every process speaks.
-const SERVICES: [&str; 5] = [
+const SERVICES: [&str; 7] = [
     "grpc.health.v1.Health",
     "thanos.Exemplars",
     "thanos.Metadata",
+    "thanos.Rules",
     "thanos.Store",
+    "thanos.Targets",
     "thanos.info.Info",
 ];
 

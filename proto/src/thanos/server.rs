@@ -5,6 +5,7 @@
 
 mod caller;
 mod frames;
+mod inventory;
 mod places;
 mod portable;
 
@@ -59,6 +60,7 @@ pub struct StoreService {
     default_tenant: Tenant,
     /// Serves callers other than Narthex, if they get different labels.
     thanos_view: Option<Arc<dyn SelectTenants>>,
+    inventory: Option<Arc<dyn super::inventory::Inventory>>,
 }
 
 impl StoreService {
@@ -76,6 +78,7 @@ impl StoreService {
             encode: None,
             default_tenant: Tenant::default(),
             thanos_view: None,
+            inventory: None,
         }
     }
 
@@ -125,6 +128,7 @@ pub fn routes(service: StoreService) -> Router {
     let router = unary(router, "/thanos.Store/LabelValues", &service, label_values);
     let router = streaming(router, "/thanos.Store/Series", &service, answer_series);
     let router = streaming(router, "/thanos.Exemplars/Exemplars", &service, exemplars);
+    let router = inventory::routes(router, &service);
     streaming(router, "/thanos.Metadata/MetricMetadata", &service, metadata)
 }
 
@@ -213,6 +217,8 @@ async fn info(service: StoreService, _request: Request<wire::InfoRequest>) -> Re
             tsdb_infos: tsdb_infos.collect(),
         }),
         label_sets,
+        rules: Some(wire::Served {}),
+        targets: Some(wire::Served {}),
         metric_metadata: Some(wire::Served {}),
         exemplars: Some(wire::ExemplarsInfo { min_time, max_time }),
         narthex: Some(wire::NarthexInfo { isolates_tenants: true }),

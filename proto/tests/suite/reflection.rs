@@ -24,7 +24,7 @@ async fn ask(address: &str, question: MessageRequest) -> MessageResponse {
 
 #[tokio::test]
 async fn a_process_tells_what_it_speaks() {
-    for (takes_writes, services) in [(true, 6), (false, 5)] {
+    for (takes_writes, services) in [(true, 8), (false, 7)] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (_ready, told) = tokio::sync::watch::channel(true);

@@ -15,7 +15,7 @@ const ERROR_BYTES_MAX: usize = 1024;
 /// Authentication and TLS, with the keys of Prometheus.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct HttpConfig {
+pub struct HttpConfig {
     basic_auth: BasicAuth,
     authorization: Authorization,
     bearer_token: Secret,
@@ -49,14 +49,15 @@ struct Authorization {
 }
 
 /// An HTTP client with its credentials.
-pub(crate) struct Client {
+pub struct Client {
     http: reqwest::Client,
     config: HttpConfig,
     env: Env,
 }
 
 impl Client {
-    pub(crate) fn new(config: HttpConfig, timeout: Duration, env: &Env) -> anyhow::Result<Self> {
+    /// Loads the certificates and checks the credentials.
+    pub fn new(config: HttpConfig, timeout: Duration, env: &Env) -> anyhow::Result<Self> {
         let tls = config.tls_config.load(false, true, env).context("tls_config")?;
         let builder = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
@@ -102,8 +103,20 @@ impl Client {
         })
     }
 
+    /// Sends a GET. The error never has the URL.
+    pub async fn get(
+        &self,
+        url: &str,
+        build: impl FnOnce(RequestBuilder) -> RequestBuilder,
+    ) -> Result<Response, String> {
+        let request = self
+            .authenticate(self.http.get(url))
+            .map_err(|error| format!("{error:#}"))?;
+        build(request).send().await.map_err(describe)
+    }
+
     /// Sends a POST. `tenant` is left out for the default one, which the server chooses. The error never has the URL.
-    pub(crate) async fn post(
+    pub async fn post(
         &self,
         url: &str,
         tenant: Option<&Tenant>,
@@ -121,12 +134,13 @@ impl Client {
     }
 }
 
-fn describe(error: reqwest::Error) -> String {
+/// An error with its causes and without the URL, which may hold a password.
+pub fn describe(error: reqwest::Error) -> String {
     format!("{:#}", anyhow::Error::new(error.without_url()))
 }
 
 /// The body of a response, if it has at most `limit` bytes.
-pub(crate) async fn body(mut response: Response, limit: usize) -> Result<Vec<u8>, String> {
+pub async fn body(mut response: Response, limit: usize) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(describe)? {
         bytes.extend_from_slice(&chunk);
@@ -138,7 +152,7 @@ pub(crate) async fn body(mut response: Response, limit: usize) -> Result<Vec<u8>
 }
 
 /// The status of an error response and the start of its body.
-pub(crate) async fn refusal(mut response: Response) -> String {
+pub async fn refusal(mut response: Response) -> String {
     let start = response.chunk().await.ok().flatten().unwrap_or_default();
     format!(
         "{}: {}",

@@ -384,7 +384,8 @@ impl Ruler {
 }
 
 impl Ruler {
-    fn own_groups(&self, tenant: &Tenant) -> Vec<GroupStatus> {
+    /// The groups of `tenant` that this process evaluates, without those of other ring members.
+    pub fn own_groups(&self, tenant: &Tenant) -> Vec<GroupStatus> {
         let state = self.state.lock();
         let running = state.running.values().filter(|running| running.tenant == *tenant);
         running.map(|running| running.status.lock().clone()).collect()

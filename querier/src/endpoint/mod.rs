@@ -8,9 +8,11 @@ mod health;
 mod scope;
 mod remote;
 mod set;
+mod inventory;
 pub mod discovery;
 
 pub use health::EndpointStatus;
+pub use inventory::FleetInventory;
 pub use remote::Endpoint;
 pub use set::EndpointSet;
 

@@ -1,5 +1,7 @@
 //! An endpoint as a source.
 
+mod inventory;
+
 use super::{
     EndpointSettings,
     health::{EndpointStatus, Health},

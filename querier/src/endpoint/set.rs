@@ -125,6 +125,16 @@ impl EndpointSet {
             .await;
     }
 
+    pub(super) fn discovery_gaps(&self) -> Vec<String> {
+        let gaps = self.gaps.lock();
+        gaps.discovery
+            .iter()
+            .chain(&gaps.unusable)
+            .take(GAPS_MAX)
+            .cloned()
+            .collect()
+    }
+
     /// Whether any endpoint has described itself as a Thanos component.
     pub fn has_thanos(&self) -> bool {
         self.held.lock().values().any(Endpoint::is_thanos)

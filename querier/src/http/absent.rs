@@ -1,4 +1,4 @@
-//! Routes about scraping and notifications, which Narthex does not have. Clients call them at start-up and fail on a 404,
+//! Routes about target metadata and notifications, which Narthex does not have. Clients call them at start-up and fail on a 404,
 //! so they validate the request and return an empty result.
 
 use super::{
@@ -14,15 +14,7 @@ fn constant(data: &str) -> Answer {
     answer
 }
 
-/// As in Prometheus, the counts are there only when dropped targets are asked for.
-pub(super) async fn targets(asked: Asked) -> Answer {
-    match asked.first("state").to_ascii_lowercase().as_str() {
-        "" | "any" | "dropped" => constant("{\"activeTargets\":[],\"droppedTargets\":[],\"droppedTargetCounts\":{}}"),
-        _ => constant("{\"activeTargets\":[],\"droppedTargets\":[],\"droppedTargetCounts\":null}"),
-    }
-}
-
-/// Without targets nothing is ever found.
+/// The Targets API carries no metadata, so nothing is ever found.
 pub(super) async fn targets_metadata(asked: Asked) -> Result<Answer, ApiError> {
     if atoi(asked.first("limit")).is_err() && !asked.first("limit").is_empty() {
         return Err(ApiError::bad_data("limit must be a number"));
@@ -34,10 +26,6 @@ pub(super) async fn targets_metadata(asked: Asked) -> Result<Answer, ApiError> {
         }
     }
     Ok(constant("[]"))
-}
-
-pub(super) async fn scrape_pools() -> Answer {
-    constant("{\"scrapePools\":[]}")
 }
 
 pub(super) async fn notifications() -> Answer {

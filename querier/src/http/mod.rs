@@ -22,6 +22,7 @@ mod search;
 mod read;
 mod admin;
 mod rules;
+mod targets;
 mod openapi;
 
 pub use params::WholeQuery;
@@ -73,9 +74,9 @@ fn calls(querier: &Arc<Querier>) -> Router {
     calls.add("/api/v1/rules", rules::rules);
     calls.add("/api/v1/alerts", rules::alerts);
     calls.add("/api/v1/alertmanagers", rules::alertmanagers);
-    calls.add("/api/v1/targets", absent::targets);
+    calls.add("/api/v1/targets", targets::targets);
     calls.add("/api/v1/targets/metadata", absent::targets_metadata);
-    calls.add("/api/v1/scrape_pools", absent::scrape_pools);
+    calls.add("/api/v1/scrape_pools", targets::scrape_pools);
     calls.add("/api/v1/status/buildinfo", status::buildinfo);
     calls.add("/api/v1/status/runtimeinfo", status::runtimeinfo);
     calls.add("/api/v1/status/flags", status::flags);

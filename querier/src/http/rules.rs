@@ -7,22 +7,41 @@ use super::{
     params::{Asked, atoi},
     time::format_rfc3339,
 };
-use crate::service::Querier;
+use crate::{
+    dedup::{Reading, rules::merge_groups},
+    service::Querier,
+};
 use axum::extract::State;
 use model::{
     label::Labels,
     matcher::Matcher,
     rules::{Alert, GroupStatus, RuleStatus},
-    select::Listed,
+    select::{Listed, SelectError},
     time::Timestamp,
 };
 use promql::format::quote;
 use std::{sync::Arc, time::Duration};
 
 async fn groups(querier: &Querier, asked: &Asked) -> Result<Listed<GroupStatus>, ApiError> {
-    match querier.status.rules() {
-        Some(source) => Ok(source.groups(&asked.tenant).await?),
-        None => Ok(Listed::default()),
+    let reading = asked.reading(&querier.settings)?;
+    let mut all = match querier.status.rules() {
+        Some(source) => source.groups(&asked.tenant).await?,
+        None => Listed::default(),
+    };
+    if let Some(inventory) = querier.status.inventory() {
+        let remote = inventory.rules(&asked.tenant).await?;
+        all.items.extend(remote.items);
+        all.warnings.extend(remote.warnings);
+    }
+    all.items = merge_groups(all.items, &reading.replica_labels);
+    allowed(all, &reading)
+}
+
+/// Fails if the list is incomplete and the request wants no partial response.
+pub(super) fn allowed<T>(list: Listed<T>, reading: &Reading) -> Result<Listed<T>, ApiError> {
+    match list.warnings.first() {
+        Some(warning) if !reading.partial => Err(SelectError::Unavailable(warning.clone()).into()),
+        _ => Ok(list),
     }
 }
 
@@ -141,13 +160,16 @@ fn page(asked: &Asked) -> Result<(usize, &str), ApiError> {
     Err(ApiError::parameter(parameter, reason))
 }
 
-fn seconds<'a>(json: &'a mut Json, key: &str, duration: Duration) -> &'a mut Json {
+pub(super) fn seconds<'a>(json: &'a mut Json, key: &str, duration: Duration) -> &'a mut Json {
     json.key(key).raw(&duration.as_secs_f64().to_string())
 }
 
 fn evaluation(json: &mut Json, time: Duration, last: Option<Timestamp>) -> &mut Json {
-    let last = last.map_or_else(|| "0001-01-01T00:00:00Z".to_owned(), format_rfc3339);
-    seconds(json, "evaluationTime", time).text_member("lastEvaluation", &last)
+    seconds(json, "evaluationTime", time).text_member("lastEvaluation", &time_or_never(last))
+}
+
+pub(super) fn time_or_never(at: Option<Timestamp>) -> String {
+    at.map_or_else(|| "0001-01-01T00:00:00Z".to_owned(), format_rfc3339)
 }
 
 fn write_rule(json: &mut Json, rule: &RuleStatus, exclude_alerts: bool) {

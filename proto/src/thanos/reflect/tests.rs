@@ -259,6 +259,8 @@ fn other_answers_are_written_as_described() {
                 max_time: 2,
             }],
         }),
+        rules: Some(wire::Served {}),
+        targets: Some(wire::Served {}),
         metric_metadata: Some(wire::Served {}),
         exemplars: Some(wire::ExemplarsInfo {
             min_time: 1,

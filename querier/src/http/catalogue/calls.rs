@@ -181,7 +181,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         path: "/api/v1/rules",
         verbs: &[Get],
         tag: "rules",
-        about: "The rule groups of this process and its ring.",
+        about: "The rule groups of this process, its ring and its endpoints.",
         body: Sent::Form,
         parameters: &[
             parameter(
@@ -202,6 +202,9 @@ pub(in crate::http) const CALLS: &[Call] = &[
                 "Continuation token from the previous response; needs group_limit.",
                 NO_EXAMPLE,
             ),
+            PARTIAL,
+            DEDUP,
+            REPLICA_LABELS,
         ],
         answer: Answered::Data(shapes::RULES),
     },
@@ -211,7 +214,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         tag: "rules",
         about: "Pending and firing alerts.",
         body: Sent::Form,
-        parameters: &[],
+        parameters: &[PARTIAL, DEDUP, REPLICA_LABELS],
         answer: Answered::Data(shapes::ALERTS),
     },
     Call {
@@ -227,7 +230,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         path: "/api/v1/targets",
         verbs: &[Get],
         tag: "targets",
-        about: "Scraped targets; samples are pushed here, so there are none.",
+        about: "The scrape targets of the Prometheus servers behind sidecars.",
         body: Sent::Form,
         parameters: &[
             parameter(
@@ -237,6 +240,9 @@ pub(in crate::http) const CALLS: &[Call] = &[
                 "active",
             ),
             parameter("scrapePool", Kind::Text, "Name of a pool.", "node"),
+            PARTIAL,
+            DEDUP,
+            REPLICA_LABELS,
         ],
         answer: Answered::Data(shapes::TARGETS),
     },
@@ -257,9 +263,9 @@ pub(in crate::http) const CALLS: &[Call] = &[
         path: "/api/v1/scrape_pools",
         verbs: &[Get],
         tag: "targets",
-        about: "Names of scrape pools; there are none.",
+        about: "Names of the scrape pools that have active targets.",
         body: Sent::Form,
-        parameters: &[],
+        parameters: &[PARTIAL, DEDUP, REPLICA_LABELS],
         answer: Answered::Data(shapes::POOLS),
     },
     Call {

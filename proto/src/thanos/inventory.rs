@@ -1,0 +1,79 @@
+//! What `thanos.Rules` and `thanos.Targets` report: the rule groups and scrape targets of a process.
+
+pub(super) mod wire;
+
+use futures::future::BoxFuture;
+use model::{
+    label::Labels,
+    rules::GroupStatus,
+    select::{Listed, SelectError},
+    tenant::Tenant,
+    time::Timestamp,
+};
+use std::time::Duration;
+
+/// Reports rule groups and scrape targets.
+pub trait Inventory: Send + Sync {
+    /// The rule groups of one tenant.
+    fn rules<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Listed<GroupStatus>, SelectError>>;
+
+    /// The scrape targets of one tenant.
+    fn targets<'a>(
+        &'a self,
+        _tenant: &'a Tenant,
+        _state: TargetState,
+    ) -> BoxFuture<'a, Result<Listed<Target>, SelectError>> {
+        Box::pin(async { Ok(Listed::default()) })
+    }
+}
+
+/// Which targets to report.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TargetState {
+    /// Both kinds.
+    Any = 0,
+    /// Those that are scraped.
+    Active = 1,
+    /// Those that relabelling dropped.
+    Dropped = 2,
+}
+
+/// A discovered scrape target.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Target {
+    /// Its labels before relabelling.
+    pub discovered_labels: Labels,
+    /// `None` if relabelling dropped it.
+    pub scrape: Option<Scrape>,
+}
+
+/// How an active target is scraped, and the outcome of the last scrape.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Scrape {
+    /// The labels that its series get.
+    pub labels: Labels,
+    /// The name of its scrape configuration.
+    pub pool: String,
+    /// The URL that is scraped.
+    pub url: String,
+    /// The same URL as other machines would reach it.
+    pub global_url: String,
+    /// Empty after a successful scrape.
+    pub last_error: String,
+    /// `None` before the first scrape.
+    pub last_scrape: Option<Timestamp>,
+    /// How long the last scrape took.
+    pub last_duration: Duration,
+    /// `None` before the first scrape.
+    pub is_up: Option<bool>,
+}
+
+/// Adds external labels to rules and alerts, as Alertmanager sees them: a label of the same name stays.
+pub fn add_external_labels(groups: &mut [GroupStatus], external: &Labels) {
+    for rule in groups.iter_mut().flat_map(|group| &mut group.rules) {
+        rule.labels = external.overridden_by(&rule.labels);
+        for alert in rule.alerting.iter_mut().flat_map(|alerting| &mut alerting.alerts) {
+            alert.labels = external.overridden_by(&alert.labels);
+        }
+    }
+}

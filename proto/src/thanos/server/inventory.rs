@@ -1,0 +1,82 @@
+//! Serves `thanos.Rules` and `thanos.Targets`.
+
+use super::{Answer, StoreService, caller::Caller, frames::whole, streaming};
+use crate::thanos::{
+    convert::status_of,
+    inventory::{
+        Inventory, TargetState,
+        wire::{InventoryRequest, RulesResponse, TargetsResponse},
+    },
+};
+use axum::Router;
+use futures::{StreamExt as _, stream};
+use model::select::Listed;
+use std::sync::Arc;
+use tonic::{Request, Status};
+
+/// Targets per message.
+const BATCH_TARGETS: usize = 256;
+
+impl StoreService {
+    /// Sets the source of rule groups and scrape targets. Without one, both lists are empty.
+    pub fn with_inventory(mut self, inventory: Arc<dyn Inventory>) -> Self {
+        self.inventory = Some(inventory);
+        self
+    }
+}
+
+pub(super) fn routes(router: Router, service: &StoreService) -> Router {
+    let router = streaming(router, "/thanos.Rules/Rules", service, rules);
+    streaming(router, "/thanos.Targets/Targets", service, targets)
+}
+
+async fn rules(service: StoreService, request: Request<InventoryRequest>) -> Result<Answer<RulesResponse>, Status> {
+    let caller = Caller::of(request.metadata(), &service.default_tenant)?;
+    let request = request.into_inner();
+    let Listed { mut items, warnings } = match &service.inventory {
+        Some(inventory) => inventory
+            .rules(&caller.tenant)
+            .await
+            .map_err(|error| status_of(&error))?,
+        None => Listed::default(),
+    };
+    whole(request.partial_response_strategy, &warnings)?;
+    if let 1 | 2 = request.kind {
+        items.retain_mut(|group| {
+            group
+                .rules
+                .retain(|rule| rule.alerting.is_some() == (request.kind == 1));
+            !group.rules.is_empty()
+        });
+    }
+    let groups = items.into_iter().map(|group| (Some(group.into()), None));
+    let frames = groups.chain(warnings.into_iter().map(|warning| (None, Some(warning))));
+    Ok(stream::iter(frames)
+        .map(|(group, warning)| Ok(RulesResponse { group, warning }))
+        .boxed())
+}
+
+async fn targets(service: StoreService, request: Request<InventoryRequest>) -> Result<Answer<TargetsResponse>, Status> {
+    let caller = Caller::of(request.metadata(), &service.default_tenant)?;
+    let request = request.into_inner();
+    let state = match request.kind {
+        1 => TargetState::Active,
+        2 => TargetState::Dropped,
+        _ => TargetState::Any,
+    };
+    let Listed { items, warnings } = match &service.inventory {
+        Some(inventory) => inventory
+            .targets(&caller.tenant, state)
+            .await
+            .map_err(|error| status_of(&error))?,
+        None => Listed::default(),
+    };
+    whole(request.partial_response_strategy, &warnings)?;
+    let batches = stream::iter(items)
+        .chunks(BATCH_TARGETS)
+        .map(|batch| (Some(batch[..].into()), None));
+    let frames = batches.chain(stream::iter(warnings).map(|warning| (None, Some(warning))));
+    Ok(frames
+        .map(|(targets, warning)| Ok(TargetsResponse { targets, warning }))
+        .boxed())
+}

@@ -1,0 +1,101 @@
+//! The client of a Prometheus server's HTTP API.
+
+use anyhow::{Context as _, ensure};
+use model::{env::Env, label::Labels, select::SelectError};
+use reqwest::{RequestBuilder, Response, Url};
+use rules::client::{self, Client, HttpConfig};
+use serde::{Deserialize, de::DeserializeOwned};
+use std::{collections::BTreeMap, fmt::Display, time::Duration};
+
+/// Size limit of a JSON response.
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
+
+/// A Prometheus server.
+pub struct Prometheus {
+    client: Client,
+    /// The URL with credentials.
+    base: String,
+    url: String,
+}
+
+/// A successful response.
+#[derive(Deserialize)]
+pub(crate) struct Reply<T> {
+    pub(crate) data: T,
+    #[serde(default)]
+    pub(crate) warnings: Vec<String>,
+}
+
+/// A label set in JSON.
+#[derive(Default, Deserialize)]
+#[serde(try_from = "Option<BTreeMap<String, String>>")]
+pub(crate) struct JsonLabels(pub(crate) Labels);
+
+impl TryFrom<Option<BTreeMap<String, String>>> for JsonLabels {
+    type Error = model::label::LabelError;
+
+    fn try_from(pairs: Option<BTreeMap<String, String>>) -> Result<Self, Self::Error> {
+        Labels::new(pairs.unwrap_or_default()).map(Self)
+    }
+}
+
+impl Prometheus {
+    /// The server at `url`, which may have a path prefix and credentials. `timeout` bounds each request.
+    pub fn new(url: &str, http: HttpConfig, timeout: Duration, env: &Env) -> anyhow::Result<Self> {
+        let url = if url.contains("://") {
+            url.to_owned()
+        } else {
+            format!("http://{url}")
+        };
+        let mut shown = Url::parse(&url).context("invalid URL")?;
+        ensure!(
+            matches!(shown.scheme(), "http" | "https") && shown.query().is_none() && shown.fragment().is_none(),
+            "the URL must start with http:// or https://, and have no query or fragment"
+        );
+        let _ = (shown.set_username(""), shown.set_password(None));
+        Ok(Self {
+            client: Client::new(http, timeout, env)?,
+            base: url.trim_end_matches('/').to_owned(),
+            url: shown.as_str().trim_end_matches('/').to_owned(),
+        })
+    }
+
+    /// Its URL without credentials.
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    pub(crate) fn error(&self, cause: impl Display) -> SelectError {
+        SelectError::Unavailable(format!("Prometheus at {}: {cause}", self.url))
+    }
+
+    /// Calls `/api/v1/{path}`.
+    pub(crate) async fn get<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        query: &[(&str, String)],
+    ) -> Result<Reply<T>, SelectError> {
+        let url = format!("{}/api/v1/{path}", self.base);
+        let response = self.client.get(&url, |request| request.query(query)).await;
+        let body = client::body(self.checked(response).await?, RESPONSE_BYTES_MAX).await;
+        serde_json::from_slice(&body.map_err(|error| self.error(error))?)
+            .map_err(|error| self.error(format_args!("invalid response of /api/v1/{path}: {error}")))
+    }
+
+    pub(crate) async fn post(
+        &self,
+        path: &str,
+        build: impl FnOnce(RequestBuilder) -> RequestBuilder,
+    ) -> Result<Response, SelectError> {
+        self.checked(self.client.post(&format!("{}{path}", self.base), None, build).await)
+            .await
+    }
+
+    async fn checked(&self, response: Result<Response, String>) -> Result<Response, SelectError> {
+        let response = response.map_err(|error| self.error(error))?;
+        match response.status().is_success() {
+            true => Ok(response),
+            false => Err(self.error(client::refusal(response).await)),
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! Follows the state of Prometheus, and serves it to queriers under its external labels.
+
+use crate::{
+    api::Prometheus,
+    inventory,
+    select::PrometheusSelect,
+    setup::{self, Requirements, Setup},
+    shipper::Shipper,
+};
+use futures::future::BoxFuture;
+use model::{
+    env::Env,
+    external::TENANT_LABEL,
+    label::Labels,
+    matcher::Matcher,
+    rules::GroupStatus,
+    select::{LabelList, Listed, ReadySet, Select, SelectError, SelectRequest, SelectTenants, SeriesSet},
+    tenant::Tenant,
+    time::{TimeRange, Timestamp},
+};
+use parking_lot::RwLock;
+use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
+use proto::thanos::{
+    Description,
+    inventory::{Inventory, Target, TargetState, add_external_labels},
+};
+use std::{sync::Arc, time::Duration};
+use storage::{external::WithExternalLabels, gateway::TimeBound};
+use tokio::sync::watch;
+
+/// How often the set-up of Prometheus is read while it responds, and while it does not.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Settings of a [`Sidecar`].
+#[derive(Debug, Clone)]
+pub struct SidecarSettings {
+    /// The tenant of the data, unless the external label `tenant_id` names one.
+    pub default_tenant: Tenant,
+    /// Older data is not served.
+    pub min_time: Option<TimeBound>,
+    /// What the set-up of Prometheus must allow.
+    pub requirements: Requirements,
+}
+
+/// One Prometheus server as a StoreAPI source.
+pub struct Sidecar {
+    prometheus: Arc<Prometheus>,
+    settings: SidecarSettings,
+    env: Env,
+    /// The last safe set-up. It outlives an outage, so that queriers know which data they miss.
+    setup: RwLock<Option<Setup>>,
+    ready: watch::Sender<bool>,
+    is_up: Gauge,
+}
+
+impl Sidecar {
+    /// Serves nothing until [`Self::follow`] has reached Prometheus.
+    pub fn new(prometheus: Arc<Prometheus>, settings: SidecarSettings, env: &Env, registry: &mut Registry) -> Self {
+        let is_up = Gauge::default();
+        registry.register(
+            "narthex_sidecar_prometheus_up",
+            "Whether Prometheus responds and has a safe set-up",
+            is_up.clone(),
+        );
+        Self {
+            prometheus,
+            settings,
+            env: env.clone(),
+            setup: RwLock::default(),
+            ready: watch::Sender::new(false),
+            is_up,
+        }
+    }
+
+    /// True while Prometheus responds and has a safe set-up.
+    pub fn readiness(&self) -> watch::Receiver<bool> {
+        self.ready.subscribe()
+    }
+
+    /// Keeps reading the set-up of Prometheus. Returns only if the first one is unsafe; a later one pauses uploads.
+    pub async fn follow(&self) -> anyhow::Error {
+        let mut last_error = String::new();
+        loop {
+            let error = match self.refresh().await {
+                Ok(Ok(_)) => String::new(),
+                Ok(Err(error)) if self.setup.read().is_none() => return error,
+                Ok(Err(error)) => format!("{error:#}"),
+                Err(error) => error.to_string(),
+            };
+            if !error.is_empty() && error != last_error {
+                tracing::warn!(error, "waiting for Prometheus");
+            }
+            self.is_up.set(error.is_empty().into());
+            self.ready.send_replace(error.is_empty());
+            self.env
+                .clock
+                .sleep(if error.is_empty() {
+                    CHECK_INTERVAL
+                } else {
+                    RETRY_INTERVAL
+                })
+                .await;
+            last_error = error;
+        }
+    }
+
+    async fn refresh(&self) -> Result<anyhow::Result<Setup>, SelectError> {
+        let found = setup::fetch(&self.prometheus, &self.settings.requirements).await?;
+        Ok(found.inspect(|setup| {
+            if self.setup.write().replace(setup.clone()).as_ref() != Some(setup) {
+                tracing::info!(external_labels = %setup.external, "serving Prometheus at {}", self.prometheus.url());
+            }
+        }))
+    }
+
+    /// Uploads blocks every `interval`, also while Prometheus is down: its disk may be about to go too.
+    pub async fn ship(&self, mut shipper: Shipper, interval: Duration) {
+        let _ = self.readiness().wait_for(|ready| *ready).await;
+        loop {
+            // A block keeps its labels for ever, so they are read afresh. An unsafe set-up is logged by `follow`.
+            let setup = self
+                .refresh()
+                .await
+                .map_or_else(|_| self.setup.read().clone(), Result::ok);
+            if let Some(setup) = setup
+                && let Err(error) = shipper.sync(&setup.external).await
+            {
+                tracing::error!(error = format!("{error:#}"), "upload failed; retrying in {interval:?}");
+            }
+            self.env.clock.sleep(interval).await;
+        }
+    }
+
+    /// What queriers are told; `None` until Prometheus has responded once.
+    pub fn describe(&self) -> Option<Description> {
+        Some(Description {
+            component: "sidecar",
+            label_sets: vec![visible(&self.setup.read().as_ref()?.external)],
+            range: TimeRange::new(self.min_time(), i64::MAX),
+        })
+    }
+
+    fn min_time(&self) -> Timestamp {
+        self.settings
+            .min_time
+            .map_or(i64::MIN, |bound| bound.at(self.env.clock.now()))
+    }
+
+    /// The external labels; `None` if the data is another tenant's.
+    fn external(&self, tenant: &Tenant) -> Result<Option<Labels>, SelectError> {
+        let setup = self
+            .setup
+            .read()
+            .clone()
+            .ok_or_else(|| self.prometheus.error("no response yet"))?;
+        Ok((tenant == setup.tenant.as_ref().unwrap_or(&self.settings.default_tenant)).then_some(setup.external))
+    }
+}
+
+fn visible(external: &Labels) -> Labels {
+    external.without(|name| name == TENANT_LABEL)
+}
+
+impl SelectTenants for Sidecar {
+    fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select> {
+        match self.external(tenant) {
+            Ok(Some(external)) => {
+                let (prometheus, min_time, shown) = (self.prometheus.clone(), self.min_time(), visible(&external));
+                Arc::new(WithExternalLabels::new(
+                    Arc::new(PrometheusSelect {
+                        prometheus,
+                        external,
+                        min_time,
+                    }),
+                    shown,
+                ))
+            }
+            other => Arc::new(NoData(other.map(drop))),
+        }
+    }
+
+    fn tenants(&self) -> Vec<Tenant> {
+        let named = self.setup.read().as_ref().and_then(|setup| setup.tenant.clone());
+        vec![named.unwrap_or_else(|| self.settings.default_tenant.clone())]
+    }
+}
+
+impl Inventory for Sidecar {
+    fn rules<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Listed<GroupStatus>, SelectError>> {
+        Box::pin(async move {
+            let Some(external) = self.external(tenant)? else {
+                return Ok(Listed::default());
+            };
+            let mut groups = inventory::rules(&self.prometheus).await?;
+            add_external_labels(&mut groups, &visible(&external));
+            Ok(groups.into())
+        })
+    }
+
+    fn targets<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        state: TargetState,
+    ) -> BoxFuture<'a, Result<Listed<Target>, SelectError>> {
+        Box::pin(async move {
+            let Some(external) = self.external(tenant)?.as_ref().map(visible) else {
+                return Ok(Listed::default());
+            };
+            let mut targets = inventory::targets(&self.prometheus, state).await?;
+            for target in &mut targets {
+                let scraped = target.scrape.as_mut().map(|scrape| &mut scrape.labels);
+                for labels in scraped.into_iter().chain([&mut target.discovered_labels]) {
+                    *labels = labels.overridden_by(&external);
+                }
+            }
+            Ok(targets.into())
+        })
+    }
+}
+
+/// A source that is empty, or fails.
+struct NoData(Result<(), SelectError>);
+
+impl Select for NoData {
+    fn select(&self, _: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
+        Box::pin(async {
+            self.0
+                .clone()
+                .map(|()| Box::new(ReadySet::new(Vec::new(), Vec::new())) as _)
+        })
+    }
+
+    fn label_names(&self, _: Vec<Matcher>, _: TimeRange, _: usize) -> BoxFuture<'_, Result<LabelList, SelectError>> {
+        Box::pin(async { self.0.clone().map(|()| LabelList::default()) })
+    }
+
+    fn label_values(
+        &self,
+        _: String,
+        matchers: Vec<Matcher>,
+        range: TimeRange,
+        limit: usize,
+    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
+        self.label_names(matchers, range, limit)
+    }
+}

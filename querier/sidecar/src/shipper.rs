@@ -1,0 +1,194 @@
+//! Uploads the finished blocks of a Prometheus data directory, and records them in Thanos's `thanos.shipper.json`.
+
+use anyhow::Context as _;
+use model::{env::Env, label::Labels};
+use prometheus_client::{
+    metrics::{counter::Counter, gauge::Gauge},
+    registry::Registry,
+};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::ErrorKind,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+use storage::{
+    block::BlockMeta,
+    bucket::{ObjectStore, UploadError, list_blocks, read_meta, upload_block_as},
+};
+use ulid::Ulid;
+
+/// What the shipper uploads.
+#[derive(Debug, Clone)]
+pub struct ShipperSettings {
+    /// Prometheus's data directory.
+    pub dir: PathBuf,
+    /// The name of the state file in it.
+    pub state_file: String,
+    /// Whether blocks that Prometheus has compacted are uploaded too.
+    pub upload_compacted: bool,
+}
+
+/// Uploads blocks, oldest first.
+pub struct Shipper {
+    settings: ShipperSettings,
+    bucket: Arc<dyn ObjectStore>,
+    env: Env,
+    /// Compacted blocks that the log has already named as skipped.
+    reported: BTreeSet<Ulid>,
+    uploads: Counter,
+    failures: Counter,
+    pending: Gauge,
+}
+
+#[derive(Serialize, Deserialize)]
+struct State {
+    version: u32,
+    uploaded: Option<BTreeSet<Ulid>>,
+}
+
+/// The blocks that a state file lists as uploaded. Without a readable file the bucket is consulted for each block.
+pub fn uploaded_blocks(env: &Env, path: &Path) -> BTreeSet<Ulid> {
+    let read = || -> anyhow::Result<State> {
+        let state: State = serde_json::from_slice(&env.fs.read(path)?)?;
+        anyhow::ensure!(state.version == 1, "version {} is not supported", state.version);
+        Ok(state)
+    };
+    let state = read().inspect_err(|error| {
+        if error
+            .downcast_ref::<std::io::Error>()
+            .is_none_or(|error| error.kind() != ErrorKind::NotFound)
+        {
+            tracing::warn!(%error, "cannot read {}; checking each block in the bucket", path.display());
+        }
+    });
+    state.ok().and_then(|state| state.uploaded).unwrap_or_default()
+}
+
+impl Shipper {
+    /// Fails if the directory cannot be listed.
+    pub fn new(
+        settings: ShipperSettings,
+        bucket: Arc<dyn ObjectStore>,
+        env: &Env,
+        registry: &mut Registry,
+    ) -> anyhow::Result<Self> {
+        env.fs
+            .list(&settings.dir)
+            .with_context(|| format!("list {}", settings.dir.display()))?;
+        let (uploads, failures, pending) = (Counter::default(), Counter::default(), Gauge::default());
+        registry.register(
+            "narthex_sidecar_uploads",
+            "Blocks of Prometheus that were uploaded",
+            uploads.clone(),
+        );
+        registry.register(
+            "narthex_sidecar_upload_failures",
+            "Upload passes of the sidecar that failed",
+            failures.clone(),
+        );
+        registry.register(
+            "narthex_sidecar_blocks_pending",
+            "Finished blocks of Prometheus that await upload",
+            pending.clone(),
+        );
+        Ok(Self {
+            settings,
+            bucket,
+            env: env.clone(),
+            reported: BTreeSet::new(),
+            uploads,
+            failures,
+            pending,
+        })
+    }
+
+    /// Uploads every new block with these external labels.
+    pub async fn sync(&mut self, external: &Labels) -> anyhow::Result<()> {
+        let labels = external.iter().map(|(name, value)| (name.to_owned(), value.to_owned()));
+        self.upload_all(&labels.collect()).await.inspect_err(|_| {
+            self.failures.inc();
+        })
+    }
+
+    async fn upload_all(&mut self, labels: &BTreeMap<String, String>) -> anyhow::Result<()> {
+        let (dir, fs) = (self.settings.dir.clone(), self.env.fs.clone());
+        let entries = fs.list(&dir).with_context(|| format!("list {}", dir.display()))?;
+        let present: BTreeSet<Ulid> = entries.iter().filter_map(|entry| entry.name.parse().ok()).collect();
+        let mut uploaded = &uploaded_blocks(&self.env, &dir.join(&self.settings.state_file)) & &present;
+        // A bad block, or a state file that cannot be written, must not hold up the other blocks.
+        let mut outcome = Ok(());
+        let mut pending = Vec::new();
+        for ulid in &present - &uploaded {
+            let read =
+                || BlockMeta::from_json(&fs.read(&dir.join(format!("{ulid}/meta.json")))?).map_err(anyhow::Error::msg);
+            match read().with_context(|| format!("read the meta.json of block {ulid}")) {
+                Ok(meta) if self.is_wanted(&meta) => pending.push(meta),
+                Ok(_) => {}
+                Err(error) => outcome = Err(error),
+            }
+        }
+        self.reported.retain(|ulid| present.contains(ulid));
+        // In order, so that a compactor never works around a gap.
+        pending.sort_by_key(|meta| (meta.min_time, meta.ulid));
+        self.pending.set(pending.len() as i64);
+        let covered = match pending.iter().any(|meta| meta.compaction.level > 1) {
+            true => self.sources_in_bucket(labels).await.context("list the bucket")?,
+            false => BTreeSet::new(),
+        };
+        for BlockMeta { ulid, compaction, .. } in pending {
+            if compaction.sources.is_empty() || !compaction.sources.iter().all(|source| covered.contains(source)) {
+                let (path, now) = (dir.join(ulid.to_string()), self.env.clock.now());
+                match upload_block_as(&*self.bucket, &*fs, &path, labels.clone(), "sidecar", now).await {
+                    Ok(upload) => {
+                        self.uploads.inc_by((upload.objects > 0).into());
+                        tracing::info!(block = %ulid, bytes = upload.bytes, "uploaded a block");
+                    }
+                    // Thanos has uploaded it, and lists its files differently.
+                    Err(UploadError::Another(_)) => {}
+                    Err(error @ UploadError::Bucket(_)) => return Err(error).context(format!("upload block {ulid}")),
+                    Err(error) => {
+                        outcome = Err(error).context(format!("upload block {ulid}"));
+                        continue;
+                    }
+                }
+            }
+            self.pending.dec();
+            uploaded.insert(ulid);
+            outcome = outcome.and(self.save(&uploaded));
+        }
+        outcome
+    }
+
+    fn is_wanted(&mut self, meta: &BlockMeta) -> bool {
+        let is_skipped = meta.compaction.level > 1 && !self.settings.upload_compacted;
+        if is_skipped && self.reported.insert(meta.ulid) {
+            tracing::warn!(block = %meta.ulid, "skipping a block that Prometheus has compacted; --shipper.upload-compacted uploads it");
+        }
+        !is_skipped && meta.stats.num_samples > 0
+    }
+
+    /// The level-1 blocks of this server whose samples the bucket holds.
+    async fn sources_in_bucket(&self, labels: &BTreeMap<String, String>) -> anyhow::Result<BTreeSet<Ulid>> {
+        let mut sources = BTreeSet::new();
+        for (ulid, listing) in list_blocks(&*self.bucket).await? {
+            if listing.is_complete() && !listing.is_marked_for_deletion() {
+                let meta = read_meta(&*self.bucket, ulid).await?;
+                if meta.thanos.is_some_and(|thanos| thanos.labels == *labels) {
+                    sources.extend(meta.compaction.sources);
+                }
+            }
+        }
+        Ok(sources)
+    }
+
+    fn save(&self, uploaded: &BTreeSet<Ulid>) -> anyhow::Result<()> {
+        let path = self.settings.dir.join(&self.settings.state_file);
+        let json = serde_json::to_vec_pretty(&State {
+            version: 1,
+            uploaded: Some(uploaded.clone()),
+        })?;
+        storage::file::replace(&*self.env.fs, &path, &json).with_context(|| format!("write {}", path.display()))
+    }
+}

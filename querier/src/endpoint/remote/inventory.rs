@@ -1,0 +1,47 @@
+//! The rule groups and scrape targets of an endpoint.
+
+use super::Endpoint;
+use futures::future::BoxFuture;
+use model::{
+    rules::GroupStatus,
+    select::{Listed, SelectError},
+    tenant::Tenant,
+};
+use proto::thanos::inventory::{Inventory, Target, TargetState};
+
+impl Endpoint {
+    async fn list<T>(
+        &self,
+        tenant: &Tenant,
+        call: impl Future<Output = Result<Listed<T>, SelectError>> + Send,
+    ) -> Result<Listed<T>, SelectError> {
+        let shared = &self.shared;
+        let list = async {
+            // Thanos shows everything to every caller, so only the default tenant may see it.
+            match shared.info().await?.isolates_tenants || *tenant == shared.settings.default_tenant {
+                true => shared.within(call).await,
+                false => Ok(Listed::default()),
+            }
+        };
+        let named = |text: &str| format!("endpoint {}: {text}", self.address());
+        let mut list = list
+            .await
+            .map_err(|error| SelectError::Unavailable(named(&error.to_string())))?;
+        list.warnings.iter_mut().for_each(|warning| *warning = named(warning));
+        Ok(list)
+    }
+}
+
+impl Inventory for Endpoint {
+    fn rules<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Listed<GroupStatus>, SelectError>> {
+        Box::pin(self.list(tenant, self.shared.client.rules(tenant)))
+    }
+
+    fn targets<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        state: TargetState,
+    ) -> BoxFuture<'a, Result<Listed<Target>, SelectError>> {
+        Box::pin(self.list(tenant, self.shared.client.targets(tenant, state)))
+    }
+}
