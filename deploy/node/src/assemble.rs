@@ -12,10 +12,13 @@ mod query;
 mod store;
 mod compact;
 mod rules;
+mod inventory;
+mod sidecar;
 mod check;
 
 pub(crate) use check::check;
 pub(crate) use compact::assemble_compactor;
+pub(crate) use sidecar::assemble_sidecar;
 
 use crate::ops::status::RuleSlot;
 use crate::{
@@ -166,6 +169,7 @@ pub async fn assemble_server(
             router = router.merge(::rules::api::routes(ruler.insert(started).clone()));
         }
     }
+    let service = service.with_inventory(build.served_inventory(&local, &reading, ruler.as_ref()));
     let assembly = build.finish(router, service, local, membership, receiver, ready)?;
     Ok(Assembly { ruler, ..assembly })
 }

@@ -3,6 +3,7 @@
 mod arguments;
 #[cfg(test)]
 mod docs_tests;
+mod sidecar;
 
 use crate::{
     assemble, env,
@@ -49,6 +50,8 @@ enum Command {
     Compact(Box<Compact>),
     /// Run a ruler: evaluate rules on other processes (--query), and store or remote-write the results
     Rule(Box<ServerSettings>),
+    /// Run a sidecar: serve a Prometheus server over StoreAPI, upload its blocks and reload its configuration
+    Sidecar(Box<ServerSettings>),
     /// Tools for operators and developers
     #[command(subcommand)]
     Tools(Tool),
@@ -114,6 +117,13 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
         Some(Command::Rule(mut settings)) => {
             settings.rules.is_separate_role = true;
             (Role::All, *settings)
+        }
+        Some(Command::Sidecar(mut settings)) => {
+            banner::start_logging(&settings)?;
+            warn(&arguments.warnings);
+            warn(&settings::unknown_variables(&CommandLine::command()));
+            settings.given = arguments.given;
+            return runtime()?.block_on(sidecar::run(*settings));
         }
         Some(Command::Tools(Tool::Released(tool))) => return tool.run(&start_tool()?),
         Some(Command::Tools(Tool::Rules(tool))) => return Ok(start_tool()?.block_on(tool.run())),

@@ -154,6 +154,7 @@ impl Build<'_> {
         let status = Arc::new(
             status
                 .with_rules(self.rule_source.clone())
+                .with_inventory(self.fleet(reading))
                 .with_flags(self.settings.shown()),
         );
         let settings = translate::querier(self.settings, &self.env);

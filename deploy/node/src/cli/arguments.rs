@@ -73,6 +73,8 @@ pub(super) fn prepared(command: Command) -> Command {
 /// Whether a tool accepts `flag` only because it shares a group of flags with other subcommands.
 fn ignores(tool: &str, flag: &str) -> bool {
     match tool {
+        "sidecar" => !settings::sidecar::uses(flag),
+        _ if settings::sidecar::is_sidecar_flag(flag) => true,
         "import" => !import::uses(flag),
         "compact" | "retention" | "cleanup" | "downsample" => !compact::uses(tool, flag),
         "mark" => flag == "output",

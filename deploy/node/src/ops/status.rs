@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use ingest::{Cardinality, Ingester};
 use model::{admin::Administer, env::Env, rules::RuleSource, select::SelectError, tenant::Tenant, time::Timestamp};
 use parking_lot::Mutex;
+use proto::thanos::inventory::Inventory;
 use querier::status::{HeadStats, OtherCall, StatusProvider};
 use std::sync::Arc;
 use storage::block::BlockMeta;
@@ -15,6 +16,7 @@ use storage::block::BlockMeta;
 /// Settings, start time and head of this process.
 pub struct Status {
     rules: RuleSlot,
+    inventory: Option<Arc<dyn Inventory>>,
     flags: Vec<(String, String)>,
     started: Timestamp,
     env: Env,
@@ -33,6 +35,11 @@ impl Status {
         Self { rules, ..self }
     }
 
+    pub(crate) fn with_inventory(mut self, inventory: Arc<dyn Inventory>) -> Self {
+        self.inventory = Some(inventory);
+        self
+    }
+
     /// Replaces the flags that the status routes show.
     pub(crate) fn with_flags(self, flags: Vec<(String, String)>) -> Self {
         Self { flags, ..self }
@@ -49,6 +56,7 @@ impl Status {
         Self {
             flags: settings.shown(),
             rules: RuleSlot::default(),
+            inventory: None,
             started: env.clock.now(),
             env: env.clone(),
             ingester,
@@ -81,6 +89,10 @@ impl StatusProvider for Status {
 
     fn rules(&self) -> Option<Arc<dyn RuleSource>> {
         self.rules.get()?.upgrade()
+    }
+
+    fn inventory(&self) -> Option<Arc<dyn Inventory>> {
+        self.inventory.clone()
     }
 
     fn other_calls(&self) -> Vec<OtherCall> {

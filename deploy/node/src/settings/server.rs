@@ -34,6 +34,10 @@ pub struct ServerSettings {
     #[command(flatten)]
     pub rules: super::RuleSettings,
 
+    /// The sidecar.
+    #[command(flatten)]
+    pub sidecar: super::SidecarSettings,
+
     /// The flags that were set by argument, variable or file, without their dashes.
     #[arg(skip)]
     pub given: Vec<String>,

@@ -1,0 +1,171 @@
+//! Wiring of the sidecar.
+
+use super::{Addresses, Assembly, store::services_of, warn_if_exposed};
+use crate::{
+    ops::metrics::{self, Shown, classic},
+    server::{Front, grpc_tls, tenancy},
+    settings::{ServerSettings, bucket},
+};
+use anyhow::Context as _;
+use axum::{Router, http::StatusCode, routing::get};
+use config::{
+    reload::{self, SettingsFiles},
+    role::Role,
+};
+use futures::future::BoxFuture;
+use model::env::Env;
+use prometheus_client::registry::Registry;
+use proto::thanos::StoreService;
+use sidecar::{
+    api::Prometheus,
+    reloader::{Reloader, ReloaderSettings},
+    server::{Sidecar, SidecarSettings},
+    setup::Requirements,
+    shipper::{Shipper, ShipperSettings},
+};
+use std::{path::absolute, sync::Arc};
+use storage::bucket::MeteredBucket;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// Builds a sidecar. The future must be polled; it ends only if the set-up of Prometheus is unsafe.
+pub(crate) fn assemble_sidecar(
+    settings: &ServerSettings,
+    addresses: Addresses,
+    env: &Env,
+    stop: &CancellationToken,
+) -> anyhow::Result<(Assembly, BoxFuture<'static, anyhow::Error>)> {
+    let (flags, mut registry) = (&settings.sidecar, Registry::default());
+    metrics::register(&mut registry, env.clock.now() as f64 / 1000.0);
+    let files = SettingsFiles::new(env.clone(), stop.clone(), &mut registry);
+    let (security, authenticates) = grpc_tls::open(Role::Store, settings, &files)?;
+    warn_if_exposed(
+        "gRPC",
+        addresses.grpc,
+        authenticates,
+        "require client certificates in --grpc.config.file",
+    );
+    let web = tenancy::open_web(&settings.tenancy, &files)?;
+    let authenticates = web.access().protections.authenticates();
+    warn_if_exposed(
+        "HTTP",
+        addresses.http,
+        authenticates,
+        "add credentials to --web.config.file",
+    );
+    web.register_metrics(&mut registry);
+
+    let prometheus = Arc::new(connect(settings, env)?);
+    let has_bucket = settings.objstore_config.is_some() || settings.objstore_config_file.is_some();
+    let needs_uncompacted = has_bucket && !flags.shipper_ignore_unequal_block_size;
+    let own = SidecarSettings {
+        default_tenant: settings.tenancy.default_tenant()?,
+        min_time: settings.store.store_min_time,
+        requirements: Requirements {
+            uncompacted_blocks: needs_uncompacted.then(|| flags.shipper_meta_file_name.clone()),
+        },
+    };
+    let sidecar = Arc::new(Sidecar::new(prometheus.clone(), own, env, &mut registry));
+    let spawn = |name, task: BoxFuture<'static, ()>| {
+        let task = stop.clone().run_until_cancelled_owned(task);
+        env.spawn
+            .task(name, Box::pin(async move { task.await.unwrap_or_default() }));
+    };
+    if flags.reloader_config_file.is_some() || !flags.reloader_rule_dirs.is_empty() {
+        let watched = ReloaderSettings {
+            config_file: flags.reloader_config_file.clone(),
+            output_file: flags.reloader_config_envsubst_file.as_ref().map(absolute).transpose()?,
+            rule_dirs: flags.reloader_rule_dirs.clone(),
+        };
+        spawn(
+            "reloader",
+            Box::pin(Reloader::new(watched, env, &mut registry)?.run(prometheus)),
+        );
+    }
+    let mut bucket_shown = String::new();
+    if has_bucket {
+        let bucket = bucket::open(settings, env)?;
+        let store = MeteredBucket::wrap(bucket.store, env.clock.clone(), &mut registry);
+        let uploads = ShipperSettings {
+            dir: flags.tsdb_path.clone(),
+            state_file: flags.shipper_meta_file_name.clone(),
+            upload_compacted: flags.shipper_upload_compacted,
+        };
+        let shipper = Shipper::new(uploads, store, env, &mut registry).context("--tsdb.path")?;
+        let (sidecar, interval) = (sidecar.clone(), flags.shipper_interval);
+        spawn(
+            "shipper",
+            Box::pin(async move { sidecar.ship(shipper, interval).await }),
+        );
+        bucket_shown = bucket.shown;
+    } else {
+        for flag in settings
+            .given
+            .iter()
+            .filter(|flag| flag.starts_with("shipper.") || *flag == "tsdb.path")
+        {
+            tracing::warn!("--{flag} has no effect: no bucket is configured");
+        }
+    }
+
+    let described = sidecar.clone();
+    let service = StoreService::new(
+        sidecar.clone(),
+        move || described.describe(),
+        querier::endpoint::selectors_of,
+    )
+    .with_inventory(sidecar.clone())
+    .with_default_tenant(settings.tenancy.default_tenant()?)
+    .with_concurrency(settings.store.store_concurrency)
+    .with_chunk_encoder(storage::chunk::encode_samples);
+    let router = routes(registry, sidecar.readiness());
+    let assembly = Assembly {
+        front: Front {
+            router: tenancy::guard(router, &settings.tenancy, &web, env)?,
+            writes: None,
+        },
+        services: services_of(service, None, env.clone())?,
+        web,
+        bucket_shown,
+        security,
+        ready: sidecar.readiness(),
+        ingester: None,
+        membership: None,
+        ruler: None,
+    };
+    Ok((assembly, Box::pin(async move { sidecar.follow().await })))
+}
+
+fn connect(settings: &ServerSettings, env: &Env) -> anyhow::Result<Prometheus> {
+    let flags = &settings.sidecar;
+    let read = |path| anyhow::Ok(config::parse(&reload::read(env, path)?)?);
+    let http = flags.prometheus_http_client_file.as_deref().map(read).transpose();
+    let http = http.context("--prometheus.http-client-file")?.unwrap_or_default();
+    Prometheus::new(flags.prometheus_url.expose(), http, settings.query_timeout, env).context("--prometheus.url")
+}
+
+fn routes(registry: Registry, ready: watch::Receiver<bool>) -> Router {
+    let shown = Shown::default();
+    shown.complete(registry);
+    let metrics = async move || match shown.text() {
+        Ok(text) => Ok((
+            [("content-type", "text/plain; version=0.0.4; charset=utf-8")],
+            classic(&text),
+        )),
+        Err(_) => Err(StatusCode::INTERNAL_SERVER_ERROR),
+    };
+    let ready = async move || match *ready.borrow() {
+        true => (StatusCode::OK, "Narthex is ready.\n"),
+        false => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "Narthex is waiting for Prometheus; see the log.\n",
+        ),
+    };
+    let about = "Narthex serves a Prometheus server over gRPC. Pass that address to queriers with --endpoint.\n\n\
+                 See: /metrics, /-/ready\n";
+    Router::new()
+        .route("/", get(about))
+        .route("/-/healthy", get("Narthex is healthy.\n"))
+        .route("/-/ready", get(ready))
+        .route("/metrics", get(metrics))
+}

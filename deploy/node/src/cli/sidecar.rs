@@ -1,0 +1,38 @@
+//! Runs `narthex sidecar`.
+
+use super::{listen, stop_on_signal};
+use crate::{
+    assemble::{self, Addresses},
+    env, server,
+    settings::ServerSettings,
+};
+use std::process::ExitCode;
+use tokio_util::sync::CancellationToken;
+
+/// Serves until SIGTERM or SIGINT, or until Prometheus turns out to have an unsafe set-up.
+pub(super) async fn run(settings: ServerSettings) -> anyhow::Result<ExitCode> {
+    let (env, stop) = (env::real(tokio::runtime::Handle::current()), CancellationToken::new());
+    let http = listen(settings.http_address, "--http.address").await?;
+    let grpc = listen(settings.grpc_address, "--grpc.address").await?;
+    let addresses = Addresses {
+        http: http.local_addr()?,
+        grpc: grpc.local_addr()?,
+    };
+    let (assembly, unsafe_setup) = assemble::assemble_sidecar(&settings, addresses, &env, &stop)?;
+    let bucket = Some(&*assembly.bucket_shown).filter(|shown| !shown.is_empty());
+    let bucket = bucket.unwrap_or("none; blocks are not uploaded");
+    tracing::info!(http = %addresses.http, grpc = %addresses.grpc, bucket, "sidecar started");
+    stop_on_signal(stop.clone(), None)?;
+    server::serve_rpc(
+        grpc,
+        assembly.readiness(),
+        assembly.services,
+        assembly.security,
+        &env,
+        stop.clone(),
+    );
+    tokio::select! {
+        () = server::serve(http, assembly.front, assembly.web, env, stop) => Ok(ExitCode::SUCCESS),
+        error = unsafe_setup => Err(error),
+    }
+}
