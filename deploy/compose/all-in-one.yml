@@ -1,4 +1,4 @@
-# One Narthex with everything in it, a Prometheus that sends to it, and Grafana with its dashboard.
+# One Narthex with everything in it, a Prometheus that sends to it, Alertmanager, and Grafana with its dashboard.
 #   docker-compose -f deploy/compose/all-in-one.yml up --build
 # Grafana is at http://127.0.0.1:3000 (admin, admin), Narthex at http://127.0.0.1:10902.
 version: "3.8"
@@ -8,7 +8,10 @@ services:
     image: narthex:latest
     build: ../..
     read_only: true
-    volumes: [narthex:/data]
+    environment:
+      NARTHEX_RULE_FILE: /etc/narthex/rules.yml
+      NARTHEX_ALERTMANAGERS_URL: http://alertmanager:9093
+    volumes: ["narthex:/data", "./config/rules.yml:/etc/narthex/rules.yml:ro"]
     ports: ["127.0.0.1:10902:10902"]
     stop_grace_period: 30s
     restart: unless-stopped
@@ -18,9 +21,17 @@ services:
     command: [--config.file=/etc/prometheus/prometheus.yml, --storage.tsdb.path=/prometheus, --storage.tsdb.retention.time=6h]
     volumes:
       - ./config/all-in-one.prometheus.yml:/etc/prometheus/prometheus.yml:ro
+      - ./config/alerts.yml:/etc/prometheus/alerts.yml:ro
       - prometheus:/prometheus
     depends_on:
       narthex: {condition: service_healthy}
+    restart: unless-stopped
+
+  alertmanager:
+    image: prom/alertmanager:v0.28.1
+    command: [--config.file=/etc/alertmanager/alertmanager.yml, --storage.path=/alertmanager, --cluster.listen-address=]
+    volumes: ["./config/alertmanager.yml:/etc/alertmanager/alertmanager.yml:ro", "alertmanager:/alertmanager"]
+    ports: ["127.0.0.1:9093:9093"]
     restart: unless-stopped
 
   node-exporter:
@@ -43,6 +54,7 @@ services:
     restart: unless-stopped
 
 volumes:
+  alertmanager:
   narthex:
   prometheus:
   grafana:

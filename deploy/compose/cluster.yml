@@ -1,5 +1,5 @@
 # Three receivers that hold three copies of each series, a bucket on S3, a store gateway, a compactor, a querier, two
-# Prometheus that scrape and send the same, and Grafana.
+# Prometheus that scrape and send the same, Alertmanager, and Grafana.
 #   docker-compose -f deploy/compose/cluster.yml up --build
 # The querier is at http://127.0.0.1:10904, the receivers at 10912, 10922 and 10932, Grafana at http://127.0.0.1:3000.
 version: "3.8"
@@ -16,6 +16,10 @@ x-receive: &receive-environment
   NARTHEX_CLUSTER_REPLICATION_FACTOR: "3"
   # The same for all: the first founds the ring when none of the others has one, and joins like them if it ever loses its disk.
   NARTHEX_CLUSTER_JOIN: receive-1:10901,receive-2:10901,receive-3:10901
+  # The receivers share the rule groups.
+  NARTHEX_RULE_FILE: /etc/narthex/rules.yml
+  NARTHEX_ALERTMANAGERS_URL: http://alertmanager:9093
+  NARTHEX_QUERY_REPLICA_LABEL: replica
 
 x-prometheus: &prometheus
   image: prom/prometheus:v3.5.3
@@ -29,7 +33,7 @@ services:
     <<: *narthex
     command: [receive, --cluster.advertise=receive-1:10901]
     environment: *receive-environment
-    volumes: ["receive-1:/data", "./config/bucket.yml:/etc/narthex/bucket.yml:ro"]
+    volumes: ["receive-1:/data", "./config/bucket.yml:/etc/narthex/bucket.yml:ro", "./config/rules.yml:/etc/narthex/rules.yml:ro"]
     ports: ["127.0.0.1:10912:10902"]
     depends_on: [s3]
 
@@ -37,7 +41,7 @@ services:
     <<: *narthex
     command: [receive, --cluster.advertise=receive-2:10901]
     environment: *receive-environment
-    volumes: ["receive-2:/data", "./config/bucket.yml:/etc/narthex/bucket.yml:ro"]
+    volumes: ["receive-2:/data", "./config/bucket.yml:/etc/narthex/bucket.yml:ro", "./config/rules.yml:/etc/narthex/rules.yml:ro"]
     ports: ["127.0.0.1:10922:10902"]
     depends_on: [s3]
 
@@ -45,7 +49,7 @@ services:
     <<: *narthex
     command: [receive, --cluster.advertise=receive-3:10901]
     environment: *receive-environment
-    volumes: ["receive-3:/data", "./config/bucket.yml:/etc/narthex/bucket.yml:ro"]
+    volumes: ["receive-3:/data", "./config/bucket.yml:/etc/narthex/bucket.yml:ro", "./config/rules.yml:/etc/narthex/rules.yml:ro"]
     ports: ["127.0.0.1:10932:10902"]
     depends_on: [s3]
 
@@ -85,11 +89,24 @@ services:
 
   prometheus-a:
     <<: *prometheus
-    volumes: ["./config/cluster.prometheus-a.yml:/etc/prometheus/prometheus.yml:ro", "prometheus-a:/prometheus"]
+    volumes:
+      - ./config/cluster.prometheus-a.yml:/etc/prometheus/prometheus.yml:ro
+      - ./config/alerts.yml:/etc/prometheus/alerts.yml:ro
+      - prometheus-a:/prometheus
 
   prometheus-b:
     <<: *prometheus
-    volumes: ["./config/cluster.prometheus-b.yml:/etc/prometheus/prometheus.yml:ro", "prometheus-b:/prometheus"]
+    volumes:
+      - ./config/cluster.prometheus-b.yml:/etc/prometheus/prometheus.yml:ro
+      - ./config/alerts.yml:/etc/prometheus/alerts.yml:ro
+      - prometheus-b:/prometheus
+
+  alertmanager:
+    image: prom/alertmanager:v0.28.1
+    command: [--config.file=/etc/alertmanager/alertmanager.yml, --storage.path=/alertmanager, --cluster.listen-address=]
+    volumes: ["./config/alertmanager.yml:/etc/alertmanager/alertmanager.yml:ro", "alertmanager:/alertmanager"]
+    ports: ["127.0.0.1:9093:9093"]
+    restart: unless-stopped
 
   node-exporter:
     image: prom/node-exporter:v1.9.1
@@ -111,6 +128,7 @@ services:
     restart: unless-stopped
 
 volumes:
+  alertmanager:
   receive-1:
   receive-2:
   receive-3:

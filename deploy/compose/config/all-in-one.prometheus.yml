@@ -1,6 +1,10 @@
 global:
   scrape_interval: 5s
 
+rule_files: [alerts.yml]
+alerting:
+  alertmanagers: [{static_configs: [{targets: ["alertmanager:9093"]}]}]
+
 scrape_configs:
   - job_name: narthex
     static_configs: [{targets: ["narthex:10902"]}]

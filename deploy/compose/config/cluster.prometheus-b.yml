@@ -3,6 +3,12 @@ global:
   scrape_interval: 5s
   external_labels: {cluster: demo, replica: b}
 
+rule_files: [alerts.yml]
+alerting:
+  alertmanagers: [{static_configs: [{targets: ["alertmanager:9093"]}]}]
+  # Without the label, Alertmanager merges the alerts of the pair.
+  alert_relabel_configs: [{action: labeldrop, regex: replica}]
+
 scrape_configs:
   - job_name: narthex
     static_configs:

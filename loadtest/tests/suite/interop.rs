@@ -6,3 +6,4 @@ mod data;
 mod replay;
 mod live;
 mod compaction;
+mod inventory;

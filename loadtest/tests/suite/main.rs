@@ -20,4 +20,5 @@ mod metrics;
 mod protocols;
 mod released;
 mod rules;
+mod sidecar;
 mod split;

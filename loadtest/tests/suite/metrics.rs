@@ -49,7 +49,18 @@ fn the_metric_reference_is_current() -> anyhow::Result<()> {
     let router = Launch::narthex(second.path())?
         .with(&format!("--ring.file={ring}"))
         .with(&format!("--remote-write.config-file={remote}"));
-    let servers = [member.start()?, router.start()?];
+    let third = tempfile::tempdir()?;
+    let mut sidecar = Launch::narthex(third.path())?
+        .with(&format!("--prometheus.url={dead}"))
+        .with(&format!("--tsdb.path={}", third.path().display()))
+        .with(&format!("--reloader.config-file={remote}"))
+        .with(&format!(
+            "--objstore.config={{type: FILESYSTEM, config: {{directory: {}}}}}",
+            third.path().display()
+        ));
+    sidecar.arguments.insert(0, "sidecar".to_owned());
+    sidecar.ready_path = "/-/healthy";
+    let servers = [member.start()?, router.start()?, sidecar.start()?];
     for round in 0..100 {
         let page = page(&servers)?;
         if round == 20 && std::env::var_os("NARTHEX_RECORD").is_some() {

@@ -476,3 +476,28 @@ tests:
     }
     Ok(())
 }
+
+#[test]
+fn the_alerts_on_narthex_are_tested_and_documented() -> anyhow::Result<()> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let config = root.join("deploy/compose/config");
+    for arguments in ["check rules alerts.yml rules.yml", "tools rules test alerts.test.yml"] {
+        let mut command = std::process::Command::new(narthex_binary()?);
+        let output = command.args(arguments.split(' ')).current_dir(&config).output()?;
+        ensure!(output.status.success(), "{output:?}");
+    }
+    let read = std::fs::read_to_string;
+    let (alerts, tests) = (read(config.join("alerts.yml"))?, read(config.join("alerts.test.yml"))?);
+    let names = |text: &str, prefix| -> Vec<String> {
+        text.lines()
+            .filter_map(|line| Some(line.trim().strip_prefix(prefix)?.to_owned()))
+            .collect()
+    };
+    assert!(names(&alerts, "- alert: ").len() > 10);
+    assert_eq!(names(&alerts, "- alert: "), names(&tests, "- name: "));
+    assert_eq!(
+        names(&alerts, "- alert: "),
+        names(&read(root.join("docs/runbook.md"))?, "## ")
+    );
+    Ok(())
+}

@@ -1,0 +1,190 @@
+# narthex tools rules test alerts.test.yml
+# In each test, the alert must fire for the instance "bad" only, and not before its `for` has passed.
+rule_files: [alerts.yml]
+tests:
+  - name: NarthexDown
+    interval: 1m
+    input_series:
+      - {series: 'up{job="narthex", instance="bad"}', values: 0x90}
+      - {series: 'up{job="narthex", instance="good"}', values: 1x90}
+    alert_rule_test:
+      - {alertname: NarthexDown, eval_time: 1m}
+      - alertname: NarthexDown
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: critical}
+            exp_annotations: {summary: bad cannot be scraped, runbook: "docs/runbook.md#narthexdown"}
+  - name: NarthexWalUnwritable
+    interval: 1m
+    input_series:
+      - {series: 'narthex_ingest_wal_healthy{job="narthex", instance="bad"}', values: 0x90}
+      - {series: 'narthex_ingest_wal_healthy{job="narthex", instance="good"}', values: 1x90}
+    alert_rule_test:
+      - {alertname: NarthexWalUnwritable, eval_time: 0m}
+      - alertname: NarthexWalUnwritable
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: critical}
+            exp_annotations: {summary: bad cannot write its WAL and refuses writes, runbook: "docs/runbook.md#narthexwalunwritable"}
+  - name: NarthexWritesFailing
+    interval: 1m
+    input_series:
+      - {series: 'narthex_receiver_write_requests_total{job="narthex", instance="bad", code="503"}', values: 0+10x90}
+      - {series: 'narthex_receiver_write_requests_total{job="narthex", instance="bad", code="204"}', values: 0+90x90}
+      - {series: 'narthex_receiver_write_requests_total{job="narthex", instance="good", code="503"}', values: 0+1x90}
+      - {series: 'narthex_receiver_write_requests_total{job="narthex", instance="good", code="204"}', values: 0+99x90}
+    alert_rule_test:
+      - {alertname: NarthexWritesFailing, eval_time: 9m}
+      - alertname: NarthexWritesFailing
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: critical}
+            exp_annotations: {summary: bad fails more than 5% of writes, runbook: "docs/runbook.md#narthexwritesfailing"}
+  - name: NarthexSamplesRejected
+    interval: 1m
+    input_series:
+      - {series: 'narthex_receiver_samples_rejected_total{job="narthex", instance="bad"}', values: 0+1x90}
+      - {series: 'narthex_receiver_samples_rejected_total{job="narthex", instance="good"}', values: 0 5x89}
+    alert_rule_test:
+      - {alertname: NarthexSamplesRejected, eval_time: 14m}
+      - alertname: NarthexSamplesRejected
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad keeps rejecting samples, runbook: "docs/runbook.md#narthexsamplesrejected"}
+  - name: NarthexPeerUnreachable
+    interval: 1m
+    input_series:
+      - {series: 'narthex_receiver_peer_up{job="narthex", instance="bad"}', values: 0x90}
+      - {series: 'narthex_receiver_peer_up{job="narthex", instance="good"}', values: 1x90}
+    alert_rule_test:
+      - {alertname: NarthexPeerUnreachable, eval_time: 4m}
+      - alertname: NarthexPeerUnreachable
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad cannot replicate to a ring member, runbook: "docs/runbook.md#narthexpeerunreachable"}
+  - name: NarthexRingHasNoLeader
+    interval: 1m
+    input_series:
+      - {series: 'narthex_cluster_has_leader{job="narthex", instance="bad"}', values: 0x90}
+      - {series: 'narthex_cluster_has_leader{job="narthex", instance="good"}', values: 1x90}
+    alert_rule_test:
+      - {alertname: NarthexRingHasNoLeader, eval_time: 4m}
+      - alertname: NarthexRingHasNoLeader
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad knows no consensus leader, runbook: "docs/runbook.md#narthexringhasnoleader"}
+  - name: NarthexBlocksNotUploaded
+    interval: 1m
+    input_series:
+      - {series: 'narthex_ingest_blocks_unshipped{job="narthex", instance="bad"}', values: 2x90}
+      - {series: 'narthex_ingest_blocks_unshipped{job="narthex", instance="good"}', values: 1x10 0x79}
+    alert_rule_test:
+      - {alertname: NarthexBlocksNotUploaded, eval_time: 29m}
+      - alertname: NarthexBlocksNotUploaded
+        eval_time: 32m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: critical}
+            exp_annotations: {summary: bad has blocks that are not in the bucket, runbook: "docs/runbook.md#narthexblocksnotuploaded"}
+  - name: NarthexBlockCutFailing
+    interval: 1m
+    input_series:
+      - {series: 'narthex_ingest_cut_failures_total{job="narthex", instance="bad"}', values: 0+1x90}
+      - {series: 'narthex_ingest_cut_failures_total{job="narthex", instance="good"}', values: 3x90}
+    alert_rule_test:
+      - {alertname: NarthexBlockCutFailing, eval_time: 14m}
+      - alertname: NarthexBlockCutFailing
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad cannot write blocks, runbook: "docs/runbook.md#narthexblockcutfailing"}
+  - name: NarthexBucketSyncFailing
+    interval: 1m
+    input_series:
+      - {series: 'narthex_storage_gateway_sync_failures_total{job="narthex", instance="bad"}', values: 0+1x90}
+      - {series: 'narthex_storage_gateway_sync_failures_total{job="narthex", instance="good"}', values: 0 1x89}
+    alert_rule_test:
+      - {alertname: NarthexBucketSyncFailing, eval_time: 14m}
+      - alertname: NarthexBucketSyncFailing
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad cannot list the bucket, runbook: "docs/runbook.md#narthexbucketsyncfailing"}
+  - name: NarthexCompactionFailing
+    interval: 1m
+    input_series:
+      - {series: 'narthex_compact_failures_total{job="narthex", instance="bad"}', values: 0+1x90}
+      - {series: 'narthex_compact_failures_total{job="narthex", instance="good"}', values: 0 1x89}
+    alert_rule_test:
+      - {alertname: NarthexCompactionFailing, eval_time: 44m}
+      - alertname: NarthexCompactionFailing
+        eval_time: 47m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad keeps failing to compact the bucket, runbook: "docs/runbook.md#narthexcompactionfailing"}
+  - name: NarthexQueriesFailing
+    interval: 1m
+    input_series:
+      - {series: 'narthex_querier_requests_total{job="narthex", instance="bad", code="503"}', values: 0+10x90}
+      - {series: 'narthex_querier_requests_total{job="narthex", instance="bad", code="200"}', values: 0+90x90}
+      - {series: 'narthex_querier_requests_total{job="narthex", instance="good", code="400"}', values: 0+10x90}
+      - {series: 'narthex_querier_requests_total{job="narthex", instance="good", code="200"}', values: 0+90x90}
+    alert_rule_test:
+      - {alertname: NarthexQueriesFailing, eval_time: 9m}
+      - alertname: NarthexQueriesFailing
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad fails more than 5% of queries, runbook: "docs/runbook.md#narthexqueriesfailing"}
+  - name: NarthexRulesFailing
+    interval: 1m
+    input_series:
+      - {series: 'narthex_rule_evaluation_failures_total{job="narthex", instance="bad"}', values: 0+1x90}
+      - {series: 'narthex_rule_evaluation_failures_total{job="narthex", instance="good"}', values: 0 1x89}
+    alert_rule_test:
+      - {alertname: NarthexRulesFailing, eval_time: 9m}
+      - alertname: NarthexRulesFailing
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: critical}
+            exp_annotations: {summary: bad fails to evaluate rules, runbook: "docs/runbook.md#narthexrulesfailing"}
+  - name: NarthexAlertsNotDelivered
+    interval: 1m
+    input_series:
+      - {series: 'narthex_notifier_errors_total{job="narthex", instance="bad"}', values: 0+1x90}
+      - {series: 'narthex_notifier_errors_total{job="narthex", instance="good"}', values: 0 1x89}
+    alert_rule_test:
+      - {alertname: NarthexAlertsNotDelivered, eval_time: 9m}
+      - alertname: NarthexAlertsNotDelivered
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: critical}
+            exp_annotations: {summary: bad cannot reach an Alertmanager, runbook: "docs/runbook.md#narthexalertsnotdelivered"}
+  - name: NarthexReloadFailed
+    interval: 1m
+    input_series:
+      - {series: 'narthex_rule_last_reload_successful{job="narthex", instance="bad"}', values: 0x90}
+      - {series: 'narthex_config_last_reload_successful{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_rule_last_reload_successful{job="narthex", instance="good"}', values: 1x90}
+      - {series: 'narthex_config_last_reload_successful{job="narthex", instance="good"}', values: 1x90}
+    alert_rule_test:
+      - {alertname: NarthexReloadFailed, eval_time: 4m}
+      - alertname: NarthexReloadFailed
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad runs on an outdated configuration, runbook: "docs/runbook.md#narthexreloadfailed"}
+  - name: NarthexSidecarLostPrometheus
+    interval: 1m
+    input_series:
+      - {series: 'narthex_sidecar_prometheus_up{job="narthex", instance="bad"}', values: 0x90}
+      - {series: 'narthex_sidecar_prometheus_up{job="narthex", instance="good"}', values: 1x90}
+    alert_rule_test:
+      - {alertname: NarthexSidecarLostPrometheus, eval_time: 4m}
+      - alertname: NarthexSidecarLostPrometheus
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: critical}
+            exp_annotations: {summary: bad cannot use its Prometheus, runbook: "docs/runbook.md#narthexsidecarlostprometheus"}

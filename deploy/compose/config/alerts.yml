@@ -1,0 +1,83 @@
+# Alerts on Narthex itself. docs/runbook.md has an entry for each; alerts.test.yml tests them.
+groups:
+  - name: narthex
+    rules:
+      - alert: NarthexDown
+        expr: up{job="narthex"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} cannot be scraped", runbook: "docs/runbook.md#narthexdown"}
+      - alert: NarthexWalUnwritable
+        expr: narthex_ingest_wal_healthy == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} cannot write its WAL and refuses writes", runbook: "docs/runbook.md#narthexwalunwritable"}
+      - alert: NarthexWritesFailing
+        expr: >-
+          sum by (job, instance) (rate(narthex_receiver_write_requests_total{code=~"5.."}[5m]))
+          / sum by (job, instance) (rate(narthex_receiver_write_requests_total[5m])) > 0.05
+        for: 10m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} fails more than 5% of writes", runbook: "docs/runbook.md#narthexwritesfailing"}
+      - alert: NarthexSamplesRejected
+        expr: sum by (job, instance) (increase(narthex_receiver_samples_rejected_total[5m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} keeps rejecting samples", runbook: "docs/runbook.md#narthexsamplesrejected"}
+      - alert: NarthexPeerUnreachable
+        expr: min by (job, instance) (narthex_receiver_peer_up) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} cannot replicate to a ring member", runbook: "docs/runbook.md#narthexpeerunreachable"}
+      - alert: NarthexRingHasNoLeader
+        expr: narthex_cluster_has_leader == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} knows no consensus leader", runbook: "docs/runbook.md#narthexringhasnoleader"}
+      - alert: NarthexBlocksNotUploaded
+        expr: narthex_ingest_blocks_unshipped > 0 or narthex_sidecar_blocks_pending > 0
+        for: 30m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} has blocks that are not in the bucket", runbook: "docs/runbook.md#narthexblocksnotuploaded"}
+      - alert: NarthexBlockCutFailing
+        expr: sum by (job, instance) (increase(narthex_ingest_cut_failures_total[30m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} cannot write blocks", runbook: "docs/runbook.md#narthexblockcutfailing"}
+      - alert: NarthexBucketSyncFailing
+        expr: sum by (job, instance) (increase(narthex_storage_gateway_sync_failures_total[10m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} cannot list the bucket", runbook: "docs/runbook.md#narthexbucketsyncfailing"}
+      - alert: NarthexCompactionFailing
+        expr: sum by (job, instance) (increase(narthex_compact_failures_total[30m])) > 0
+        for: 45m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} keeps failing to compact the bucket", runbook: "docs/runbook.md#narthexcompactionfailing"}
+      - alert: NarthexQueriesFailing
+        expr: >-
+          sum by (job, instance) (rate(narthex_querier_requests_total{code=~"5.."}[5m]))
+          / sum by (job, instance) (rate(narthex_querier_requests_total[5m])) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} fails more than 5% of queries", runbook: "docs/runbook.md#narthexqueriesfailing"}
+      - alert: NarthexRulesFailing
+        expr: sum by (job, instance) (increase(narthex_rule_evaluation_failures_total[5m])) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} fails to evaluate rules", runbook: "docs/runbook.md#narthexrulesfailing"}
+      - alert: NarthexAlertsNotDelivered
+        expr: sum by (job, instance) (increase(narthex_notifier_errors_total[5m])) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} cannot reach an Alertmanager", runbook: "docs/runbook.md#narthexalertsnotdelivered"}
+      - alert: NarthexReloadFailed
+        expr: min by (job, instance) ({__name__=~"narthex_(config|rule|sidecar)_last_reload_successful"}) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} runs on an outdated configuration", runbook: "docs/runbook.md#narthexreloadfailed"}
+      - alert: NarthexSidecarLostPrometheus
+        expr: narthex_sidecar_prometheus_up == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} cannot use its Prometheus", runbook: "docs/runbook.md#narthexsidecarlostprometheus"}
