@@ -56,13 +56,14 @@ fn utf8_body(body: &[u8]) -> Result<&[u8], String> {
         return Err("the body is UTF-16 text; convert it to UTF-8".to_owned());
     }
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
-    // Accepting this as one long comment would acknowledge samples without storing them.
-    if skip_blanks(body).starts_with(b"#") && !body.trim_ascii_end().contains(&b'\n') && body.trim_ascii() != b"# EOF" {
-        let text = "line 1: the body is a single comment; lines must end with LF or CRLF \
-                    (curl -d removes line breaks: use --data-binary)";
-        return Err(text.to_owned());
-    }
-    Ok(body)
+    let cause = match body.trim_ascii() {
+        text if text.contains(&b'\n') || text == b"# EOF" => return Ok(body),
+        text if text.contains(&b'\r') => "lines end with a lone CR; use LF or CRLF",
+        // Accepting this as one long comment would acknowledge samples without storing them.
+        [b'#', ..] => "the body is a single comment (curl -d removes line breaks: use --data-binary)",
+        _ => return Ok(body),
+    };
+    Err(format!("line 1: {cause}"))
 }
 
 pub(crate) fn line_number(body: &[u8], offset: usize) -> usize {

@@ -90,6 +90,7 @@ fn bodies_that_would_be_misread_are_refused() {
             .contains("--data-binary")
     );
     assert!(read(b"\xff\xfea\0 \x001\0", "", "").unwrap_err().contains("UTF-16"));
+    assert!(read(BODY.replace('\n', "\r"), "", "").unwrap_err().contains("lone CR"));
     for empty in ["", "\n", "# EOF\n"] {
         assert_eq!(read(empty, "", ""), Ok(Vec::new()));
     }
