@@ -2,6 +2,7 @@
 //! (`grpc.health.v1.Health`), which load balancers and container platforms ask.
 
 pub mod security;
+pub mod trace_context;
 pub mod unary;
 pub mod push_client;
 pub mod push_server;

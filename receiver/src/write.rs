@@ -41,6 +41,7 @@ use proto::compression::{CompressionError, Decompressor, Encoding};
 use protocol::Protocol;
 use response::WriteAnswer;
 use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use tracing::{Instrument as _, Span, field::Empty, trace_span};
 
 /// Scratch memory that is kept for requests to come, and how much of it each may keep.
 const POOL_MAX: usize = 64;
@@ -222,8 +223,15 @@ impl Receiver {
         let version = protocol.version(&request.headers);
         let result = match &version {
             Ok(version) => {
-                let processed = AssertUnwindSafe(self.process(protocol, *version, request, &mut tally)).catch_unwind();
-                processed.await.unwrap_or_else(|_| Err(panicked()))
+                let (name, bytes) = (protocol.name(*version), request.body.len() as i64);
+                let span =
+                    trace_span!(target: "spans", "write", protocol = name, bytes, tenant = Empty, samples = Empty);
+                let processed = self.process(protocol, *version, request, &mut tally, &span);
+                let result = AssertUnwindSafe(processed.instrument(span.clone()))
+                    .catch_unwind()
+                    .await;
+                span.record("samples", tally.counts.seen as i64);
+                result.unwrap_or_else(|_| Err(panicked()))
             }
             Err(refusal) => Err(refusal.clone().into()),
         };
@@ -270,8 +278,10 @@ impl Receiver {
         version: Version,
         request: &WriteRequest,
         tally: &mut Tally,
+        span: &Span,
     ) -> Result<(), Stop> {
         let tenant = headers::tenant(&request.headers, request.tenant.as_deref())?;
+        span.record("tenant", tenant.as_str());
         let encoding = protocol.encoding(&request.headers, &request.body)?;
         let allowance = self.limits.allowance(&tenant, &self.settings.labels);
         self.admit_request(&tenant, &allowance, request.body.len())?;
@@ -468,7 +478,8 @@ impl Receiver {
         if slice.batch.series.is_empty() && slice.batch.metadata.is_empty() {
             return Ok(());
         }
-        let outcome = self.push.push(&slice.batch, received).await?;
+        let pushed = self.push.push(&slice.batch, received);
+        let outcome = pushed.instrument(trace_span!(target: "spans", "commit")).await?;
         self.settle(slice, outcome, received, request, routes, tally).await
     }
 

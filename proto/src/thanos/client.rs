@@ -391,6 +391,7 @@ fn tagged<Q>(message: Q, tenant: &Tenant) -> Result<Request<Q>, SelectError> {
     let id = MetadataValue::try_from(tenant.as_str())
         .map_err(|_| SelectError::Unavailable(format!("tenant {tenant} is not a valid header value")))?;
     request.metadata_mut().insert(TENANT_KEY, id);
+    crate::grpc::trace_context::inject(request.metadata_mut());
     request
         .metadata_mut()
         .insert(NATIVE_KEY, MetadataValue::from_static("1"));

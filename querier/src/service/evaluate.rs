@@ -24,6 +24,10 @@ use std::{
     time::Duration,
 };
 use tokio::sync::oneshot;
+use tracing::{Instrument as _, trace_span};
+
+/// How much of a query its span holds.
+const TRACED_BYTES_MAX: usize = 2048;
 
 /// After its deadline an evaluation has this long to notice it, before the client is answered without it.
 const NOTICE: Duration = Duration::from_secs(1);
@@ -152,11 +156,18 @@ impl Evaluator {
         timeout: Duration,
     ) -> Result<Evaluated, EvaluateError> {
         let started = self.env.clock.monotonic();
+        let span = trace_span!(
+            target: "spans",
+            "query",
+            tenant = tenant.as_str(),
+            promql = &query.text[..query.text.floor_char_boundary(TRACED_BYTES_MAX)]
+        );
         let mut known = Vec::new();
         loop {
             let spent = self.env.clock.monotonic().saturating_sub(started);
             let left = timeout.saturating_sub(spent);
-            match self.run_once(tenant, source, query.clone(), left).await {
+            let attempt = self.run_once(tenant, source, query.clone(), left);
+            match attempt.instrument(span.clone()).await {
                 Err(EvaluateError::Query(QueryError::Select(SelectError::Corrupt(text))))
                     if known.len() < TRIES_MAX && !known.contains(&text) =>
                 {
@@ -192,7 +203,8 @@ impl Evaluator {
             None => self.enter(tenant, deadline).await?,
         };
         let entered = self.env.clock.monotonic();
-        let loaded = self.until(deadline, prepared.load(source)).await;
+        let loaded = self.until(deadline, prepared.load(source));
+        let loaded = loaded.instrument(trace_span!(target: "spans", "select")).await;
         let loaded = loaded.ok_or_else(|| timed_out("expression evaluation"))??;
         let loaded_at = self.env.clock.monotonic();
 
@@ -213,7 +225,7 @@ impl Evaluator {
             work.await;
             receiver.await
         });
-        let result = match outcome.await {
+        let result = match outcome.instrument(trace_span!(target: "spans", "evaluate")).await {
             Some(Ok(result)) => result?,
             Some(Err(_)) => return Err(QueryError::Internal("the evaluation panicked".into()).into()),
             None => return Err(timed_out("expression evaluation").into()),
@@ -228,7 +240,8 @@ impl Evaluator {
 
     /// Waits for a turn.
     async fn enter(&self, tenant: &Tenant, deadline: Duration) -> Result<Permit, EvaluateError> {
-        let turn = self.until(deadline, self.gate.enter(tenant)).await;
+        let turn = self.until(deadline, self.gate.enter(tenant));
+        let turn = turn.instrument(trace_span!(target: "spans", "queue")).await;
         Ok(turn.ok_or_else(|| timed_out("query queue"))??)
     }
 

@@ -15,6 +15,7 @@ use http_body_util::{BodyExt as _, StreamBody};
 use model::env::Env;
 use std::pin::pin;
 use tokio::sync::{mpsc, oneshot};
+use tracing::Instrument as _;
 
 /// Has a request answered there. The work ends when nobody waits for the answer any more.
 pub(super) async fn answer(State(env): State<Env>, request: Request, next: Next) -> Response {
@@ -25,7 +26,7 @@ pub(super) async fn answer(State(env): State<Env>, request: Request, next: Next)
             drop(sender.send(answer));
         }
     };
-    env.spawn.question("answer", Box::pin(work));
+    env.spawn.question("answer", Box::pin(work.in_current_span()));
     let failed = |_| {
         (
             StatusCode::INTERNAL_SERVER_ERROR,
