@@ -5,5 +5,6 @@ mod bucket;
 mod commands;
 mod identity;
 mod import;
+mod kubernetes;
 mod roles;
 mod tenants;

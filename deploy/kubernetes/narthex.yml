@@ -1,0 +1,2 @@
+# The settings that all roles share. Every flag is a key.
+log.format: json
