@@ -12,6 +12,10 @@ mod downsampled;
 pub mod dedup;
 pub mod fanout;
 pub mod endpoint;
+pub mod tenants;
+pub mod cluster;
+mod activity;
+pub mod frontend;
 pub mod service;
 pub mod http;
 

@@ -4,10 +4,14 @@ pub mod gate;
 pub(crate) mod evaluate;
 
 use crate::{
+    activity::Activity,
+    cluster::Cluster,
     dedup::{Downsampling, Reading},
+    frontend::Frontend,
     metrics::Metrics,
     settings::QuerierSettings,
     status::StatusProvider,
+    tenants::TenantSet,
 };
 use evaluate::Evaluator;
 use futures::{
@@ -18,9 +22,10 @@ use gate::{Bounds, Full, Gate, Permit};
 use model::{
     env::Env,
     matcher::{MatchOp, Matcher},
-    select::{Select, SelectTenants},
+    select::{Resolution, Select, SelectTenants},
     tenant::Tenant,
 };
+use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use promql::{
     ast::ParserOptions,
@@ -30,7 +35,7 @@ use std::{
     future::Future,
     pin::pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -47,8 +52,12 @@ pub struct Querier {
     pub(crate) parser: ParserOptions,
     /// Runs PromQL.
     pub(crate) evaluator: Evaluator,
-    /// Whose pages may read answers.
-    pub(crate) origins: Option<Origins>,
+    /// Splits and caches range queries, if set.
+    pub(crate) frontend: OnceLock<Frontend>,
+    /// Until when data versions are not requested, on the monotonic clock.
+    pub(crate) versions_retry_at: Mutex<Duration>,
+    pub(crate) activity: Arc<Activity>,
+    cluster: OnceLock<Arc<Cluster>>,
     /// Whether a range query without `max_source_resolution` is treated as `auto`.
     pub(crate) auto_downsampling: AtomicBool,
     select: Arc<dyn SelectTenants>,
@@ -66,7 +75,8 @@ pub(crate) struct Origins {
 
 impl Origins {
     /// An expression that does not compile lets nobody in: the careful reading of a mistake.
-    fn new(pattern: &str) -> Option<Self> {
+    pub(crate) fn of(settings: &QuerierSettings) -> Option<Self> {
+        let pattern = settings.cors_origin.as_deref()?;
         match Matcher::new(MatchOp::Regex, "origin", pattern) {
             Ok(matcher) => Some(Self {
                 any: pattern == ".*",
@@ -91,6 +101,21 @@ pub(crate) enum Late {
     InExecution,
 }
 
+impl QuerierSettings {
+    /// The bounds of a queue with `running` slots.
+    pub(crate) fn bounds(&self, running: usize) -> Bounds {
+        Bounds {
+            running,
+            tenant_running: match self.tenant_requests_max {
+                // Queries of one tenant may take minutes; those of others go on meanwhile.
+                0 => running - running / 4,
+                bound => bound,
+            },
+            waiting: self.queue_max,
+        }
+    }
+}
+
 impl Querier {
     /// A querier over `select`, with metrics in `registry`.
     pub fn new(
@@ -101,33 +126,24 @@ impl Querier {
         registry: &mut Registry,
     ) -> Arc<Self> {
         let metrics = Metrics::new(registry);
-        let gate = |kind, running| {
-            let bounds = Bounds {
-                running,
-                tenant_running: match settings.tenant_requests_max {
-                    // Queries of one tenant may take minutes; those of others go on meanwhile.
-                    0 => running - running / 4,
-                    bound => bound,
-                },
-                waiting: settings.queue_max,
-            };
-            Gate::new(kind, bounds, &metrics)
-        };
+        let gate = |kind, running| Gate::new(kind, settings.bounds(running), &metrics);
         let lookups = gate("lookup", settings.lookups_max);
         let queries = gate("query", settings.queries_max);
         let reads = gate("read", settings.remote_reads_max);
         let engine = Engine::new(engine_options(&settings));
         let evaluator = Evaluator::new(env.clone(), engine, queries, settings.samples_together_max);
-        let origins = settings.cors_origin.as_deref().and_then(Origins::new);
         let parser = engine_options(&settings).parser_options();
         Arc::new(Self {
+            activity: Activity::new(env.clone(), settings.slow_query),
+            frontend: OnceLock::new(),
+            versions_retry_at: Mutex::default(),
+            cluster: OnceLock::new(),
             env,
             settings,
             status,
             metrics,
             parser,
             evaluator,
-            origins,
             auto_downsampling: AtomicBool::new(false),
             select,
             lookups,
@@ -140,20 +156,43 @@ impl Querier {
         self.auto_downsampling.store(enabled, Ordering::Relaxed);
     }
 
+    /// Puts a frontend before range queries. Only the first call has an effect.
+    pub fn set_frontend(&self, frontend: Frontend) {
+        self.frontend.get_or_init(|| frontend);
+    }
+
+    /// Sets the processes that the views cover and that report data versions. Call it once, before serving.
+    pub fn set_cluster(&self, cluster: Arc<Cluster>) {
+        self.activity.serve(self.cluster.get_or_init(|| cluster));
+    }
+
+    pub(crate) fn cluster(&self) -> &Cluster {
+        self.cluster.get_or_init(|| {
+            let alone = Cluster::new(self.env.clone(), "local".to_owned(), Vec::new());
+            self.activity.serve(&alone);
+            alone
+        })
+    }
+
     /// Like [`Self::select_of`], for a PromQL query, which can use downsampled data.
     pub(crate) fn query_source(
         &self,
-        tenant: &Tenant,
+        tenants: &TenantSet,
         reading: &Reading,
         downsampling: &Arc<Downsampling>,
     ) -> Arc<dyn Select> {
-        let source = self.select.tenant_at(tenant, downsampling.resolution);
+        let source = tenants.select(&*self.select, downsampling.resolution);
         reading.of_downsampled(source, Arc::clone(downsampling))
     }
 
     /// What a tenant may read, in the way that its request wants.
     pub(crate) fn select_of(&self, tenant: &Tenant, reading: &Reading) -> Arc<dyn Select> {
         reading.of(self.select.tenant(tenant))
+    }
+
+    /// The same for a request that may name several tenants.
+    pub(crate) fn select_for(&self, tenants: &TenantSet, reading: &Reading) -> Arc<dyn Select> {
+        reading.of(tenants.select(&*self.select, Resolution::RAW))
     }
 
     /// Runs a request for names, metadata or the like: when its turn comes, and not for longer than allowed. Where there are many blocks or
@@ -217,7 +256,7 @@ impl Querier {
 }
 
 /// The output of `work`, or `None` when `end` comes first.
-async fn unless<T>(work: impl Future<Output = T>, end: impl Future<Output = ()>) -> Option<T> {
+pub(crate) async fn unless<T>(work: impl Future<Output = T>, end: impl Future<Output = ()>) -> Option<T> {
     match select(pin!(work), pin!(end)).await {
         Either::Left((output, _)) => Some(output),
         Either::Right(_) => None,

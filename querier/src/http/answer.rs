@@ -35,6 +35,13 @@ impl Answer {
         }
     }
 
+    /// A response with this data.
+    pub(crate) fn of(data: &impl serde::Serialize) -> Self {
+        let mut answer = Self::new();
+        serde_json::to_writer(&mut answer.json.out, data).expect("responses are plain data");
+        answer
+    }
+
     /// The same with warnings.
     pub(crate) fn warned(mut self, warnings: Vec<String>) -> Self {
         self.warnings.extend(warnings);

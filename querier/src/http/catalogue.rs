@@ -6,6 +6,7 @@
 mod parameters;
 mod shapes;
 mod search;
+mod cluster;
 mod calls;
 
 pub(super) use calls::CALLS;
@@ -105,6 +106,23 @@ pub(super) enum Answered {
 }
 
 impl Call {
+    /// Whether a request may name several tenants.
+    pub(super) fn takes_several_tenants(&self) -> bool {
+        let route = self.path.trim_start_matches("/api/v1");
+        let prefixes = [
+            "/query",
+            "/label",
+            "/series",
+            "/metadata",
+            "/search/",
+            "/read",
+            "/federate",
+        ];
+        prefixes.iter().any(|prefix| route.starts_with(prefix))
+            || route.ends_with("_query")
+            || route.contains("/queries")
+    }
+
     /// Whether requests may name this parameter.
     pub(super) fn names(&self, parameter: &str) -> bool {
         self.parameters.iter().any(|known| known.name == parameter)

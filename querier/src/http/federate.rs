@@ -36,7 +36,7 @@ pub(super) async fn federate(State(querier): State<Arc<Querier>>, asked: Asked) 
     let now = querier.env.clock.now();
     let range = TimeRange::new(now - querier.settings.lookback.as_millis() as i64 + 1, now);
     let reading = asked.whole_reading(&querier.settings).map_err(plain)?;
-    let select = querier.select_of(&asked.tenant, &reading);
+    let select = querier.select_for(&asked.tenants, &reading);
     let items_max = querier.settings.items_max;
     let account = querier.evaluator.account(&asked.tenant);
     let work = async move {

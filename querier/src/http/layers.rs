@@ -1,46 +1,48 @@
 //! What surrounds every call: cross-origin headers, answers to OPTIONS, metrics.
 
 use super::catalogue::Call;
-use crate::service::Querier;
+use crate::{metrics::Metrics, service::Origins};
 use ::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::{
     extract::{Request, State},
     middleware::Next,
     response::{IntoResponse, Response},
 };
+use model::env::Env;
 use std::sync::Arc;
 
 /// Counts and times a call, and tells what follows which call it is.
 pub(super) async fn observe(
-    State((querier, call)): State<(Arc<Querier>, &'static Call)>,
+    State((env, metrics, call)): State<(Env, Metrics, &'static Call)>,
     mut request: Request,
     next: Next,
 ) -> Response {
     request.extensions_mut().insert(call);
-    let started = querier.env.clock.monotonic();
+    let started = env.clock.monotonic();
     let response = next.run(request).await;
-    let elapsed = querier.env.clock.monotonic().saturating_sub(started);
-    querier
-        .metrics
-        .answered(call.path, response.status().as_u16(), elapsed.as_secs_f64());
+    let elapsed = env.clock.monotonic().saturating_sub(started);
+    metrics.answered(call.path, response.status().as_u16(), elapsed.as_secs_f64());
     response
 }
 
 /// Answers OPTIONS, and tells browsers which pages may read answers.
-pub(super) async fn cross_origin(State(querier): State<Arc<Querier>>, request: Request, next: Next) -> Response {
+pub(super) async fn cross_origin(
+    State(origins): State<Arc<Option<Origins>>>,
+    request: Request,
+    next: Next,
+) -> Response {
     let origin = request.headers().get(header::ORIGIN).cloned();
     let mut response = match *request.method() {
         Method::OPTIONS => StatusCode::NO_CONTENT.into_response(),
         _ => next.run(request).await,
     };
-    if let Some(origin) = origin {
-        allow(&querier, origin, response.headers_mut());
+    if let (Some(origin), Some(origins)) = (origin, &*origins) {
+        allow(origins, origin, response.headers_mut());
     }
     response
 }
 
-fn allow(querier: &Querier, origin: HeaderValue, headers: &mut HeaderMap) {
-    let Some(allowed) = &querier.origins else { return };
+fn allow(allowed: &Origins, origin: HeaderValue, headers: &mut HeaderMap) {
     let fixed = [
         (
             header::ACCESS_CONTROL_ALLOW_HEADERS,

@@ -13,7 +13,10 @@ mod exposition;
 mod status;
 mod lookup;
 mod result;
+mod evaluation;
+mod merged;
 mod query;
+mod views;
 mod syntax;
 mod federate;
 mod time;
@@ -24,10 +27,11 @@ mod admin;
 mod rules;
 mod targets;
 mod openapi;
+pub mod proxy;
 
 pub use params::WholeQuery;
 
-use crate::service::Querier;
+use crate::service::{Origins, Querier};
 use answer::{ApiError, ErrorKind};
 use axum::{
     Router,
@@ -42,13 +46,16 @@ use tower_http::{CompressionLevel, catch_panic::CatchPanicLayer, compression::Co
 
 /// All calls, below `/api/v1` and `/federate`, and again below `/prometheus`, where clients of Mimir look.
 pub fn routes(querier: Arc<Querier>) -> Router {
-    let calls = calls(&querier);
+    mount(calls(&querier), Origins::of(&querier.settings))
+}
+
+fn mount(calls: Router, origins: Option<Origins>) -> Router {
     Router::new()
         .merge(calls.clone())
         .nest("/prometheus", calls)
         .layer(CatchPanicLayer::custom(panicked))
         .layer(CompressionLayer::new().quality(CompressionLevel::Fastest))
-        .layer(middleware::from_fn_with_state(querier, layers::cross_origin))
+        .layer(middleware::from_fn_with_state(Arc::new(origins), layers::cross_origin))
 }
 
 /// Each call with the code that answers it. Which methods it takes is in its row of the catalogue.
@@ -93,6 +100,11 @@ fn calls(querier: &Arc<Querier>) -> Router {
     calls.add("/api/v1/admin/tsdb/deletions", admin::deletions);
     calls.add("/api/v1/admin/tsdb/clean_tombstones", admin::clean_tombstones);
     calls.add("/api/v1/admin/tsdb/snapshot", admin::snapshot);
+    calls.add("/api/v1/query_versions", query::versions);
+    calls.add("/api/v1/stores", views::stores);
+    calls.add("/api/v1/status/queries", views::tenant_queries);
+    calls.add("/api/v1/cluster/queries", views::all_queries);
+    calls.add("/api/v1/admin/queries/cancel", views::cancel_query);
     calls.router
 }
 
@@ -113,7 +125,8 @@ impl Calls<'_> {
             };
             methods = methods.on(filter, handler.clone());
         }
-        let observe = middleware::from_fn_with_state((self.querier.clone(), call), layers::observe);
+        let state = (self.querier.env.clone(), self.querier.metrics.clone(), call);
+        let observe = middleware::from_fn_with_state(state, layers::observe);
         let methods = methods.layer(observe).with_state(self.querier.clone());
         self.router = std::mem::take(&mut self.router).route(path, methods);
     }

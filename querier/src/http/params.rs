@@ -8,6 +8,7 @@ use super::{
 use crate::{
     dedup::Reading,
     settings::{Dedup, QuerierSettings},
+    tenants::TenantSet,
 };
 use ::http::{HeaderMap, Method, header, request::Parts};
 use axum::{
@@ -18,7 +19,7 @@ use bytes::Bytes;
 use futures::stream;
 use model::{
     select::Resolution,
-    tenant::{Tenant, tenant_of},
+    tenant::{PLACEHOLDER_ORG_ID, TENANT_HEADERS, Tenant, tenant_of},
     time::{TimeRange, Timestamp},
 };
 use multer::Multipart;
@@ -26,7 +27,7 @@ use promql::format::quote;
 use std::{convert::Infallible, fmt::Display, sync::Arc, time::Duration};
 
 /// Size of a form; the same bound as in Go.
-const FORM_BYTES_MAX: usize = 10 << 20;
+pub(super) const FORM_BYTES_MAX: usize = 10 << 20;
 
 /// Parameters that one request may have; each costs memory, and a selector costs a search.
 const PARAMETERS_MAX: usize = 10_000;
@@ -38,8 +39,10 @@ const INVALID_UTF8: &str = "invalid UTF-8 rune";
 pub(crate) struct Asked {
     /// Those of an encoded form, of the URL, of a form in parts: the order in which Go has them.
     pairs: Vec<(String, String)>,
-    /// Whose samples are asked for.
+    /// Whose samples are asked for. Of several, the first: it is charged with the request.
     pub(crate) tenant: Tenant,
+    /// All of them.
+    pub(crate) tenants: TenantSet,
     /// All headers, for the log of slow queries.
     pub(crate) headers: HeaderMap,
     /// Which call it is.
@@ -100,23 +103,40 @@ impl Form {
 impl Asked {
     /// A request whose body is this form, or has none.
     pub(crate) fn new(parts: Parts, form: &[u8]) -> Result<Self, ApiError> {
-        let header = |name: &str| {
-            parts
-                .headers
-                .get(name)
-                .map(|value| value.to_str().unwrap_or("\u{fffd}"))
-        };
-        let tenant = tenant_of(header).map_err(|error| ApiError::bad_data(error.to_string()))?;
+        let call = parts.extensions.get::<&'static Call>().copied();
+        let tenants = tenants_of(&parts.headers)?;
+        if tenants.as_slice().len() > 1 && !call.is_some_and(Call::takes_several_tenants) {
+            return Err(ApiError::bad_data("this route takes only one tenant"));
+        }
         let mut pairs = Vec::new();
         read_pairs(form, &mut pairs)?;
         let whole = parts.extensions.get::<WholeQuery>().map(|query| &*query.0);
         read_pairs(whole.or(parts.uri.query()).unwrap_or("").as_bytes(), &mut pairs)?;
         Ok(Self {
             pairs,
-            tenant,
-            call: parts.extensions.get::<&'static Call>().copied(),
+            tenant: tenants.as_slice()[0].clone(),
+            tenants,
+            call,
             headers: parts.headers,
         })
+    }
+}
+
+/// The tenants that the headers name. If both headers are present, they must agree.
+fn tenants_of(headers: &HeaderMap) -> Result<TenantSet, ApiError> {
+    let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("\u{fffd}"));
+    let [thanos, org] = TENANT_HEADERS.map(header);
+    if !thanos.into_iter().chain(org).any(|ids| ids.contains('|')) {
+        let tenant = tenant_of(header).map_err(|error| ApiError::bad_data(error.to_string()))?;
+        return Ok(tenant.into());
+    }
+    let parse = |ids| TenantSet::parse(ids).map_err(|error| ApiError::bad_data(error.to_string()));
+    let tenants = parse(thanos.or(org).unwrap_or_default())?;
+    match org.filter(|ids| *ids != PLACEHOLDER_ORG_ID).map(parse).transpose()? {
+        Some(others) if others != tenants => Err(ApiError::bad_data(format!(
+            "the request names different tenants: {tenants} and {others}"
+        ))),
+        _ => Ok(tenants),
     }
 }
 
@@ -184,6 +204,11 @@ impl Asked {
         if let Some(call) = self.call {
             debug_assert!(call.names(name), "{} reads the undeclared parameter {name}", call.path);
         }
+    }
+
+    /// All parameters, in order.
+    pub(crate) fn pairs(&self) -> &[(String, String)] {
+        &self.pairs
     }
 
     /// The first value of a parameter, or the empty string.

@@ -2,48 +2,38 @@
 
 use super::{
     answer::{Answer, ApiError, ErrorKind, json_response},
+    evaluation::Evaluation,
     json::Json,
     lookup::TRUNCATED,
+    merged::{self, is_no_store},
     params::Asked,
     result::ValueWriter,
     stream,
     time::NANOSECONDS,
 };
 use crate::{
-    dedup::Downsampling,
+    frontend::{Backend as _, CELLS_MAX, Served, Versions},
     service::{
-        Querier,
+        Late, Querier,
         evaluate::{EvaluateError, Evaluated, Spent},
+        unless,
     },
 };
 use ::http::StatusCode;
 use axum::{body::Body, extract::State, response::Response};
-use model::time::Timestamp;
+use model::time::{TimeRange, Timestamp};
 use promql::{
-    engine::{Held, Query, QueryError, QueryStats, Times},
+    engine::{Held, QueryError, QueryStats, Times},
     format::number::{write_timestamp, write_value},
     value::Value,
 };
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
-use storage::gateway::BLOCK_VANISHED;
+use std::{sync::Arc, time::Duration};
 
 /// Evaluations of one range query. Enough for a week at a minute or a year at an hour; clients know the bound by its text.
 const POINTS_MAX: i128 = 11_000;
 
-/// Headers by which Grafana says who asks; a slow query is logged with them.
-const ASKER_HEADERS: [&str; 8] = [
-    "x-dashboard-uid",
-    "x-panel-id",
-    "x-grafana-user",
-    "x-grafana-org-id",
-    "fromalert",
-    "x-rule-uid",
-    "x-rule-name",
-    "user-agent",
-];
+/// The evaluator reports its own timeouts. A query that waits for an identical one gives up this much later.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 
 pub(super) async fn instant(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Response, ApiError> {
     let limit = asked.limit()?;
@@ -53,6 +43,34 @@ pub(super) async fn instant(State(querier): State<Arc<Querier>>, asked: Asked) -
 
 pub(super) async fn range(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Response, ApiError> {
     let limit = asked.limit()?;
+    let (start, end, step_ms) = range_of(&asked)?;
+    let frontend = querier.frontend.get();
+    let (start, end) = frontend.map_or((start, end), |frontend| frontend.align(start, end, step_ms));
+    run(&querier, &asked, Times::Range { start, end, step_ms }, limit).await
+}
+
+/// `query_versions`: what a frontend in another process validates its cache with.
+pub(super) async fn versions(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+    let range = |text: &str| {
+        let (first, last) = text.split_once(',')?;
+        Some(TimeRange::new(first.parse().ok()?, last.parse().ok()?))
+    };
+    let steps: Option<Vec<TimeRange>> = asked.all("steps[]").map(range).collect();
+    let expected = || ApiError::parameter("steps[]", format!("expected FIRST,LAST, at most {CELLS_MAX} times"));
+    let steps = steps.filter(|steps| steps.len() <= CELLS_MAX).ok_or_else(expected)?;
+    if asked.first("query").is_empty() {
+        return Err(ApiError::parameter("query", "an expression is required"));
+    }
+    let (start, end, step_ms) = (0, 0, (asked.step()? / NANOSECONDS).max(1));
+    let evaluation = Evaluation::new(&querier, &asked, Times::Range { start, end, step_ms }, false)?;
+    Ok(Answer::of(&match evaluation.splittable(start, end) {
+        Some((_, local)) => local.versions(&steps).await,
+        None => Versions::Unsplittable,
+    }))
+}
+
+/// Start, end and step of a range query.
+pub(super) fn range_of(asked: &Asked) -> Result<(Timestamp, Timestamp, i64), ApiError> {
     let start = asked.time("start")?;
     let end = asked.time("end")?;
     if end < start {
@@ -75,46 +93,38 @@ pub(super) async fn range(State(querier): State<Arc<Querier>>, asked: Asked) -> 
             "exceeded maximum resolution of 11,000 points per timeseries. Try decreasing the query resolution (?step=XX)",
         ));
     }
-    run(&querier, &asked, Times::Range { start, end, step_ms }, limit).await
+    Ok((start, end, step_ms))
 }
 
 async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) -> Result<Response, ApiError> {
-    let timeout = asked.timeout()?.unwrap_or(Duration::MAX).min(querier.settings.timeout);
-    let lookback_ms = asked.lookback()?;
-    let reading = asked.reading(&querier.settings)?;
     let stats = Stats::of(asked.first("stats"));
-    let query = Query {
-        text: asked.first("query").to_owned(),
-        times,
-        lookback_ms,
-        samples_max: None,
-        stats_by_step: stats == Stats::ByStep && querier.settings.stats_by_step,
+    let evaluation = Evaluation::new(querier, asked, times, stats == Stats::ByStep)?;
+    let mut running = querier
+        .activity
+        .begin(&asked.tenants, asked.first("query"), times, &asked.headers);
+    let serve = async {
+        if let Times::Range { start, end, .. } = times
+            && let Some(frontend) = querier.frontend.get()
+            && (stats, limit) == (Stats::None, 0)
+            && !is_no_store(&asked.headers)
+            && let Some((query, local)) = evaluation.splittable(start, end)
+        {
+            let served = Box::pin(frontend.serve(&query, &local));
+            return querier
+                .within(evaluation.timeout.saturating_add(TIMEOUT_MARGIN), served)
+                .await;
+        }
+        Some(Served::Whole(evaluation.run(times).await))
     };
-    let step_ms = match times {
-        Times::Range { step_ms, .. } => step_ms,
-        Times::Instant(_) => 0,
+    let served = unless(serve, running.cancel.cancelled()).await;
+    let served =
+        served.ok_or_else(|| ApiError::new(ErrorKind::Canceled, "the query was canceled by an administrator"))?;
+    let served = served.ok_or(Late::InExecution)?;
+    running.read = (!matches!(served, Served::Whole(Err(_)))).then(|| evaluation.read());
+    let Evaluated { mut result, spent } = match served {
+        Served::Whole(evaluated) => evaluated?,
+        Served::Merged(result) => return Ok(merged::respond(&querier.env, querier.settings.send_timeout, result)),
     };
-    let resolution = asked.resolution(step_ms, querier.auto_downsampling.load(Ordering::Relaxed))?;
-    let lookback_ms = lookback_ms.unwrap_or(querier.settings.lookback.as_millis() as i64);
-    let downsampling = Downsampling::new(resolution, lookback_ms);
-    let source = querier.query_source(&asked.tenant, &reading, &downsampling);
-    let started = querier.env.clock.monotonic();
-    let mut evaluated = querier
-        .evaluator
-        .run(&asked.tenant, &*source, query.clone(), timeout)
-        .await;
-    if lost_a_block(&evaluated) {
-        drop(evaluated);
-        let left = timeout.saturating_sub(querier.env.clock.monotonic().saturating_sub(started));
-        evaluated = querier.evaluator.run(&asked.tenant, &*source, query, left).await;
-    }
-    let elapsed = querier.env.clock.monotonic().saturating_sub(started);
-    if elapsed >= querier.settings.slow_query {
-        log_slow(asked, times, elapsed, evaluated.as_ref().ok());
-    }
-    let Evaluated { mut result, spent } = evaluated?;
-    result.infos.extend(downsampling.notice());
-    querier.metrics.samples.inc_by(result.stats.total_queryable_samples);
     if truncate(&mut result.value, limit) {
         result.warnings.push(TRUNCATED.to_owned());
     }
@@ -139,18 +149,6 @@ async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) 
         (writer, result.held),
         !result.warnings.is_empty(),
     ))
-}
-
-/// Whether a block was removed while the query read it, here or behind an endpoint. StoreAPI carries only the text.
-fn lost_a_block(evaluated: &Result<Evaluated, EvaluateError>) -> bool {
-    match evaluated {
-        Ok(evaluated) => evaluated
-            .result
-            .warnings
-            .iter()
-            .any(|text| text.contains(BLOCK_VANISHED)),
-        Err(error) => error.to_string().contains(BLOCK_VANISHED),
-    }
 }
 
 fn write_steps(json: &mut Json, counts: impl Iterator<Item = (Timestamp, u64)>) {
@@ -257,33 +255,6 @@ fn stream_body(querier: &Arc<Querier>, mut json: Json, mut writer: ValueWriter, 
             writer.write(&mut json);
         }
     })
-}
-
-fn log_slow(asked: &Asked, times: Times, elapsed: Duration, evaluated: Option<&Evaluated>) {
-    /// Longest text of a query in the log.
-    const TEXT_CHARS_MAX: usize = 2000;
-    let mut asker = String::new();
-    for name in ASKER_HEADERS {
-        if let Some(value) = asked.headers.get(name).and_then(|value| value.to_str().ok()) {
-            let value: String = value.chars().take(100).collect();
-            asker.push_str(&format!("{name}={value:?} "));
-        }
-    }
-    let text: String = asked.first("query").chars().take(TEXT_CHARS_MAX).collect();
-    let stats = evaluated
-        .map(|evaluated| evaluated.result.stats.clone())
-        .unwrap_or_default();
-    tracing::info!(
-        tenant = asked.tenant.as_str(),
-        query = text,
-        ?times,
-        seconds = elapsed.as_secs_f64(),
-        samples = stats.total_queryable_samples,
-        series = stats.series,
-        answered = evaluated.is_some(),
-        asker = asker.trim_end(),
-        "slow query"
-    );
 }
 
 impl From<EvaluateError> for ApiError {

@@ -66,7 +66,7 @@ async fn answer(querier: &Arc<Querier>, request: Request) -> Result<Response, Ap
         .iter()
         .map(|query| select_request(query, querier.evaluator.account(&asked.tenant)))
         .collect::<Result<Vec<_>, _>>()?;
-    let select = querier.select_of(&asked.tenant, &reading);
+    let select = querier.select_for(&asked.tenants, &reading);
     match form {
         ResponseType::Samples => {
             let claim = querier.evaluator.claim(&asked.tenant);

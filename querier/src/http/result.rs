@@ -130,11 +130,11 @@ fn write_series(json: &mut Json, series: &MatrixSeries) {
 }
 
 #[inline]
-fn write_float(json: &mut Json, at: Timestamp, value: f64) {
+pub(super) fn write_float(json: &mut Json, at: Timestamp, value: f64) {
     json.raw("[").timestamp(at).raw(",").value(value).raw("]");
 }
 
-fn write_histogram_point(json: &mut Json, at: Timestamp, histogram: &Arc<Histogram>) {
+pub(super) fn write_histogram_point(json: &mut Json, at: Timestamp, histogram: &Arc<Histogram>) {
     json.raw("[").timestamp(at).raw(",");
     write_histogram(json, histogram);
     json.raw("]");

@@ -6,8 +6,14 @@ use super::{
     params::{Asked, atoi},
     time::format_rfc3339,
 };
-use crate::{service::Querier, status::PROMETHEUS_VERSION};
+use crate::{
+    cluster::{cardinality, topics::Head},
+    dedup::Reading,
+    service::Querier,
+    status::{HeadStats, PROMETHEUS_VERSION},
+};
 use axum::extract::State;
+use model::{select::SelectError, tenant::Tenant};
 use promql::ast::Function;
 use std::sync::Arc;
 
@@ -88,10 +94,8 @@ pub(super) async fn tsdb(State(querier): State<Arc<Querier>>, asked: Asked) -> R
     if limit > STATS_ENTRIES_MAX {
         return Err(ApiError::bad_data(format!("limit must not exceed {STATS_ENTRIES_MAX}")));
     }
-    let (status, tenant) = (Arc::clone(&querier.status), asked.tenant.clone());
-    let stats = async move { status.head_stats(&tenant, limit as usize).await };
-    let stats = querier.lookup(&asked.tenant, stats).await??;
-    let mut answer = Answer::new();
+    let (stats, warnings) = head_stats(&querier, &asked.tenant, limit as usize).await?;
+    let mut answer = Answer::new().warned(warnings);
     let json = answer
         .json
         .raw("{")
@@ -122,6 +126,36 @@ pub(super) async fn tsdb(State(querier): State<Arc<Querier>>, asked: Asked) -> R
     }
     json.raw("}");
     Ok(answer)
+}
+
+/// The statistics of the tenant's heads on all nodes, and warnings.
+async fn head_stats(querier: &Querier, tenant: &Tenant, limit: usize) -> Result<(HeadStats, Vec<String>), ApiError> {
+    let cluster = querier.cluster();
+    let (heads, failures) = match cluster.statuses().is_empty() {
+        true => Default::default(),
+        false => {
+            cluster
+                .view(&Head {
+                    tenant: tenant.to_string(),
+                })
+                .await
+        }
+    };
+    if failures.is_empty() && heads.iter().all(|(node, _)| node == cluster.address()) {
+        let (status, own) = (Arc::clone(&querier.status), tenant.clone());
+        let stats = async move { Ok::<_, SelectError>((status.head_stats(&own, limit).await?, Vec::new())) };
+        return Ok(querier.lookup(tenant, stats).await??);
+    }
+    // The fan-out knows whether the other copies make up for a node that failed, and warns if not.
+    let reading = Reading {
+        partial: true,
+        replica_labels: [].into(),
+        dedup: querier.settings.dedup,
+    };
+    let (source, account) = (querier.select_of(tenant, &reading), querier.evaluator.account(tenant));
+    let heads = Vec::from_iter(heads.into_iter().map(|(_, head)| head));
+    let stats = async move { cardinality::count(&*source, &heads, limit, account).await };
+    Ok(querier.lookup(tenant, stats).await??)
 }
 
 /// The local blocks of the tenant, oldest first.

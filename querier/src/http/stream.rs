@@ -3,7 +3,7 @@
 //! A few pieces wait at most. A client that stops reading, or reads too slowly, gets a broken answer after the time for sending, and
 //! what was left of the result is freed; one that leaves ends the writing at once.
 
-use crate::service::Querier;
+use crate::service::{Querier, unless};
 use axum::body::Body;
 use bytes::Bytes;
 use futures::{
@@ -11,7 +11,8 @@ use futures::{
     future::{Either, select},
     stream,
 };
-use std::{future::Future, io, pin::pin, sync::Arc};
+use model::env::Env;
+use std::{future::Future, io, pin::pin, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
 /// Pieces of an answer that wait for the client.
@@ -51,13 +52,22 @@ where
     W: FnOnce(Arc<Pieces>) -> F,
     F: Future<Output = Result<(), Torn>> + Send + 'static,
 {
+    body_within(&querier.env, querier.settings.send_timeout, write)
+}
+
+/// The same with a given time for sending.
+pub(super) fn body_within<W, F>(env: &Env, timeout: Duration, write: W) -> Body
+where
+    W: FnOnce(Arc<Pieces>) -> F,
+    F: Future<Output = Result<(), Torn>> + Send + 'static,
+{
     let (sender, receiver) = mpsc::channel(PIECES_MAX);
     let pieces = Arc::new(Pieces { sender: sender.clone() });
     let writing = write(pieces);
-    let owner = querier.clone();
+    let clock = env.clock.clone();
     let bounded = async move {
         let (writing, left) = (pin!(writing), pin!(sender.closed()));
-        let work = owner.within(owner.settings.send_timeout, select(writing, left));
+        let work = unless(select(writing, left), clock.sleep(timeout));
         let written = match work.await {
             Some(Either::Left((written, _))) => written,
             Some(Either::Right(_)) => Err(Torn::Gone),
@@ -65,12 +75,12 @@ where
         };
         match written {
             // The client is at the last pieces; whether it leaves now makes no difference.
-            Ok(()) => drop(owner.within(owner.settings.send_timeout, sender.send(Piece::End)).await),
+            Ok(()) => drop(unless(sender.send(Piece::End), clock.sleep(timeout)).await),
             Err(Torn::Gone) => {}
             Err(Torn::Failed(reason)) => tracing::info!(reason, "aborting a response and its connection"),
         }
     };
-    querier.env.spawn.task("send response", Box::pin(bounded));
+    env.spawn.task("send response", Box::pin(bounded));
     // Compression asks once more after the end.
     Body::from_stream(stream::unfold(Some(receiver), next_piece).fuse())
 }

@@ -5,6 +5,7 @@ mod bounds;
 mod common;
 mod endpoints;
 mod fanout;
+mod frontend;
 mod golden;
 mod lookups;
 mod openapi;

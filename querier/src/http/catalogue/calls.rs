@@ -3,6 +3,7 @@
 use super::{
     Answered, Call, Kind, Parameter, Sent,
     Verb::{Get, Post, Put},
+    cluster,
     parameters::{
         AT, DEDUP, END, LIMIT, LOOKBACK, MATCH, METRIC, NO_EXAMPLE, PARTIAL, QUERY, REPLICA_LABELS, RESOLUTION, START,
         STATS, STEP, TIMEOUT, parameter, repeated, required,
@@ -308,7 +309,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         path: "/api/v1/status/tsdb",
         verbs: &[Get],
         tag: "status",
-        about: "Cardinality statistics of the tenant's head.",
+        about: "Cardinality statistics of the tenant's heads on all nodes, counting each series once.",
         body: Sent::Form,
         parameters: &[parameter(
             "limit",
@@ -381,6 +382,11 @@ pub(in crate::http) const CALLS: &[Call] = &[
         parameters: &[],
         answer: Answered::Raw("application/yaml"),
     },
+    cluster::QUERY_VERSIONS,
+    cluster::STORES,
+    cluster::TENANT_QUERIES,
+    cluster::ALL_QUERIES,
+    cluster::CANCEL_QUERY,
     Call {
         path: "/api/v1/admin/tsdb/delete_series",
         verbs: &[Post, Put],

@@ -33,7 +33,7 @@ pub(in crate::http) struct Member {
     pub(in crate::http) always: bool,
 }
 
-const fn always(name: &'static str, shape: Shape) -> Member {
+pub(super) const fn always(name: &'static str, shape: Shape) -> Member {
     Member {
         name,
         shape,
@@ -41,7 +41,7 @@ const fn always(name: &'static str, shape: Shape) -> Member {
     }
 }
 
-const fn sometimes(name: &'static str, shape: Shape) -> Member {
+pub(super) const fn sometimes(name: &'static str, shape: Shape) -> Member {
     Member {
         name,
         shape,
@@ -51,7 +51,7 @@ const fn sometimes(name: &'static str, shape: Shape) -> Member {
 
 pub(super) const TEXTS: Shape = Shape::List(&Shape::Text);
 
-const LABELS: Shape = Shape::Map(&Shape::Text);
+pub(super) const LABELS: Shape = Shape::Map(&Shape::Text);
 
 /// The labels of series.
 pub(super) const SERIES: Shape = Shape::List(&LABELS);

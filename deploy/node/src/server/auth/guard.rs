@@ -115,7 +115,7 @@ impl Guard {
             _ => None,
         };
         match permission.is_none_or(Permission::concerns_one_tenant) {
-            true => self.resolve_tenant(request, grants, unverified_user),
+            true => self.resolve_tenant(request, permission, grants, unverified_user),
             false => Ok(()),
         }
     }
@@ -171,17 +171,22 @@ impl Guard {
     fn resolve_tenant(
         &self,
         request: &mut Request,
+        permission: Option<Permission>,
         grants: &[Grant],
         unverified_user: Option<&str>,
     ) -> Result<(), Denial> {
         if grants.is_empty() && self.tenancy.is_standard() && request.extensions().get::<PathTenant>().is_none() {
             return Ok(());
         }
-        let requested = self.tenancy.requested(request, unverified_user)?;
+        // A query over several tenants is canceled under the same names.
+        let several = permission == Some(Permission::Read) || request.uri().path().ends_with("/admin/queries/cancel");
+        let requested = self.tenancy.requested(request, unverified_user, several)?;
         let implied = grants.iter().find_map(Grant::only_tenant);
-        let tenant = requested.as_ref().or(implied).unwrap_or(&self.tenancy.default);
-        grants.iter().try_for_each(|grant| grant.check_tenant(tenant))?;
-        let value = HeaderValue::from_str(tenant.as_str()).expect("tenant ids are printable ASCII");
+        let tenants = requested.unwrap_or_else(|| implied.unwrap_or(&self.tenancy.default).clone().into());
+        for tenant in tenants.as_slice() {
+            grants.iter().try_for_each(|grant| grant.check_tenant(tenant))?;
+        }
+        let value = HeaderValue::from_str(&tenants.to_string()).expect("tenant ids are printable ASCII");
         let [thanos, org] = TENANT_HEADERS;
         request.headers_mut().remove(org);
         request.headers_mut().insert(thanos, value);

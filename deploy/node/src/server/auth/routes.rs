@@ -70,6 +70,7 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
         &[
             "/api/v1/query",
             "/api/v1/query_range",
+            "/api/v1/query_versions",
             "/api/v1/query_exemplars",
             "/api/v1/format_query",
             "/api/v1/parse_query",
@@ -90,6 +91,7 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
             "/api/v1/scrape_pools",
             "/api/v1/notifications",
             "/api/v1/notifications/live",
+            "/api/v1/status/queries",
             "/api/v1/status/runtimeinfo",
             "/api/v1/status/tsdb",
             "/api/v1/status/tsdb/blocks",
@@ -99,6 +101,7 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
     (
         Permission::AdminTenant,
         &[
+            "/api/v1/admin/queries/cancel",
             "/api/v1/admin/tsdb/delete_series",
             "/api/v1/admin/tsdb/deletions",
             "/api/v1/admin/tsdb/clean_tombstones",
@@ -110,6 +113,8 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
         &[
             "/metrics",
             "/api/v1/blocks",
+            "/api/v1/cluster/queries",
+            "/api/v1/stores",
             "/api/v1/status/self_metrics",
             "/api/v1/status/flags",
             "/api/v1/status/config",

@@ -7,6 +7,7 @@ use super::{
 use axum::{extract::Request, http::HeaderName};
 use model::tenant::{DEFAULT_TENANT, PLACEHOLDER_ORG_ID, TENANT_HEADERS, Tenant};
 use percent_encoding::percent_decode_str;
+use querier::tenants::TenantSet;
 
 /// How requests name their tenant.
 #[derive(Debug, Clone)]
@@ -61,11 +62,20 @@ impl Tenancy {
             && self.certificate_field.is_none()
     }
 
-    /// The tenant that a request asks for. Headers, path and an `unverified_user` must agree.
-    pub(super) fn requested(&self, request: &Request, unverified_user: Option<&str>) -> Result<Option<Tenant>, Denial> {
-        let mut first: Option<(Tenant, String)> = None;
+    /// The tenant that a request asks for, or with `several` the tenants. Headers, path and an `unverified_user` must agree.
+    pub(super) fn requested(
+        &self,
+        request: &Request,
+        unverified_user: Option<&str>,
+        several: bool,
+    ) -> Result<Option<TenantSet>, Denial> {
+        let mut first: Option<(TenantSet, String)> = None;
         let mut note = |source: String, id: &str| {
-            let tenant = parse(&source, id)?;
+            let invalid = |error| Reason::InvalidTenant.because(format!("{source}: {error}"));
+            let tenant = match several {
+                true => TenantSet::parse(id).map_err(invalid)?,
+                false => parse(&source, id)?.into(),
+            };
             let (known, by) = first.get_or_insert_with(|| (tenant.clone(), source.clone()));
             match *known == tenant {
                 true => Ok(()),
@@ -75,7 +85,8 @@ impl Tenancy {
             }
         };
         if let Some(user) = unverified_user.filter(|_| self.basic_auth) {
-            note("the user".to_owned(), user)?;
+            // A user name is one tenant, whatever it contains.
+            note("the user".to_owned(), parse("the user", user)?.as_str())?;
         }
         let (headers, known) = (request.headers(), TENANT_HEADERS.map(HeaderName::from_static));
         // Thanos's query frontend fills in both headers when its client sent no tenant.

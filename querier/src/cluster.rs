@@ -1,0 +1,236 @@
+//! Sends a request to this process and every process that it reads from, for cluster-wide views and cache validation.
+//!
+//! A [`Topic`] is a JSON request with a JSON reply. `narthex query` passes requests on to its own endpoints, as it
+//! does for StoreAPI.
+
+pub mod topics;
+pub mod all_tenants;
+pub(crate) mod cardinality;
+
+use crate::endpoint::{Endpoint, EndpointSet, EndpointStatus};
+use bytes::Bytes;
+use futures::{
+    FutureExt as _,
+    future::{BoxFuture, Either, join, join_all, select},
+};
+use model::env::Env;
+use parking_lot::RwLock;
+use proto::grpc::inspect::{self, InspectError};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::Value;
+use std::{
+    collections::{HashMap, HashSet},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+
+/// Queriers that a request may pass through.
+const HOPS_MAX: u8 = 4;
+
+/// How long a view waits for a process.
+pub const VIEW_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A request that processes serve for each other.
+pub trait Topic: Serialize + DeserializeOwned + Send + Sync + 'static {
+    /// Its name on the wire.
+    const NAME: &'static str;
+    /// What one process replies.
+    type Reply: Serialize + DeserializeOwned + Send;
+}
+
+/// What became of a request at one process.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Outcome<R> {
+    /// Its reply.
+    Reply(R),
+    /// Its role has nothing to say on the topic.
+    NotServed,
+    /// It is a Thanos component, or a Narthex process without this service.
+    Foreign,
+    /// It did not respond in time.
+    TimedOut,
+    /// It is down, or it failed.
+    Failed(String),
+}
+
+/// The outcome at one process.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Report<R> {
+    /// The gRPC address of the process.
+    pub node: String,
+    /// What it replied.
+    pub outcome: Outcome<R>,
+    /// Identifies a process that is reachable by several paths; `None` if it did not respond.
+    process: Option<u64>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Envelope {
+    topic: String,
+    body: Value,
+    hops: u8,
+    timeout: Duration,
+}
+
+type Handler = Arc<dyn Fn(Value) -> BoxFuture<'static, Result<Value, String>> + Send + Sync>;
+
+/// This process and those that it reads from.
+pub struct Cluster {
+    env: Env,
+    process: u64,
+    address: String,
+    sets: Vec<Arc<EndpointSet>>,
+    handlers: RwLock<HashMap<&'static str, Handler>>,
+}
+
+impl Cluster {
+    /// The process at `address`, which reads from `sets`.
+    pub fn new(env: Env, address: String, sets: Vec<Arc<EndpointSet>>) -> Arc<Self> {
+        Arc::new(Self {
+            process: env.rng.next_u64(),
+            env,
+            address,
+            sets,
+            handlers: RwLock::default(),
+        })
+    }
+
+    /// Sets how this process replies to a topic.
+    pub fn serve<T: Topic, F>(&self, handler: impl Fn(T) -> F + Send + Sync + 'static)
+    where
+        F: Future<Output = Result<T::Reply, String>> + Send + 'static,
+    {
+        let handler: Handler = Arc::new(move |body| {
+            let reply = serde_json::from_value(body).map(&handler);
+            async move { serde_json::to_value(reply.map_err(text)?.await?).map_err(text) }.boxed()
+        });
+        self.handlers.write().insert(T::NAME, handler);
+    }
+
+    /// The gRPC route for other processes. With `relay` their requests also reach the processes behind this one.
+    pub fn routes(self: Arc<Self>, relay: bool) -> axum::Router {
+        inspect::routes(Arc::new(move |payload| {
+            let cluster = Arc::clone(&self);
+            Box::pin(async move {
+                let envelope: Envelope = serde_json::from_slice(&payload).map_err(text)?;
+                let reports = match relay {
+                    true if envelope.hops >= HOPS_MAX => return Err("queriers are nested too deeply".to_owned()),
+                    true => cluster.everywhere(&envelope).await,
+                    false => vec![cluster.here(&envelope).await],
+                };
+                serde_json::to_vec(&reports).map(Bytes::from).map_err(text)
+            })
+        }))
+    }
+
+    /// The gRPC address of this process.
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// The state of the endpoints and ring members.
+    pub fn statuses(&self) -> Vec<EndpointStatus> {
+        self.sets.iter().flat_map(|set| set.statuses()).collect()
+    }
+
+    /// Sends `request` to every process. The first report is that of this one.
+    pub async fn gather<T: Topic>(&self, request: &T, timeout: Duration) -> Vec<Report<T::Reply>> {
+        let envelope = Envelope {
+            topic: T::NAME.to_owned(),
+            body: serde_json::to_value(request).expect("topics are plain data"),
+            hops: 0,
+            timeout,
+        };
+        let typed = |Report { node, outcome, process }| {
+            let outcome = match outcome {
+                Outcome::Reply(reply) => match serde_json::from_value(reply) {
+                    Ok(reply) => Outcome::Reply(reply),
+                    Err(error) => Outcome::Failed(format!("invalid reply: {error}")),
+                },
+                Outcome::NotServed => Outcome::NotServed,
+                Outcome::Foreign => Outcome::Foreign,
+                Outcome::TimedOut => Outcome::TimedOut,
+                Outcome::Failed(reason) => Outcome::Failed(reason),
+            };
+            Report { node, outcome, process }
+        };
+        self.everywhere(&envelope).await.into_iter().map(typed).collect()
+    }
+
+    /// The replies to `request` by address, and a warning for each process that failed.
+    pub async fn view<T: Topic>(&self, request: &T) -> (Vec<(String, T::Reply)>, Vec<String>) {
+        let (mut replies, mut warnings) = (Vec::new(), Vec::new());
+        for Report { node, outcome, .. } in self.gather(request, VIEW_TIMEOUT).await {
+            match outcome {
+                Outcome::Reply(reply) => replies.push((node, reply)),
+                Outcome::NotServed | Outcome::Foreign => {}
+                Outcome::TimedOut => warnings.push(format!("node {node} is not included: it did not respond in time")),
+                Outcome::Failed(reason) => warnings.push(format!("node {node} is not included: {reason}")),
+            }
+        }
+        (replies, warnings)
+    }
+
+    async fn everywhere(&self, envelope: &Envelope) -> Vec<Report<Value>> {
+        let endpoints = Vec::from_iter(self.sets.iter().flat_map(|set| set.endpoints()));
+        let remote = join_all(endpoints.iter().map(|endpoint| self.there(endpoint, envelope)));
+        let (local, remote) = join(self.here(envelope), remote).await;
+        let mut seen = HashSet::new();
+        let all = [local].into_iter().chain(remote.into_iter().flatten());
+        all.filter(|report| report.process.is_none_or(|process| seen.insert(process)))
+            .collect()
+    }
+
+    async fn here(&self, envelope: &Envelope) -> Report<Value> {
+        let handler = self.handlers.read().get(&*envelope.topic).cloned();
+        let outcome = match handler {
+            Some(handler) => handler(envelope.body.clone())
+                .await
+                .map_or_else(Outcome::Failed, Outcome::Reply),
+            None => Outcome::NotServed,
+        };
+        Report {
+            node: self.address.clone(),
+            outcome,
+            process: Some(self.process),
+        }
+    }
+
+    async fn there(&self, endpoint: &Endpoint, envelope: &Envelope) -> Vec<Report<Value>> {
+        let call = async {
+            let client = endpoint.native_client().await;
+            let client = client.map_err(|error| InspectError::Failed(error.to_string()))?;
+            let passed = Envelope {
+                topic: envelope.topic.clone(),
+                body: envelope.body.clone(),
+                hops: envelope.hops + 1,
+                // A relay must give up first, so that the replies of its other endpoints arrive.
+                timeout: envelope.timeout.min(VIEW_TIMEOUT) * 3 / 4,
+            };
+            let payload = serde_json::to_vec(&passed).expect("an envelope is plain data");
+            let response = client.ok_or(InspectError::Unsupported)?.inspect(payload.into()).await?;
+            serde_json::from_slice::<Vec<Report<Value>>>(&response).map_err(|error| InspectError::Failed(text(error)))
+        };
+        let node = endpoint.address().to_owned();
+        let outcome = match select(pin!(call), self.env.clock.sleep(envelope.timeout)).await {
+            Either::Left((Ok(mut reports), _)) if !reports.is_empty() => {
+                // The process itself may only know an address such as 0.0.0.0.
+                reports[0].node = node;
+                return reports;
+            }
+            Either::Left((Ok(_) | Err(InspectError::Unsupported), _)) => Outcome::Foreign,
+            Either::Left((Err(InspectError::Failed(reason)), _)) => Outcome::Failed(reason),
+            Either::Right(_) => Outcome::TimedOut,
+        };
+        vec![Report {
+            node,
+            outcome,
+            process: None,
+        }]
+    }
+}
+
+fn text(error: serde_json::Error) -> String {
+    error.to_string()
+}

@@ -1,0 +1,98 @@
+//! Head statistics over several nodes, counting a replicated series once.
+//!
+//! Copies cannot be told from totals, least of all after an outage or a ring change. So the label sets of all heads
+//! stream through the usual merge, and only the counts per label pair are kept.
+
+use super::topics::HeadTotals;
+use crate::status::HeadStats;
+use hashbrown::HashMap;
+use model::{
+    label::METRIC_NAME,
+    matcher::Matcher,
+    select::{Account, BLOCK_ID, Select, SelectError, SelectRequest},
+    time::TimeRange,
+};
+use std::sync::Arc;
+
+/// Estimated memory of one label pair, without its text.
+const PAIR_BYTES: usize = 64;
+
+/// The statistics of the series in `heads`, with lists of at most `limit`, and the warnings of `source`.
+pub(crate) async fn count(
+    source: &dyn Select,
+    heads: &[HeadTotals],
+    limit: usize,
+    account: Arc<dyn Account>,
+) -> Result<(HeadStats, Vec<String>), SelectError> {
+    let spans = heads.iter().filter_map(|head| head.time);
+    let (min_time, max_time) = spans.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))).unwrap_or_default();
+    let request = SelectRequest {
+        labels_only: true,
+        blocks: vec![Matcher::equal(BLOCK_ID, "")],
+        account: Some(account.clone()),
+        ..SelectRequest::new(
+            vec![Matcher::not_equal(METRIC_NAME, "")],
+            TimeRange::new(min_time, max_time),
+        )
+    };
+    let mut set = source.select(request).await?;
+    let (mut series, mut labels) = (0u64, HashMap::<String, HashMap<String, u64>>::new());
+    while let Some(batch) = set.next().await {
+        let mut bytes = 0;
+        for one in batch? {
+            series += 1;
+            for (name, value) in one.labels.iter() {
+                let count = labels.entry_ref(name).or_default().entry_ref(value).or_default();
+                bytes += if *count == 0 { PAIR_BYTES + value.len() } else { 0 };
+                *count += 1;
+            }
+        }
+        account.hold(bytes)?;
+    }
+    let pairs = || {
+        let of_name = labels.iter();
+        of_name.flat_map(|(name, values)| values.iter().map(move |(value, count)| ((name, value), *count)))
+    };
+    // As Prometheus counts: name, value and two bytes in each series.
+    let bytes = |name: &str, values: &HashMap<String, u64>| {
+        let each = values.iter();
+        each.map(|(value, count)| count * (name.len() + value.len() + 2) as u64)
+            .sum()
+    };
+    let (copies, chunks) = heads
+        .iter()
+        .fold((0, 0), |sum, head| (sum.0 + head.series, sum.1 + head.chunks));
+    let metrics = labels.get(METRIC_NAME).into_iter().flatten();
+    let stats = HeadStats {
+        series,
+        label_pairs: pairs().count() as u64,
+        chunks: (u128::from(chunks) * u128::from(series) / u128::from(copies.max(1))) as u64,
+        min_time,
+        max_time,
+        series_by_metric: top(metrics.map(|(name, count)| (name, *count)), limit, String::clone),
+        values_by_label: top(
+            labels.iter().map(|(name, values)| (name, values.len() as u64)),
+            limit,
+            String::clone,
+        ),
+        bytes_by_label: top(
+            labels.iter().map(|(name, values)| (name, bytes(name, values))),
+            limit,
+            String::clone,
+        ),
+        series_by_pair: top(pairs(), limit, |(name, value)| format!("{name}={value}")),
+    };
+    Ok((stats, set.warnings()))
+}
+
+/// The `limit` largest counts; equal ones by key.
+fn top<K: Ord>(counts: impl Iterator<Item = (K, u64)>, limit: usize, name: impl Fn(K) -> String) -> Vec<(String, u64)> {
+    let mut counts = Vec::from_iter(counts);
+    let order = |a: &(K, u64), b: &(K, u64)| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0));
+    if counts.len() > limit {
+        counts.select_nth_unstable_by(limit, order);
+        counts.truncate(limit);
+    }
+    counts.sort_unstable_by(order);
+    counts.into_iter().map(|(key, count)| (name(key), count)).collect()
+}

@@ -1,0 +1,389 @@
+//! The query frontend: splits range queries, caches their results, and merges identical concurrent ones.
+//!
+//! It sits above a [`Backend`], which is the local evaluator or a remote Prometheus API. A query is divided into cells.
+//! The key of a cell includes the version of the data that it read, which the sources report for every query, so late
+//! samples and deletions take effect at once. Whenever joining cells might not give exactly the result of one
+//! evaluation, the query is evaluated whole instead.
+
+mod reach;
+mod grid;
+mod cell;
+mod merge;
+mod lru;
+mod redis;
+mod cache;
+
+pub(crate) use cell::{Cutter, PointKind, time_of};
+pub(crate) use grid::CELLS_MAX;
+pub(crate) use merge::Merged;
+pub(crate) use reach::Reach;
+pub use redis::RedisUrl;
+
+use bytes::Bytes;
+use cache::Cache;
+use cell::Cell;
+use futures::{StreamExt as _, stream};
+use grid::Grid;
+use lru::{Key, Lru};
+use model::{
+    env::Env,
+    select::Account,
+    time::{TimeRange, Timestamp},
+};
+use parking_lot::Mutex;
+use prometheus_client::{metrics::counter::Counter, registry::Registry};
+use sha2::{Digest as _, Sha256};
+use std::{
+    collections::HashMap,
+    ops::Range,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+use tokio::sync::OnceCell;
+
+/// A larger result is evaluated whole, streamed and not cached.
+pub(crate) const RESULT_BYTES_MAX: usize = 64 << 20;
+
+/// Cells that read newer data are not stored, because the next write would invalidate them.
+const SETTLED_MS: i64 = 60_000;
+
+/// After its parts could not be joined, a query is evaluated whole for this long.
+const WHOLE_PERIOD: Duration = Duration::from_secs(300);
+
+/// Memory for remembering such queries.
+const WHOLE_BYTES_MAX: usize = 1 << 20;
+
+/// How the frontend splits and caches.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct FrontendSettings {
+    /// Longer range queries are evaluated in parts; zero never splits by length.
+    pub split_interval: Duration,
+    /// The most parts of one query. Parts get longer to stay within it.
+    pub parts_max: usize,
+    /// Parts of one query that run at the same time.
+    pub parallelism: usize,
+    /// Whether start and end are rounded down to multiples of the step.
+    pub align_with_step: bool,
+    /// Size of the in-memory cache; 0 disables it.
+    pub cache_bytes: usize,
+    /// A cache that several processes share.
+    pub redis: Option<RedisUrl>,
+    /// How long results are reused if a source cannot report changes; zero does not cache them.
+    pub foreign_ttl: Duration,
+    /// Of such sources, results that read newer data than this are not cached.
+    pub foreign_freshness: Duration,
+}
+
+impl Default for FrontendSettings {
+    fn default() -> Self {
+        Self {
+            split_interval: Duration::from_secs(24 * 3600),
+            // Each part repeats the series lookups, and the local evaluator already uses every core.
+            parts_max: 4,
+            parallelism: 4,
+            align_with_step: false,
+            cache_bytes: 128 << 20,
+            redis: None,
+            foreign_ttl: Duration::ZERO,
+            foreign_freshness: Duration::from_secs(600),
+        }
+    }
+}
+
+/// What the sources of a query say about their data.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(tag = "state", content = "versions", rename_all = "lowercase")]
+pub(crate) enum Versions {
+    /// For each range of steps, a text that changes whenever the result may.
+    Exact(Vec<String>),
+    /// The same, but some source cannot report changes.
+    Foreign(Vec<String>),
+    /// A source is down or incomplete, so nothing cached can be trusted.
+    Unavailable,
+    /// With the backend's settings, points of this query depend on its range.
+    Unsplittable,
+}
+
+/// Why a response was not cut into cells.
+pub(crate) enum Uncut {
+    /// It is an error, which the whole query would have too.
+    Error,
+    /// It has warnings, is too large, or depends on its range.
+    Unmergeable,
+}
+
+/// Evaluates one query, or parts of it.
+pub(crate) trait Backend: Sync {
+    type Response: Send;
+
+    /// The versions of the data that the evaluations in each range read.
+    fn versions(&self, steps: &[TimeRange]) -> impl Future<Output = Versions> + Send;
+
+    /// Evaluates some of the steps, or with `None` the query as it was sent.
+    fn evaluate(&self, steps: Option<TimeRange>) -> impl Future<Output = Self::Response> + Send;
+
+    fn cut(&self, response: &Self::Response, cutter: &mut Cutter) -> Result<(), Uncut>;
+
+    /// Where a merged result is charged.
+    fn account(&self) -> Option<Arc<dyn Account>>;
+}
+
+/// A range query that may be split.
+pub(crate) struct RangeQuery {
+    /// Everything besides the times that the result depends on: tenants, text, parameters and credentials.
+    pub(crate) identity: Vec<u8>,
+    pub(crate) start: Timestamp,
+    pub(crate) end: Timestamp,
+    pub(crate) step_ms: i64,
+    pub(crate) reach: Reach,
+    /// A result with more points is left to the backend, which rejects it.
+    pub(crate) samples_max: u64,
+}
+
+pub(crate) enum Served<R> {
+    /// The backend's own response.
+    Whole(R),
+    Merged(Arc<Merged>),
+}
+
+/// A query in progress. Its result is `None` if it cannot be shared.
+type Flight = OnceCell<Option<Arc<Merged>>>;
+
+#[derive(Default)]
+struct Metrics {
+    hits: Counter,
+    misses: Counter,
+    parts: Counter,
+    merged: Counter,
+    fallbacks: Counter,
+}
+
+/// The state that all queries of a process share.
+pub struct Frontend {
+    env: Env,
+    settings: FrontendSettings,
+    cache: Cache,
+    flights: Mutex<HashMap<Key, Weak<Flight>>>,
+    /// Queries that are evaluated whole, with the monotonic second until which.
+    whole: Mutex<Lru>,
+    metrics: Metrics,
+}
+
+/// A query with its cells and their cache keys.
+struct Plan<'a> {
+    query: &'a RangeQuery,
+    id: Key,
+    grid: Grid,
+    keys: Vec<Option<Key>>,
+}
+
+fn digest(parts: &[&[u8]]) -> Key {
+    let mut hasher = Sha256::new();
+    for part in parts {
+        hasher.update((part.len() as u64).to_le_bytes());
+        hasher.update(part);
+    }
+    hasher.finalize().into()
+}
+
+fn millis(duration: Duration) -> i64 {
+    duration.as_millis().min(i64::MAX as u128 / 2) as i64
+}
+
+impl Frontend {
+    /// A frontend with its metrics in `registry`.
+    pub fn new(env: Env, settings: FrontendSettings, registry: &mut Registry) -> Self {
+        let (metrics, registry) = (
+            Metrics::default(),
+            registry.sub_registry_with_prefix("narthex_frontend"),
+        );
+        for (name, help, counter) in [
+            (
+                "cache_hits",
+                "Cells of range queries read from the cache",
+                &metrics.hits,
+            ),
+            (
+                "cache_misses",
+                "Cacheable cells that were not in the cache",
+                &metrics.misses,
+            ),
+            ("parts", "Evaluations of parts of range queries", &metrics.parts),
+            (
+                "merged_queries",
+                "Queries served by an identical concurrent one",
+                &metrics.merged,
+            ),
+            (
+                "fallbacks",
+                "Queries repeated whole because their parts could not be joined",
+                &metrics.fallbacks,
+            ),
+        ] {
+            registry.register(name, help, counter.clone());
+        }
+        Self {
+            cache: Cache::new(&env, settings.cache_bytes, settings.redis.clone(), registry),
+            env,
+            settings,
+            flights: Mutex::default(),
+            whole: Mutex::new(Lru::new(WHOLE_BYTES_MAX)),
+            metrics,
+        }
+    }
+
+    /// Start and end of a query, rounded down to its step if the operator asked for that.
+    pub(crate) fn align(&self, start: Timestamp, end: Timestamp, step_ms: i64) -> (Timestamp, Timestamp) {
+        let down = |at: Timestamp| at.saturating_sub(at.rem_euclid(step_ms));
+        match self.settings.align_with_step {
+            true => (down(start), down(end)),
+            false => (start, end),
+        }
+    }
+
+    fn split_ms(&self) -> i64 {
+        match millis(self.settings.split_interval) {
+            0 => i64::MAX,
+            interval => interval,
+        }
+    }
+
+    pub(crate) async fn serve<B: Backend>(&self, query: &RangeQuery, backend: &B) -> Served<B::Response> {
+        let mut served = None;
+        if let Some((plan, flight_key)) = self.plan(query, backend).await {
+            let flight = flight_key.map_or_else(Arc::default, |key| self.flight(key));
+            let mut is_leader = false;
+            // If the leader's client disconnects, the next one in line takes over.
+            let lead = async || {
+                is_leader = true;
+                served = self.run(&plan, backend).await;
+                match &served {
+                    Some(Served::Merged(merged)) => Some(Arc::clone(merged)),
+                    _ => None,
+                }
+            };
+            if let Some(merged) = flight.get_or_init(lead).await.clone() {
+                self.metrics.merged.inc_by(u64::from(!is_leader));
+                return Served::Merged(merged);
+            }
+            if is_leader && served.is_none() {
+                self.metrics.fallbacks.inc();
+                let until = (self.env.clock.monotonic() + WHOLE_PERIOD).as_secs();
+                self.whole.lock().insert(plan.id, until.to_be_bytes().to_vec().into());
+            }
+        }
+        match served {
+            Some(served) => served,
+            None => Served::Whole(backend.evaluate(None).await),
+        }
+    }
+
+    /// The plan, and the key under which identical queries may share a result. `None` to evaluate the query whole.
+    async fn plan<'a>(&self, query: &'a RangeQuery, backend: &impl Backend) -> Option<(Plan<'a>, Option<Key>)> {
+        let grid = Grid::new(query.start, query.end, query.step_ms, self.split_ms())?;
+        let widths = [grid.step_ms, grid.cell_ms].map(i64::to_le_bytes).concat();
+        let id = digest(&[b"cell format 1", &query.identity, &widths]);
+        let second = self.env.clock.monotonic().as_secs().to_be_bytes();
+        if self.whole.lock().get(&id).is_some_and(|until| *until > second[..]) {
+            return None;
+        }
+        let cells = Vec::from_iter((0..grid.cells()).map(|index| grid.cell(index)));
+        let (now, ttl) = (self.env.clock.now(), millis(self.settings.foreign_ttl));
+        let (versions, age_min) = match backend.versions(&cells).await {
+            Versions::Exact(versions) if versions.len() == cells.len() => (Some(versions), Some(SETTLED_MS)),
+            Versions::Foreign(mut versions) if versions.len() == cells.len() && ttl > 0 => {
+                // The version changes once per TTL, at a time that differs between queries.
+                let jitter = i64::from(u32::from_le_bytes([id[0], id[1], id[2], id[3]]));
+                let period = format!(" {ttl} {}", now.saturating_add(jitter).div_euclid(ttl));
+                versions.iter_mut().for_each(|version| version.push_str(&period));
+                (Some(versions), Some(millis(self.settings.foreign_freshness)))
+            }
+            Versions::Exact(_) | Versions::Foreign(_) | Versions::Unavailable => (None, None),
+            Versions::Unsplittable => return None,
+        };
+        let has_cache = self.settings.cache_bytes > 0 || self.settings.redis.is_some();
+        let key = |(index, cell): (usize, &TimeRange)| {
+            let is_settled = query.reach.data(*cell).max < now.saturating_sub(age_min?);
+            let version = versions.as_ref()?[index].as_bytes();
+            (has_cache && is_settled).then(|| digest(&[&id, &cell.min.to_le_bytes(), version]))
+        };
+        let keys = cells.iter().enumerate().map(key).collect();
+        // With the versions in the key, nobody shares a query that began before their own write.
+        let times = [grid.steps.min, grid.steps.max].map(i64::to_le_bytes).concat();
+        let flight_key = versions.map(|versions| digest(&[&id, &times, versions.join(",").as_bytes()]));
+        Some((Plan { query, id, grid, keys }, flight_key))
+    }
+
+    fn flight(&self, key: Key) -> Arc<Flight> {
+        let mut flights = self.flights.lock();
+        flights.retain(|_, flight| flight.upgrade().is_some_and(|flight| !flight.initialized()));
+        flights.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let flight = Arc::default();
+            flights.insert(key, Arc::downgrade(&flight));
+            flight
+        })
+    }
+
+    /// `None` if the query must be repeated whole.
+    async fn run<B: Backend>(&self, plan: &Plan<'_>, backend: &B) -> Option<Served<B::Response>> {
+        let (grid, account) = (plan.grid, backend.account());
+        let mut cells = self.cached(plan).await;
+        let mut bytes = 0;
+        let mut hold = |more: usize| {
+            bytes += more;
+            bytes <= RESULT_BYTES_MAX && account.as_ref().is_none_or(|account| account.hold(more).is_ok())
+        };
+        if !hold(cells.iter().flatten().map(Cell::bytes).sum()) {
+            return None;
+        }
+        let missing = Vec::from_iter((0..cells.len()).filter(|index| cells[*index].is_none()));
+        let parts = grid.parts(&missing, self.split_ms(), self.settings.parts_max.max(1));
+        let is_whole = matches!(&*parts, [only] if only.len() == cells.len());
+        let evaluate = async |part: Range<usize>| {
+            self.metrics.parts.inc();
+            let response = backend.evaluate((!is_whole).then(|| grid.span(&part))).await;
+            (part, response)
+        };
+        let parts = Vec::from_iter(parts.into_iter().map(evaluate));
+        let mut responses = stream::iter(parts).buffer_unordered(self.settings.parallelism.max(1));
+        let mut entries = Vec::new();
+        while let Some((part, response)) = responses.next().await {
+            let mut cutter = Cutter::new(grid, part, RESULT_BYTES_MAX);
+            let encoded: Option<Vec<(usize, Bytes)>> = match backend.cut(&response, &mut cutter) {
+                Err(Uncut::Error) => return Some(Served::Whole(response)),
+                Ok(()) if merge::are_mergeable(&cutter.infos) => Some(cutter.finish().collect()),
+                Ok(()) | Err(Uncut::Unmergeable) => None,
+            };
+            let Some(encoded) = encoded.filter(|encoded| hold(encoded.iter().map(|(_, cell)| cell.len()).sum())) else {
+                return is_whole.then_some(Served::Whole(response));
+            };
+            for (index, encoded) in encoded {
+                entries.extend(plan.keys[index].map(|key| (key, encoded.clone())));
+                cells[index] = Cell::decode(encoded);
+            }
+        }
+        self.cache.set(entries);
+        let cells: Vec<Cell> = cells.into_iter().collect::<Option<_>>()?;
+        if cells.iter().map(|cell| cell.points).sum::<u64>() > plan.query.samples_max {
+            return None;
+        }
+        Some(Served::Merged(Arc::new(merge::merge(&grid, &cells, account)?)))
+    }
+
+    /// The cached cells that have all steps that the query needs of them.
+    async fn cached(&self, plan: &Plan<'_>) -> Vec<Option<Cell>> {
+        let values = self.cache.get(&plan.keys, RESULT_BYTES_MAX).await;
+        let usable = |(index, value): (usize, Option<Bytes>)| {
+            let needed = plan.grid.span(&(index..index + 1));
+            Cell::decode(value?).filter(|cell| cell.steps.intersect(needed) == needed)
+        };
+        let cells = Vec::from_iter(values.into_iter().enumerate().map(usable));
+        let hits = cells.iter().flatten().count() as u64;
+        self.metrics.hits.inc_by(hits);
+        self.metrics
+            .misses
+            .inc_by(plan.keys.iter().flatten().count() as u64 - hits);
+        cells
+    }
+}

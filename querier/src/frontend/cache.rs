@@ -1,0 +1,71 @@
+//! The result cache: memory, and optionally Redis behind it. Keys include the data version, so no entry is ever
+//! deleted: after a change it is no longer looked up.
+
+use super::{
+    lru::{Key, Lru},
+    redis::{Redis, RedisUrl},
+};
+use bytes::Bytes;
+use model::env::Env;
+use parking_lot::Mutex;
+use prometheus_client::{
+    metrics::{counter::Counter, gauge::Gauge},
+    registry::Registry,
+};
+use std::sync::Arc;
+
+pub(super) struct Cache {
+    memory: Mutex<Lru>,
+    redis: Option<Arc<Redis>>,
+    bytes: Gauge,
+}
+
+impl Cache {
+    pub(super) fn new(env: &Env, bytes_max: usize, redis: Option<RedisUrl>, registry: &mut Registry) -> Self {
+        let (bytes, failures) = (Gauge::default(), Counter::default());
+        registry.register("cache_bytes", "Size of the in-memory result cache", bytes.clone());
+        registry.register("redis_failures", "Requests to Redis that failed", failures.clone());
+        Self {
+            memory: Mutex::new(Lru::new(bytes_max)),
+            redis: redis.map(|url| Redis::new(env.clone(), url, failures)),
+            bytes,
+        }
+    }
+
+    /// The value of each key, reading at most `bytes_max` from Redis.
+    pub(super) async fn get(&self, keys: &[Option<Key>], bytes_max: usize) -> Vec<Option<Bytes>> {
+        let mut values = {
+            let mut memory = self.memory.lock();
+            Vec::from_iter(keys.iter().map(|key| memory.get(key.as_ref()?)))
+        };
+        let missing =
+            (0..keys.len()).filter_map(|index| Some((index, keys[index].filter(|_| values[index].is_none())?)));
+        let (indices, missing): (Vec<usize>, Vec<Key>) = missing.unzip();
+        if let Some(redis) = self.redis.as_ref().filter(|_| !missing.is_empty()) {
+            let found = redis.get(&missing, bytes_max).await;
+            self.remember(
+                missing
+                    .into_iter()
+                    .zip(&found)
+                    .filter_map(|(key, value)| Some((key, value.clone()?))),
+            );
+            for (index, value) in indices.into_iter().zip(found) {
+                values[index] = value;
+            }
+        }
+        values
+    }
+
+    pub(super) fn set(&self, entries: Vec<(Key, Bytes)>) {
+        self.remember(entries.iter().cloned());
+        if let Some(redis) = self.redis.as_ref().filter(|_| !entries.is_empty()) {
+            redis.set(entries);
+        }
+    }
+
+    fn remember(&self, entries: impl Iterator<Item = (Key, Bytes)>) {
+        let mut memory = self.memory.lock();
+        entries.for_each(|(key, value)| memory.insert(key, value));
+        self.bytes.set(memory.bytes as i64);
+    }
+}

@@ -1,0 +1,101 @@
+//! Joins cells into the result that one evaluation of the whole query would give, or finds that it cannot.
+
+use super::{cell::Cell, grid::Grid};
+use bytes::Bytes;
+use hashbrown::HashMap;
+use model::{label::Labels, select::Account};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+/// A response lists at most this many infos, so a longer list is no longer complete.
+const INFOS_MAX: usize = 10;
+
+/// A series, as JSON text.
+pub(crate) struct MergedSeries {
+    metric: Bytes,
+    /// The pieces of its floats and of its histograms.
+    points: [Vec<Bytes>; 2],
+}
+
+/// The result of a range query.
+pub(crate) struct Merged {
+    /// Sorted by labels.
+    pub(crate) series: Vec<MergedSeries>,
+    pub(crate) infos: Vec<String>,
+    /// Keeps the result charged to the memory for queries.
+    _account: Option<Arc<dyn Account>>,
+}
+
+impl MergedSeries {
+    pub(crate) fn write(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(b"{\"metric\":");
+        out.extend_from_slice(&self.metric);
+        for (key, pieces) in [",\"values\":[", ",\"histograms\":["].into_iter().zip(&self.points) {
+            for (index, piece) in pieces.iter().enumerate() {
+                out.extend_from_slice(if index == 0 { key } else { "," }.as_bytes());
+                out.extend_from_slice(piece);
+            }
+            out.extend((!pieces.is_empty()).then_some(b']'));
+        }
+        out.push(b'}');
+    }
+}
+
+/// Whether the infos of several evaluations can be united. Some sum up the whole range and cannot.
+pub(crate) fn are_mergeable(infos: &[String]) -> bool {
+    let is_summary = |info: &String| {
+        ["monotonicity", "occurrences)", "downsampled"]
+            .iter()
+            .any(|word| info.contains(word))
+    };
+    infos.len() < INFOS_MAX && !infos.iter().any(is_summary)
+}
+
+/// `cells` has one cell for each of `grid`. `None` if the result might differ from that of one evaluation.
+pub(crate) fn merge(grid: &Grid, cells: &[Cell], account: Option<Arc<dyn Account>>) -> Option<Merged> {
+    let infos = merge_infos(grid, cells)?;
+    let mut by_metric: HashMap<Bytes, [Vec<Bytes>; 2]> = HashMap::new();
+    for (index, cell) in cells.iter().enumerate() {
+        for fragment in cell.fragments(grid.span(&(index..index + 1)))? {
+            let lists = by_metric.entry(fragment.metric).or_default();
+            for (list, piece) in lists.iter_mut().zip(fragment.points) {
+                list.extend((!piece.is_empty()).then_some(piece));
+            }
+        }
+    }
+    let mut sorted = BTreeMap::new();
+    for (metric, points) in by_metric {
+        let pairs: BTreeMap<String, String> = serde_json::from_slice(&metric).ok()?;
+        // Two spellings of one label set would become two series.
+        if sorted
+            .insert(Labels::new(pairs).ok()?, MergedSeries { metric, points })
+            .is_some()
+        {
+            return None;
+        }
+    }
+    Some(Merged {
+        series: sorted.into_values().collect(),
+        infos,
+        _account: account,
+    })
+}
+
+/// An info does not say which step caused it. It certainly applies if its evaluation lies inside the query; otherwise
+/// it only may, and the result is known only if another evaluation confirms it.
+fn merge_infos(grid: &Grid, cells: &[Cell]) -> Option<Vec<String>> {
+    let inside = cells
+        .iter()
+        .filter(|cell| cell.evaluated.intersect(grid.steps) == cell.evaluated);
+    let certain = BTreeSet::from_iter(inside.flat_map(|cell| &cell.infos));
+    let are_all_certain = cells
+        .iter()
+        .flat_map(|cell| &cell.infos)
+        .all(|info| certain.contains(info));
+    // One evaluation reports an info once, with the last position in the query that caused it.
+    let without_position = |info: &&String| info.rsplit_once(" (").map_or(&***info, |(text, _)| text).to_owned();
+    let are_distinct = BTreeSet::from_iter(certain.iter().map(without_position)).len() == certain.len();
+    (are_all_certain && are_distinct).then(|| certain.into_iter().cloned().collect())
+}

@@ -1,0 +1,271 @@
+//! One PromQL request with its parameters resolved. It is the backend of the frontend inside a querier.
+
+use super::{
+    answer::ApiError,
+    json::Json,
+    params::Asked,
+    result::{write_float, write_histogram_point},
+};
+use crate::{
+    cluster::{Outcome, topics::DataVersions},
+    dedup::{Downsampling, Reading},
+    frontend::{Backend, Cutter, PointKind, RangeQuery, Reach, Uncut, Versions},
+    service::{
+        Querier,
+        evaluate::{EvaluateError, Evaluated, READ_AT_ONCE_MAX},
+    },
+    settings::Dedup,
+};
+use model::{
+    cpu::give_way,
+    select::{Account, Resolution},
+    time::{TimeRange, Timestamp},
+};
+use promql::{
+    engine::{Query, Times},
+    value::{MatrixSeries, Value},
+};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+use storage::{chunk::aggregate::RESOLUTION_5M, gateway::BLOCK_VANISHED};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// How long a query waits for data versions before it does without the cache.
+const VERSIONS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// After a source missed that timeout, queries do without the cache for this long.
+const VERSIONS_BACKOFF: Duration = Duration::from_secs(5);
+
+pub(super) struct Evaluation<'a> {
+    querier: &'a Querier,
+    asked: &'a Asked,
+    query: Query,
+    step_ms: i64,
+    reading: Reading,
+    resolution: Resolution,
+    lookback_ms: i64,
+    pub(super) timeout: Duration,
+    started: Duration,
+    /// Samples and series that all its parts have read.
+    read: (AtomicU64, AtomicUsize),
+}
+
+impl<'a> Evaluation<'a> {
+    pub(super) fn new(querier: &'a Querier, asked: &'a Asked, times: Times, by_step: bool) -> Result<Self, ApiError> {
+        let settings = &querier.settings;
+        let timeout = asked.timeout()?.unwrap_or(Duration::MAX).min(settings.timeout);
+        let lookback_ms = asked.lookback()?;
+        let reading = asked.reading(settings)?;
+        let step_ms = match times {
+            Times::Range { step_ms, .. } => step_ms,
+            Times::Instant(_) => 0,
+        };
+        Ok(Self {
+            query: Query {
+                text: asked.first("query").to_owned(),
+                times,
+                lookback_ms,
+                samples_max: None,
+                stats_by_step: by_step && settings.stats_by_step,
+            },
+            resolution: asked.resolution(step_ms, querier.auto_downsampling.load(Ordering::Relaxed))?,
+            lookback_ms: lookback_ms.unwrap_or(settings.lookback.as_millis() as i64),
+            started: querier.env.clock.monotonic(),
+            read: Default::default(),
+            querier,
+            asked,
+            step_ms,
+            reading,
+            timeout,
+        })
+    }
+
+    pub(super) fn read(&self) -> (u64, usize) {
+        (self.read.0.load(Ordering::Relaxed), self.read.1.load(Ordering::Relaxed))
+    }
+
+    pub(super) async fn run(&self, times: Times) -> Result<Evaluated, EvaluateError> {
+        let (querier, tenant) = (self.querier, &self.asked.tenant);
+        let downsampling = Downsampling::new(self.resolution, self.lookback_ms);
+        let source = querier.query_source(&self.asked.tenants, &self.reading, &downsampling);
+        let run = || {
+            let elapsed = querier.env.clock.monotonic().saturating_sub(self.started);
+            let query = Query {
+                times,
+                ..self.query.clone()
+            };
+            querier
+                .evaluator
+                .run(tenant, &*source, query, self.timeout.saturating_sub(elapsed))
+        };
+        let mut evaluated = run().await;
+        if lost_a_block(&evaluated) {
+            drop(evaluated);
+            evaluated = run().await;
+        }
+        let mut evaluated = evaluated?;
+        let result = &mut evaluated.result;
+        result.infos.extend(downsampling.notice());
+        querier.metrics.samples.inc_by(result.stats.total_queryable_samples);
+        self.read
+            .0
+            .fetch_add(result.stats.total_queryable_samples, Ordering::Relaxed);
+        self.read.1.fetch_max(result.stats.series, Ordering::Relaxed);
+        Ok(evaluated)
+    }
+
+    /// The query as the frontend takes it, with what evaluates its parts. `None` if it must be evaluated whole.
+    pub(super) fn splittable(&self, start: Timestamp, end: Timestamp) -> Option<(RangeQuery, Local<'_>)> {
+        let (
+            settings,
+            Reading {
+                partial,
+                replica_labels,
+                dedup,
+            },
+        ) = (&self.querier.settings, &self.reading);
+        // Each of these makes a point depend on where the query starts.
+        if (*dedup == Dedup::Penalty && !replica_labels.is_empty())
+            || self.resolution.preferred_ms() >= RESOLUTION_5M
+            || settings.delayed_name_removal
+            || self.query.text.len() > READ_AT_ONCE_MAX
+        {
+            return None;
+        }
+        let expr = promql::parse::parse(&self.query.text, self.querier.parser).ok()?;
+        let reach = Reach::of(&expr, self.step_ms, self.lookback_ms)?;
+        let options = settings.engine_options();
+        let semantics = format!(
+            "{} {options:?} {partial} {replica_labels:?} {dedup:?} {:?} {}",
+            self.querier.status.version(),
+            self.resolution,
+            self.lookback_ms
+        );
+        let query = RangeQuery {
+            identity: format!("{} {semantics} {}", self.asked.tenants, self.query.text).into_bytes(),
+            start,
+            end,
+            step_ms: self.step_ms,
+            reach,
+            samples_max: options.samples_max as u64,
+        };
+        let local = Local {
+            evaluation: self,
+            reach,
+            semantics: xxh3_64(semantics.as_bytes()),
+        };
+        Some((query, local))
+    }
+}
+
+/// Whether a block was removed while the query read it, here or behind an endpoint. StoreAPI carries only the text.
+fn lost_a_block(evaluated: &Result<Evaluated, EvaluateError>) -> bool {
+    match evaluated {
+        Ok(evaluated) => {
+            let mut warnings = evaluated.result.warnings.iter();
+            warnings.any(|text| text.contains(BLOCK_VANISHED))
+        }
+        Err(error) => error.to_string().contains(BLOCK_VANISHED),
+    }
+}
+
+/// Evaluates the parts of a range query in this process.
+pub(super) struct Local<'a> {
+    evaluation: &'a Evaluation<'a>,
+    reach: Reach,
+    /// A hash of the settings that results depend on, which a frontend in another process does not know.
+    semantics: u64,
+}
+
+impl Backend for Local<'_> {
+    type Response = Result<Evaluated, EvaluateError>;
+
+    async fn versions(&self, steps: &[TimeRange]) -> Versions {
+        let Evaluation { querier, asked, .. } = self.evaluation;
+        let clock = &querier.env.clock;
+        if clock.monotonic() < *querier.versions_retry_at.lock() {
+            return Versions::Unavailable;
+        }
+        let ranges = steps.iter().map(|steps| self.reach.data(*steps));
+        let request = DataVersions {
+            tenants: asked.tenants.as_slice().iter().map(ToString::to_string).collect(),
+            ranges: ranges.map(|range| (range.min, range.max)).collect(),
+        };
+        // A sum, so that all members of a ring compute the same versions and can share a cache.
+        let (mut sums, mut is_foreign) = (vec![self.semantics; steps.len()], false);
+        for report in querier.cluster().gather(&request, VERSIONS_TIMEOUT).await {
+            let versions = match report.outcome {
+                Outcome::Reply(Some(versions)) if versions.len() == steps.len() => versions,
+                Outcome::Foreign | Outcome::NotServed => {
+                    is_foreign = true;
+                    vec![xxh3_64(report.node.as_bytes()); steps.len()]
+                }
+                Outcome::TimedOut => {
+                    *querier.versions_retry_at.lock() = clock.monotonic() + VERSIONS_BACKOFF;
+                    return Versions::Unavailable;
+                }
+                Outcome::Reply(_) | Outcome::Failed(_) => return Versions::Unavailable,
+            };
+            for (sum, version) in sums.iter_mut().zip(versions) {
+                *sum = sum.wrapping_add(version);
+            }
+        }
+        let versions = sums.iter().map(|sum| format!("{sum:016x}")).collect();
+        match is_foreign {
+            true => Versions::Foreign(versions),
+            false => Versions::Exact(versions),
+        }
+    }
+
+    async fn evaluate(&self, steps: Option<TimeRange>) -> Self::Response {
+        let times = steps.map_or(self.evaluation.query.times, |steps| Times::Range {
+            start: steps.min,
+            end: steps.max,
+            step_ms: self.evaluation.step_ms,
+        });
+        self.evaluation.run(times).await
+    }
+
+    fn cut(&self, response: &Self::Response, cutter: &mut Cutter) -> Result<(), Uncut> {
+        let result = &response.as_ref().map_err(|_| Uncut::Error)?.result;
+        let Value::Matrix(series) = &result.value else {
+            return Err(Uncut::Unmergeable);
+        };
+        let points = series.iter().map(|one| one.floats.len() + one.histograms.len()).sum();
+        if !result.warnings.is_empty() || !cutter.may_fit(points) {
+            return Err(Uncut::Unmergeable);
+        }
+        cutter.infos.clone_from(&result.infos);
+        let mut json = Json::new();
+        let cut = series
+            .iter()
+            .try_for_each(|series| cut_series(series, &mut json, cutter));
+        cut.ok_or(Uncut::Unmergeable)
+    }
+
+    fn account(&self) -> Option<Arc<dyn Account>> {
+        let Evaluation { querier, asked, .. } = self.evaluation;
+        Some(querier.evaluator.account(&asked.tenant))
+    }
+}
+
+fn cut_series(series: &MatrixSeries, json: &mut Json, cutter: &mut Cutter) -> Option<()> {
+    give_way();
+    for (at, value) in &series.floats {
+        json.out.clear();
+        write_float(json, *at, *value);
+        cutter.point(PointKind::Float, *at, &json.out)?;
+    }
+    for (at, histogram) in &series.histograms {
+        json.out.clear();
+        write_histogram_point(json, *at, histogram);
+        cutter.point(PointKind::Histogram, *at, &json.out)?;
+    }
+    json.out.clear();
+    cutter.series(&json.labels(&series.labels).out)
+}

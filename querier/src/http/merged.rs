@@ -1,0 +1,52 @@
+//! What the frontend inside a querier and the separate one share: the bypass header and the merged response.
+
+use super::{
+    answer::{Answer, json_response},
+    result::PIECE_BYTES,
+    stream,
+};
+use crate::frontend::Merged;
+use ::http::{HeaderMap, StatusCode, header};
+use axum::{body::Body, response::Response};
+use model::env::Env;
+use std::{sync::Arc, time::Duration};
+
+/// Whether a request or a response says `Cache-Control: no-store`.
+pub(super) fn is_no_store(headers: &HeaderMap) -> bool {
+    let values = headers.get_all(header::CACHE_CONTROL).iter();
+    let mut directives = values.flat_map(|value| value.to_str().unwrap_or("").split(','));
+    directives.any(|directive| directive.trim().eq_ignore_ascii_case("no-store"))
+}
+
+/// A small result in one piece, a large one as a stream that the client must read within `send_timeout`.
+pub(super) fn respond(env: &Env, send_timeout: Duration, merged: Arc<Merged>) -> Response {
+    let mut head = Answer::new().json;
+    head.raw("{\"resultType\":\"matrix\",\"result\":[");
+    let (mut out, mut next) = (head.out, 0);
+    // Returns whether the response is complete.
+    let mut fill = move |out: &mut Vec<u8>| {
+        while let Some(series) = merged.series.get(next) {
+            if out.len() >= PIECE_BYTES {
+                return false;
+            }
+            out.extend((next > 0).then_some(b','));
+            series.write(out);
+            next += 1;
+        }
+        out.extend_from_slice(b"]}");
+        out.extend(Answer::tail(&mut Vec::new(), &mut merged.infos.clone()));
+        true
+    };
+    let body = match fill(&mut out) {
+        true => Body::from(out),
+        false => stream::body_within(env, send_timeout, async move |pieces| {
+            loop {
+                pieces.send(std::mem::take(&mut out)).await?;
+                if fill(&mut out) {
+                    return pieces.send(out).await;
+                }
+            }
+        }),
+    };
+    json_response(StatusCode::OK, body, false)
+}

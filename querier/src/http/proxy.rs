@@ -1,0 +1,163 @@
+//! `narthex query-frontend`: the frontend as a proxy before any Prometheus API.
+//!
+//! Range queries are split and cached. The other routes of the API are passed on with retries, and queries and
+//! look-ups wait in a queue that is fair between tenants.
+
+mod downstream;
+mod range;
+
+pub use downstream::Transport;
+
+use super::{
+    answer::ApiError,
+    catalogue::{CALLS, Call},
+    layers, mount,
+    params::{Asked, FORM_BYTES_MAX, WholeQuery},
+    stream::{self, Torn},
+};
+use crate::{
+    activity::Activity,
+    frontend::Frontend,
+    metrics::Metrics,
+    service::{
+        Late, Origins,
+        gate::{Gate, Permit},
+        unless,
+    },
+    settings::QuerierSettings,
+};
+use ::http::{HeaderName, Method};
+use axum::{
+    Router,
+    body::{Body, to_bytes},
+    extract::{Request, State},
+    middleware,
+    response::Response,
+    routing::any,
+};
+use downstream::Outgoing;
+use futures::StreamExt as _;
+use model::{env::Env, tenant::Tenant};
+use parking_lot::Mutex;
+use prometheus_client::{metrics::counter::Counter, registry::Registry};
+use std::{sync::Arc, time::Duration};
+
+/// The downstream server and how it is called.
+pub struct Downstream {
+    /// Its URL without credentials. It is part of cache keys.
+    pub url: String,
+    /// Sends the requests.
+    pub transport: Transport,
+    /// How often a failed read is repeated.
+    pub retries: usize,
+    /// Headers to pass on besides the standard ones. They are part of cache keys.
+    pub forward_headers: Vec<HeaderName>,
+}
+
+struct Proxy {
+    env: Env,
+    settings: QuerierSettings,
+    downstream: Downstream,
+    frontend: Frontend,
+    gate: Gate,
+    activity: Arc<Activity>,
+    retries: Counter,
+    /// Until when the downstream is known not to report data versions, on the monotonic clock.
+    foreign_until: Mutex<Duration>,
+}
+
+/// The routes of the query API. Of `settings`, those about queues, timeouts, look-back, slow queries and CORS apply.
+pub fn routes(
+    env: Env,
+    settings: QuerierSettings,
+    frontend: Frontend,
+    downstream: Downstream,
+    registry: &mut Registry,
+) -> Router {
+    let (metrics, retries) = (Metrics::new(registry), Counter::default());
+    let help = "Requests to the downstream server that were repeated";
+    registry.register("narthex_frontend_retries", help, retries.clone());
+    let origins = Origins::of(&settings);
+    let proxy = Arc::new(Proxy {
+        gate: Gate::new("query", settings.bounds(settings.queries_max), &metrics),
+        activity: Activity::new(env.clone(), settings.slow_query),
+        foreign_until: Mutex::default(),
+        env,
+        settings,
+        downstream,
+        frontend,
+        retries,
+    });
+    let route = |router: Router, call: &'static Call| {
+        let handler = match call.path {
+            "/api/v1/query_range" => any(range::serve),
+            _ => any(pass_on),
+        };
+        let state = (proxy.env.clone(), metrics.clone(), call);
+        let observe = middleware::from_fn_with_state(state, layers::observe);
+        router.route(call.path, handler.layer(observe).with_state(proxy.clone()))
+    };
+    mount(CALLS.iter().fold(Router::new(), route), origins)
+}
+
+impl Proxy {
+    /// Runs `work` within `timeout`, in a slot of the tenant's queue that is held until the response is sent.
+    async fn admitted(
+        &self,
+        tenant: &Tenant,
+        timeout: Duration,
+        work: impl Future<Output = Result<Response, ApiError>>,
+    ) -> Result<Response, ApiError> {
+        let admitted = async {
+            let permit = self.gate.enter(tenant).await?;
+            let response = work.await?;
+            Ok(response.map(|body| self.holding(permit, body)))
+        };
+        let result = unless(admitted, self.env.clock.sleep(timeout)).await;
+        result.ok_or(Late::InExecution)?
+    }
+
+    /// The send timeout frees the slot of a client or a downstream that stalls.
+    fn holding(&self, permit: Permit, body: Body) -> Body {
+        stream::body_within(&self.env, self.settings.send_timeout, async move |pieces| {
+            let (_permit, mut chunks) = (permit, body.into_data_stream());
+            while let Some(chunk) = chunks.next().await {
+                let chunk = chunk.map_err(|error| Torn::Failed(error.to_string()))?;
+                pieces.send(chunk.into()).await?;
+            }
+            Ok(())
+        })
+    }
+}
+
+async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> Result<Response, ApiError> {
+    let (parts, body) = request.into_parts();
+    let call = parts.extensions.get::<&'static Call>().copied();
+    let body = to_bytes(body, FORM_BYTES_MAX).await;
+    let body = body.map_err(|error| ApiError::bad_data(format!("{error} (the limit is {FORM_BYTES_MAX} bytes)")))?;
+    let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
+    let mut outgoing = Outgoing {
+        method: parts.method.clone(),
+        target: target.to_owned(),
+        headers: proxy.forwarded(&parts.headers),
+        body,
+    };
+    // An address that is too long for the HTTP library travels as a form.
+    if let Some(WholeQuery(query)) = parts.extensions.get() {
+        outgoing = Outgoing::form(Method::POST, parts.uri.path(), query.to_string(), outgoing.headers);
+    }
+    let is_admin = call.is_some_and(|call| call.tag == "admin");
+    let send = async { Ok(proxy.send(&outgoing, !is_admin, 0).await?.into_response()) };
+    let timeout = proxy.settings.timeout;
+    // Status and administration must work while the queue is full.
+    if is_admin
+        || parts.uri.path().starts_with("/api/v1/notifications")
+        || call.is_some_and(|call| call.tag == "status")
+    {
+        return unless(send, proxy.env.clock.sleep(timeout))
+            .await
+            .ok_or(Late::InExecution)?;
+    }
+    let tenant = Asked::new(parts.clone(), &[])?.tenant;
+    proxy.admitted(&tenant, timeout, send).await
+}

@@ -1,0 +1,166 @@
+//! Requests to the downstream server: which headers travel, and retries.
+
+use super::Proxy;
+use crate::http::answer::{ApiError, ErrorKind};
+use ::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header, response::Parts};
+use axum::{body::Body, response::Response};
+use bytes::Bytes;
+use futures::{StreamExt as _, future::BoxFuture, stream};
+use model::tenant::TENANT_HEADERS;
+use std::{sync::Arc, time::Duration};
+
+/// Sends a request whose URI is relative to the downstream URL. The error is shown to clients.
+pub type Transport = Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Result<Response, String>> + Send + Sync>;
+
+/// Request headers that can change a result.
+const IDENTIFYING: [&str; 3] = ["authorization", TENANT_HEADERS[0], TENANT_HEADERS[1]];
+
+/// Request headers that describe the body, or only appear in logs.
+const DESCRIPTIVE: [&str; 14] = [
+    "accept",
+    "cache-control",
+    "content-encoding",
+    "content-type",
+    "fromalert",
+    "traceparent",
+    "tracestate",
+    "user-agent",
+    "x-dashboard-uid",
+    "x-grafana-org-id",
+    "x-panel-id",
+    "x-prometheus-remote-read-version",
+    "x-rule-name",
+    "x-rule-uid",
+];
+
+const RESPONSE_HEADERS: [&str; 5] = [
+    "cache-control",
+    "content-encoding",
+    "content-type",
+    "retry-after",
+    "www-authenticate",
+];
+
+/// Of an error response, this much is read to decide on a retry.
+const ERROR_BYTES_MAX: usize = 64 << 10;
+
+/// The pause before the first retry. It doubles, up to 32 times as much.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+pub(super) struct Outgoing {
+    pub(super) method: Method,
+    /// Path and query.
+    pub(super) target: String,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Bytes,
+}
+
+impl Outgoing {
+    /// A request with an encoded form: in the address for GET, otherwise in the body.
+    pub(super) fn form(method: Method, path: &str, form: String, mut headers: HeaderMap) -> Self {
+        let (target, body) = match method {
+            Method::GET => (format!("{path}?{form}"), Bytes::new()),
+            _ => (path.to_owned(), form.into()),
+        };
+        let content_type = HeaderValue::from_static("application/x-www-form-urlencoded");
+        headers.insert(header::CONTENT_TYPE, content_type);
+        Self {
+            method,
+            target,
+            headers,
+            body,
+        }
+    }
+}
+
+pub(super) enum Incoming {
+    Buffered(Parts, Bytes),
+    /// Its body is longer than what the caller wanted to buffer.
+    Streaming(Response),
+}
+
+impl Incoming {
+    pub(super) fn into_response(self) -> Response {
+        match self {
+            Self::Buffered(parts, body) => Response::from_parts(parts, body.into()),
+            Self::Streaming(response) => response,
+        }
+    }
+
+    /// A query that timed out would only time out again.
+    fn is_transient_failure(&self) -> bool {
+        let Self::Buffered(parts, body) = self else {
+            return false;
+        };
+        let timed_out =
+            || serde_json::from_slice(body).is_ok_and(|error: serde_json::Value| error["errorType"] == "timeout");
+        matches!(parts.status.as_u16(), 500 | 502 | 503 | 504) && !timed_out()
+    }
+}
+
+impl Proxy {
+    /// The names of the headers that belong in a cache key.
+    pub(super) fn identifying_headers(&self) -> impl Iterator<Item = &str> {
+        let configured = self.downstream.forward_headers.iter().map(|name| name.as_str());
+        configured.chain(IDENTIFYING)
+    }
+
+    pub(super) fn forwarded(&self, headers: &HeaderMap) -> HeaderMap {
+        let mut forwarded = only(headers, |name| {
+            DESCRIPTIVE.contains(&name) || self.identifying_headers().any(|known| known == name)
+        });
+        // Access control leaves the tenant in Thanos's header, which Mimir and Cortex do not read.
+        let [thanos, org] = TENANT_HEADERS;
+        if let Some(tenant) = headers.get(thanos) {
+            forwarded.entry(org).or_insert_with(|| tenant.clone());
+        }
+        forwarded
+    }
+
+    /// Sends a request, buffering up to `buffer_bytes` of a successful response.
+    pub(super) async fn send(
+        &self,
+        request: &Outgoing,
+        retry: bool,
+        buffer_bytes: usize,
+    ) -> Result<Incoming, ApiError> {
+        let mut attempt = 0;
+        loop {
+            let result = self.send_once(request, buffer_bytes).await;
+            let has_failed = result.as_ref().map_or(true, Incoming::is_transient_failure);
+            if !(has_failed && retry && attempt < self.downstream.retries) {
+                let failed = |reason| format!("the request to the downstream server failed: {reason}");
+                return result.map_err(|reason| ApiError::new(ErrorKind::Unavailable, failed(reason)));
+            }
+            self.retries.inc();
+            self.env.clock.sleep(RETRY_PAUSE * (1 << attempt.min(5))).await;
+            attempt += 1;
+        }
+    }
+
+    async fn send_once(&self, outgoing: &Outgoing, buffer_bytes: usize) -> Result<Incoming, String> {
+        let request = Request::builder().method(&outgoing.method).uri(&outgoing.target);
+        let mut request = request.body(outgoing.body.clone()).map_err(|error| error.to_string())?;
+        request.headers_mut().clone_from(&outgoing.headers);
+        let (mut parts, body) = (self.downstream.transport)(request).await?.into_parts();
+        parts.headers = only(&parts.headers, |name| RESPONSE_HEADERS.contains(&name));
+        let limit = match parts.status {
+            StatusCode::OK => buffer_bytes,
+            _ => ERROR_BYTES_MAX,
+        };
+        let (mut chunks, mut buffer) = (body.into_data_stream(), Vec::new());
+        while buffer.len() < limit {
+            match chunks.next().await {
+                Some(chunk) => buffer.extend_from_slice(&chunk.map_err(|error| error.to_string())?),
+                None => return Ok(Incoming::Buffered(parts, buffer.into())),
+            }
+        }
+        let body = Body::from_stream(stream::iter([Ok(Bytes::from(buffer))]).chain(chunks).fuse());
+        Ok(Incoming::Streaming(Response::from_parts(parts, body)))
+    }
+}
+
+fn only(headers: &HeaderMap, keep: impl Fn(&str) -> bool) -> HeaderMap {
+    let kept = headers.iter().filter(|(name, _)| keep(name.as_str()));
+    kept.map(|(name, value)| (name.clone(), value.clone())).collect()
+}

@@ -1,0 +1,74 @@
+//! Cluster-wide views: the stores, and running and slow queries.
+
+use super::{
+    answer::{Answer, ApiError},
+    params::Asked,
+    time::format_rfc3339,
+};
+use crate::{
+    activity::{CancelQuery, ListQueries, Queries},
+    service::Querier,
+};
+use axum::extract::State;
+use serde_json::{Value, json};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
+
+/// Slow queries in one response.
+const SLOW_LISTED_MAX: usize = 500;
+
+/// The endpoints and the other ring members by component, in the format of Thanos.
+pub(super) async fn stores(State(querier): State<Arc<Querier>>) -> Answer {
+    let mut by_component: BTreeMap<String, Vec<Value>> = BTreeMap::new();
+    for status in querier.cluster().statuses() {
+        let sets = status.label_sets.iter().map(|set| BTreeMap::from_iter(set.iter()));
+        let store = json!({
+            "name": status.address,
+            "lastCheck": format_rfc3339(status.last_check),
+            "lastError": status.error,
+            "labelSets": Vec::from_iter(sets),
+            "minTime": status.range.min,
+            "maxTime": status.range.max,
+        });
+        let component = Some(status.component).filter(|name| !name.is_empty());
+        let list = by_component.entry(component.unwrap_or_else(|| "unknown".to_owned()));
+        list.or_default().push(store);
+    }
+    Answer::of(&by_component)
+}
+
+pub(super) async fn tenant_queries(State(querier): State<Arc<Querier>>, asked: Asked) -> Answer {
+    queries(&querier, Some(asked.tenants.to_string())).await
+}
+
+pub(super) async fn all_queries(State(querier): State<Arc<Querier>>) -> Answer {
+    queries(&querier, None).await
+}
+
+async fn queries(querier: &Querier, tenants: Option<String>) -> Answer {
+    let (replies, warnings) = querier.cluster().view(&ListQueries(tenants)).await;
+    let mut all = Queries::default();
+    for (node, mut queries) in replies {
+        for record in queries.active.iter_mut().chain(&mut queries.slow) {
+            record.node.clone_from(&node);
+        }
+        all.active.append(&mut queries.active);
+        all.slow.append(&mut queries.slow);
+    }
+    all.active.sort_by_key(|record| record.started_at);
+    all.slow.sort_by_key(|record| Reverse(record.started_at));
+    all.slow.truncate(SLOW_LISTED_MAX);
+    Answer::of(&all).warned(warnings)
+}
+
+pub(super) async fn cancel_query(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+    let request = CancelQuery {
+        tenants: asked.tenants.to_string(),
+        id: asked.first("id").to_owned(),
+    };
+    if request.id.is_empty() {
+        return Err(ApiError::parameter("id", "the id of a running query is required"));
+    }
+    let (replies, warnings) = querier.cluster().view(&request).await;
+    let canceled = replies.iter().any(|(_, canceled)| *canceled);
+    Ok(Answer::of(&json!({ "canceled": canceled })).warned(warnings))
+}

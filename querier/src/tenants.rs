@@ -1,0 +1,100 @@
+//! Reads over several tenants at once. A label tells their series apart.
+
+use crate::fanout::Fanout;
+use model::{
+    label::Labels,
+    select::{Resolution, Select, SelectTenants},
+    tenant::{Tenant, TenantError},
+};
+use std::{fmt, sync::Arc};
+use storage::external::WithExternalLabels;
+
+/// The label that names the tenant in the result of a query over several, as in Mimir and Cortex.
+pub const TENANT_ID: &str = "__tenant_id__";
+
+/// Tenants that one request may name.
+const TENANTS_MAX: usize = 100;
+
+/// The tenants of a read request: at least one, sorted and distinct.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TenantSet(Arc<[Tenant]>);
+
+/// Why a text names no set of tenants.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum TenantSetError {
+    /// One of the ids is invalid.
+    #[error(transparent)]
+    Invalid(#[from] TenantError),
+    /// There are too many.
+    #[error("a request may name at most {TENANTS_MAX} tenants")]
+    TooMany,
+}
+
+impl TenantSet {
+    /// Parses ids separated by `|`.
+    pub fn parse(text: &str) -> Result<Self, TenantSetError> {
+        let ids = text.split('|').take(TENANTS_MAX + 1);
+        let mut tenants = ids.map(Tenant::new).collect::<Result<Vec<_>, _>>()?;
+        if tenants.len() > TENANTS_MAX {
+            return Err(TenantSetError::TooMany);
+        }
+        tenants.sort();
+        tenants.dedup();
+        Ok(Self(tenants.into()))
+    }
+
+    /// The tenants.
+    pub fn as_slice(&self) -> &[Tenant] {
+        &self.0
+    }
+
+    /// The series of these tenants; of several, each with [`TENANT_ID`].
+    pub(crate) fn select(&self, source: &dyn SelectTenants, resolution: Resolution) -> Arc<dyn Select> {
+        match &*self.0 {
+            [tenant] => source.tenant_at(tenant, resolution),
+            tenants => labelled(source, tenants, TENANT_ID, resolution),
+        }
+    }
+}
+
+impl From<Tenant> for TenantSet {
+    fn from(tenant: Tenant) -> Self {
+        Self([tenant].into())
+    }
+}
+
+impl fmt::Display for TenantSet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&Vec::from_iter(self.0.iter().map(Tenant::as_str)).join("|"))
+    }
+}
+
+/// The series of all `tenants`, each with its tenant in `label`, which replaces a stored label of that name.
+pub fn labelled(
+    source: &dyn SelectTenants,
+    tenants: &[Tenant],
+    label: &str,
+    resolution: Resolution,
+) -> Arc<dyn Select> {
+    let one = |tenant: &Tenant| {
+        let labels = Labels::empty().with(label, tenant.as_str());
+        let select = WithExternalLabels::new(source.tenant_at(tenant, resolution), labels);
+        let bound: Arc<dyn SelectTenants> = Arc::new(Bound(Arc::new(select)));
+        (format!("tenant {tenant}"), bound)
+    };
+    Fanout::new(tenants.iter().map(one).collect()).tenant_at(&Tenant::default(), resolution)
+}
+
+/// A source whose tenant is already chosen.
+struct Bound(Arc<dyn Select>);
+
+impl SelectTenants for Bound {
+    fn tenant(&self, _tenant: &Tenant) -> Arc<dyn Select> {
+        self.0.clone()
+    }
+
+    fn tenants(&self) -> Vec<Tenant> {
+        Vec::new()
+    }
+}

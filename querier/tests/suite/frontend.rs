@@ -1,0 +1,457 @@
+//! The query frontend, inside a querier and as a proxy: its responses equal those of one evaluation, to the byte.
+
+use crate::common::{
+    Memory, NOW,
+    api::{Api, Reply, Status, encoded},
+    env,
+};
+use axum::{Router, body::Body, response::IntoResponse as _};
+use futures::future::join_all;
+use http::{Method, StatusCode};
+use model::{
+    env::{Env, testing::TestClock},
+    select::{Select, SelectTenants},
+    tenant::Tenant,
+};
+use parking_lot::RwLock;
+use prometheus_client::{encoding::text::encode, registry::Registry};
+use promql::{
+    engine::{Cancel, Engine, EngineOptions, Query, QueryError, QueryResult, Times},
+    script::{self, LoadedSeries, Target},
+};
+use querier::{
+    Querier, QuerierSettings,
+    cluster::{Cluster, topics::DataVersions},
+    frontend::{Frontend, FrontendSettings},
+    http::proxy::{self, Downstream},
+};
+use std::{
+    future::ready,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+use tower::ServiceExt as _;
+
+const NO_STORE: &[(&str, &str)] = &[("cache-control", "max-age=0, No-Store")];
+
+/// Data that a test can replace, and its version.
+struct Data(RwLock<Arc<dyn Select>>, AtomicU64);
+
+impl Data {
+    fn new(select: impl Select + 'static) -> Arc<Self> {
+        Arc::new(Self(RwLock::new(Arc::new(select)), 0.into()))
+    }
+
+    fn replace(&self, select: Arc<dyn Select>) {
+        *self.0.write() = select;
+        self.1.fetch_add(1, SeqCst);
+    }
+}
+
+impl SelectTenants for Data {
+    fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select> {
+        match tenant.as_str() {
+            "empty" => Arc::new(Memory::new()),
+            _ => self.0.read().clone(),
+        }
+    }
+
+    fn tenants(&self) -> Vec<Tenant> {
+        Vec::new()
+    }
+}
+
+struct Front {
+    api: Api,
+    registry: Registry,
+}
+
+fn frontend(env: &Env, split_seconds: u64, registry: &mut Registry) -> Frontend {
+    let mut settings = FrontendSettings::default();
+    settings.split_interval = Duration::from_secs(split_seconds);
+    settings.foreign_ttl = Duration::from_secs(300);
+    Frontend::new(env.clone(), settings, registry)
+}
+
+impl Front {
+    fn embedded(data: &Arc<Data>, settings: QuerierSettings, split_seconds: u64) -> Self {
+        let (mut registry, status) = (Registry::default(), Arc::new(Status::default()));
+        let querier = Querier::new(env(), settings, data.clone(), status, &mut registry);
+        let (cluster, data) = (Cluster::new(env(), "here".into(), Vec::new()), data.clone());
+        cluster.serve(move |request: DataVersions| ready(Ok(Some(vec![data.1.load(SeqCst); request.ranges.len()]))));
+        querier.set_cluster(cluster);
+        querier.set_frontend(frontend(&env(), split_seconds, &mut registry));
+        let router = querier::http::routes(querier);
+        Self {
+            api: Api { router },
+            registry,
+        }
+    }
+
+    fn proxy(downstream: Router, env: Env, split_seconds: u64) -> Self {
+        let mut registry = Registry::default();
+        let downstream = Downstream {
+            url: "http://downstream".into(),
+            transport: Arc::new(move |request| {
+                let response = downstream.clone().oneshot(request.map(Body::from));
+                Box::pin(async { Ok(response.await.unwrap()) })
+            }),
+            retries: 2,
+            forward_headers: Vec::new(),
+        };
+        let frontend = frontend(&env, split_seconds, &mut registry);
+        let router = proxy::routes(env, QuerierSettings::default(), frontend, downstream, &mut registry);
+        Self {
+            api: Api { router },
+            registry,
+        }
+    }
+
+    /// A querier with a frontend, and a proxy before it.
+    fn both(data: &Arc<Data>, settings: QuerierSettings, split_seconds: u64) -> [Self; 2] {
+        let behind = Self::embedded(data, settings.clone(), split_seconds).api.router;
+        [
+            Self::embedded(data, settings, split_seconds),
+            Self::proxy(behind, env(), split_seconds),
+        ]
+    }
+
+    fn counter(&self, name: &str) -> u64 {
+        let (mut text, prefix) = (String::new(), format!("narthex_frontend_{name}_total "));
+        encode(&mut text, &self.registry).unwrap();
+        text.lines()
+            .find_map(|line| line.strip_prefix(&prefix))
+            .unwrap()
+            .parse()
+            .unwrap()
+    }
+
+    async fn get(&self, uri: &str, headers: &[(&str, &str)]) -> Reply {
+        self.api.call(Method::GET, uri, headers, "").await
+    }
+
+    /// The response through the frontend, after checking it against the one that bypasses it.
+    async fn checked(&self, uri: &str) -> Reply {
+        let (reply, expected) = (self.get(uri, &[]).await, self.get(uri, NO_STORE).await);
+        assert_eq!(reply.status, expected.status, "{uri}: {}", reply.text());
+        if reply.status == StatusCode::OK {
+            assert_eq!(reply.text(), expected.text(), "{uri}");
+        }
+        reply
+    }
+}
+
+fn range(query: &str, start: i64, end: i64, step_ms: i64) -> String {
+    let [start, end, step] = [start, end, step_ms].map(|millis| millis as f64 / 1000.0);
+    format!(
+        "/api/v1/query_range?query={}&start={start}&end={end}&step={step}",
+        encoded(query)
+    )
+}
+
+const START: i64 = NOW - 86_400_000;
+
+/// Ten hours of three series, one of which ends after the first hour.
+fn memory(factor: f64) -> Memory {
+    let samples =
+        |count: i64, slope: f64| Vec::from_iter((0..count).map(|n| (START + n * 60_000, n as f64 * slope * factor)));
+    Memory::new()
+        .floats(&[("__name__", "m_total"), ("i", "b")], &samples(600, 1.0))
+        .floats(&[("__name__", "m_total"), ("i", "a<\"")], &samples(600, 1.0))
+        .floats(&[("__name__", "gauge")], &samples(60, 2.0))
+}
+
+fn hours(query: &str, from: i64, to: i64) -> String {
+    range(query, START + from * 3_600_000, START + to * 3_600_000, 60_000)
+}
+
+/// Runs a script on the engine, and each of its range queries through both frontends as well.
+struct Scripts {
+    runtime: tokio::runtime::Runtime,
+    loaded: Vec<LoadedSeries>,
+    data: Arc<Data>,
+    fronts: [Front; 2],
+}
+
+impl Target for Scripts {
+    fn clear(&mut self) -> Result<(), String> {
+        self.loaded.clear();
+        self.load(Vec::new())
+    }
+
+    fn load(&mut self, series: Vec<LoadedSeries>) -> Result<(), String> {
+        self.loaded.extend(series);
+        let mut memory = script::Memory::new();
+        self.loaded.iter().try_for_each(|series| memory.load(series.clone()))?;
+        self.data.replace(Arc::new(memory));
+        Ok(())
+    }
+
+    fn evaluate(&mut self, query: &Query) -> Result<QueryResult, QueryError> {
+        if let Times::Range { start, end, step_ms } = query.times {
+            for front in &self.fronts {
+                // Cold, cached, and moved by a step.
+                for shift in [0, 0, step_ms] {
+                    self.runtime
+                        .block_on(front.checked(&range(&query.text, start + shift, end + shift, step_ms)));
+                }
+            }
+        }
+        let prepared = Engine::new(EngineOptions::everything()).prepare(query)?;
+        let source = self.data.0.read().clone();
+        self.runtime
+            .block_on(prepared.load(&*source))?
+            .evaluate(&Cancel::never())
+    }
+}
+
+#[test]
+fn the_promql_scripts_pass_through_both_frontends() {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    let settings = QuerierSettings {
+        experimental_functions: true,
+        extended_range_selectors: true,
+        fill_modifiers: true,
+        use_start_timestamps: true,
+        ..QuerierSettings::default()
+    };
+    let data = Data::new(Memory::new());
+    let fronts = runtime.block_on(async { Front::both(&data, settings, 60) });
+    let mut target = Scripts {
+        runtime,
+        loaded: Vec::new(),
+        data,
+        fronts,
+    };
+    let own = concat!(env!("CARGO_MANIFEST_DIR"), "/promql/tests/scripts").to_owned();
+    for directory in [own].into_iter().chain(std::env::var("NARTHEX_MORE_SCRIPTS")) {
+        for entry in std::fs::read_dir(directory).unwrap() {
+            let path = entry.unwrap().path();
+            target.clear().unwrap();
+            let report = script::run_on("script", &std::fs::read_to_string(&path).unwrap(), &mut target);
+            assert!(report.is_success(), "{}: {:#?}", path.display(), report.failures);
+        }
+    }
+    for front in &target.fronts {
+        assert!(front.counter("cache_hits") > 500, "{}", front.counter("cache_hits"));
+    }
+}
+
+#[tokio::test]
+async fn random_windows_over_a_warm_cache_equal_one_evaluation() {
+    let queries = [
+        "m_total",
+        "topk(1, m_total)",
+        "sum(rate(m_total[5m] offset -7m)) / time()",
+        "max_over_time(deriv(gauge[10m])[30m:7m]) or absent(gauge)",
+        "m_total - m_total @ end()",
+        // Has an info in the first hour only.
+        "rate(gauge[5m])",
+        "rate(gauge[5m]) or rate(gauge[5m] offset 3h)",
+        "quantile_over_time(2, gauge[5m])",
+    ];
+    let mut seed = 1u64;
+    let mut random = |bound: i64| {
+        seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+        (seed >> 33) as i64 % bound
+    };
+    for _ in 0..3 {
+        for front in Front::both(&Data::new(memory(1.0)), QuerierSettings::default(), 3 * 3600) {
+            for _ in 0..60 {
+                let (query, step) = (queries[random(8) as usize], 300_000);
+                let start = START + (random(50) - 5) * step + random(2) * 1500;
+                front
+                    .checked(&range(query, start, start + random(100 * step), step))
+                    .await;
+            }
+            assert!(front.counter("cache_hits") > 0);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_refresh_reads_only_the_new_steps_also_with_an_info() {
+    for query in ["m_total", "rate(m[5m])"] {
+        let samples = Vec::from_iter((0..600).map(|n| (START + n * 60_000, n as f64)));
+        let memory = memory(1.0).floats(&[("__name__", "m")], &samples);
+        for front in Front::both(&Data::new(memory), QuerierSettings::default(), 86_400) {
+            front.checked(&hours(query, 1, 8)).await;
+            assert_eq!((front.counter("parts"), front.counter("cache_hits")), (1, 0));
+            let reply = front.checked(&hours(query, 2, 9)).await;
+            assert_eq!(reply.text().contains("infos"), query != "m_total");
+            assert_eq!((front.counter("parts"), front.counter("fallbacks")), (2, 0));
+            assert_eq!(front.counter("cache_hits"), 45);
+        }
+    }
+}
+
+#[tokio::test]
+async fn versions_tenants_and_parameters_are_part_of_the_key() {
+    let data = Data::new(memory(1.0));
+    for front in Front::both(&data, QuerierSettings::default(), 3600) {
+        data.replace(Arc::new(memory(1.0)));
+        let uri = hours("gauge or m_total", 0, 4);
+        let first = front.checked(&uri).await;
+        let other = front.get(&uri, &[("x-scope-orgid", "empty")]).await;
+        assert_eq!(other.data()["result"], serde_json::json!([]));
+        for parameter in [
+            "lookback_delta=1h",
+            "replicaLabels[]=i",
+            "replicaLabels[]=i&dedup=penalty",
+            "limit=1",
+        ] {
+            assert_ne!(front.checked(&format!("{uri}&{parameter}")).await.text(), first.text());
+        }
+        data.replace(Arc::new(memory(2.0)));
+        assert_ne!(front.checked(&uri).await.text(), first.text());
+    }
+}
+
+#[tokio::test]
+async fn partial_results_are_not_cached_and_the_sample_limit_holds() {
+    let partial = Memory {
+        warnings: vec!["a source is missing".into()],
+        ..memory(1.0)
+    };
+    for front in Front::both(&Data::new(partial), QuerierSettings::default(), 3600) {
+        for _ in 0..2 {
+            let reply = front.checked(&hours("m_total", 0, 4)).await;
+            assert_eq!(reply.headers["cache-control"], "no-store");
+        }
+        assert_eq!((front.counter("cache_hits"), front.counter("fallbacks")), (0, 1));
+    }
+    let settings = QuerierSettings {
+        samples_max: 1000,
+        ..QuerierSettings::default()
+    };
+    let front = Front::embedded(&Data::new(memory(1.0)), settings, 3600);
+    assert_eq!(front.checked(&hours("m_total", 0, 9)).await.status, 422);
+}
+
+#[tokio::test(start_paused = true)]
+async fn identical_queries_share_one_evaluation_unless_a_write_came_between() {
+    let slow = |factor| Memory {
+        delay: Duration::from_millis(200),
+        ..memory(factor)
+    };
+    let (data, uri) = (Data::new(slow(1.0)), hours("m_total", 0, 24));
+    let front = Front::embedded(&data, QuerierSettings::default(), 86_400);
+    let after_a_write = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        data.replace(Arc::new(slow(2.0)));
+        front.get(&uri, &[]).await
+    };
+    let (early, late) = tokio::join!(join_all((0..5).map(|_| front.get(&uri, &[]))), after_a_write);
+    assert!(
+        early
+            .iter()
+            .all(|reply| reply.data() == early[0].data() && reply.data() != late.data())
+    );
+    assert_eq!((front.counter("parts"), front.counter("merged_queries")), (2, 4));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_running_query_is_listed_and_canceled_only_for_its_tenant() {
+    let stuck = Memory {
+        delay: Duration::from_secs(100),
+        ..memory(1.0)
+    };
+    let front = Front::embedded(&Data::new(stuck), QuerierSettings::default(), 3600);
+    let (ours, theirs) = (&[("x-scope-orgid", "a")], &[("x-scope-orgid", "b")]);
+    let operator = async {
+        tokio::time::sleep(Duration::from_secs(11)).await;
+        let listed = front.get("/api/v1/status/queries", ours).await.data();
+        assert_eq!(listed["active"][0]["query"], "m_total");
+        assert!(front.get("/api/v1/status/queries", theirs).await.data()["active"][0].is_null());
+        let cancel = format!(
+            "/api/v1/admin/queries/cancel?id={}",
+            listed["active"][0]["id"].as_str().unwrap()
+        );
+        for (tenant, expected) in [(theirs, false), (ours, true)] {
+            assert_eq!(
+                front.api.call(Method::POST, &cancel, tenant, "").await.data()["canceled"],
+                expected
+            );
+        }
+    };
+    let uri = hours("m_total", 0, 4);
+    let (reply, ()) = tokio::join!(front.get(&uri, ours), operator);
+    reply.fails(499, "canceled", "the query was canceled by an administrator");
+    let listed = front.get("/api/v1/cluster/queries", &[]).await.data();
+    assert_eq!(listed["active"], serde_json::json!([]));
+    assert_eq!(
+        (&listed["slow"][0]["tenant"], &listed["slow"][0]["succeeded"]),
+        (&"a".into(), &false.into())
+    );
+}
+
+#[tokio::test]
+async fn a_foreign_downstream_is_retried_and_cached_within_the_bound() {
+    let (data, failures) = (Data::new(memory(1.0)), Arc::new(AtomicUsize::new(2)));
+    let (inner, left) = (
+        Api::with(data.clone(), QuerierSettings::default()).router,
+        failures.clone(),
+    );
+    let foreign = Router::new().fallback(async move |request: axum::extract::Request| {
+        if request.uri().path() == "/api/v1/query_versions" {
+            return StatusCode::NOT_FOUND.into_response();
+        }
+        match left.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)) {
+            Ok(_) => StatusCode::BAD_GATEWAY.into_response(),
+            Err(_) => inner.oneshot(request).await.unwrap(),
+        }
+    });
+    let clock = TestClock::new(NOW);
+    let front = Front::proxy(
+        foreign,
+        Env {
+            clock: clock.clone(),
+            ..env()
+        },
+        86_400,
+    );
+    let uri = hours("m_total", 0, 4);
+    let first = front.checked(&uri).await;
+    assert_eq!(front.counter("retries"), 2);
+    data.replace(Arc::new(memory(2.0)));
+    assert_eq!(front.get(&uri, &[]).await.text(), first.text());
+    // The downstream checks credentials, so callers with different ones share nothing.
+    assert_ne!(
+        front.get(&uri, &[("authorization", "Bearer other")]).await.text(),
+        first.text()
+    );
+    clock.set(NOW + 300_000);
+    assert_ne!(front.checked(&uri).await.text(), first.text());
+    failures.store(3, SeqCst);
+    assert_eq!(front.get("/api/v1/labels", &[]).await.status, 502);
+    assert_eq!(
+        front.get("/api/v1/labels", &[]).await.data(),
+        serde_json::json!(["__name__", "i"])
+    );
+}
+
+#[tokio::test]
+async fn several_tenants_are_told_apart_by_a_label() {
+    let front = Front::embedded(&Data::new(memory(1.0)), QuerierSettings::default(), 3600);
+    let tenants = &[("x-scope-orgid", "b|empty|a|b")];
+    let uri = hours("count by (__tenant_id__) (m_total{__tenant_id__!='b'})", 1, 1);
+    let result = front.get(&uri, tenants).await.data()["result"].take();
+    assert_eq!(result[0]["metric"], serde_json::json!({"__tenant_id__": "a"}));
+    assert_eq!((&result[0]["values"][0][1], result[1].is_null()), (&"2".into(), true));
+    let values = front.get("/api/v1/label/__tenant_id__/values", tenants).await;
+    assert_eq!(values.data(), serde_json::json!(["a", "b"]));
+    let refused = front.get("/api/v1/status/tsdb", tenants).await;
+    refused.fails(400, "bad_data", "this route takes only one tenant");
+    for headers in [
+        &[("x-scope-orgid", "a||b")][..],
+        &[("x-scope-orgid", "a|b"), ("thanos-tenant", "a")],
+    ] {
+        assert_eq!(front.get(&uri, headers).await.status, 400);
+    }
+}
