@@ -26,7 +26,8 @@ use model::{
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        ExemplarSeries, IdentifiedSet, LabelList, Listed, Select, SelectError, SelectRequest, SelectTenants, SeriesSet,
+        Catalog, ExemplarSeries, IdentifiedSet, LabelList, Listed, Select, SelectError, SelectRequest, SelectTenants,
+        SeriesSet,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -227,6 +228,20 @@ impl Select for TenantSelect {
             blocks.retain(|local| request.asks_block(&local.ulid.to_string()));
             Ok(Box::new(self.join(&request, key, &blocks, &pin).await) as Box<dyn IdentifiedSet>)
         }))
+    }
+
+    fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
+        Box::pin(async move {
+            self.check_ready()?;
+            let range = self.core.retained(&self.tenant, request.range);
+            let (mut blocks, _) = self.core.blocks.read(&self.tenant, range);
+            // Where retention hides part of a local block, its copy in the bucket still shows all of it.
+            blocks.retain(|local| range.min <= request.range.min.max(local.block.meta().min_time));
+            let mut catalog = Catalog::default();
+            catalog.has_local = true;
+            catalog.local_blocks = blocks.iter().map(|local| local.ulid.to_string()).collect();
+            Ok(Some(catalog))
+        })
     }
 
     fn label_names(

@@ -29,6 +29,30 @@ impl Identity {
         identity
     }
 
+    /// The identity after adding the labels that `other` identifies.
+    #[inline]
+    pub fn with(self, other: Self) -> Self {
+        Self {
+            low: self.low.wrapping_add(other.low),
+            high: self.high.wrapping_add(other.high),
+        }
+    }
+
+    /// The identity after removing the labels that `other` identifies.
+    #[inline]
+    pub fn without(self, other: Self) -> Self {
+        Self {
+            low: self.low.wrapping_sub(other.low),
+            high: self.high.wrapping_sub(other.high),
+        }
+    }
+
+    /// All 128 bits.
+    #[inline]
+    pub fn to_bits(self) -> u128 {
+        u128::from(self.high) << 64 | u128::from(self.low)
+    }
+
     #[inline]
     fn add(&mut self, name: [u64; 2], value: [u64; 2]) {
         // The value is turned, so that the same texts as value and name add something else.

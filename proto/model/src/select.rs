@@ -1,9 +1,13 @@
 //! The read seam: ask for series by matchers and time, get their samples.
 
+mod distributed;
 mod regroup;
 mod resolution;
 mod window;
 
+pub use distributed::{
+    Aggregation, BucketView, Catalog, CatalogBlock, Deduplication, JoinReplicas, Origin, PushDown, Session,
+};
 pub use regroup::Regroup;
 pub use resolution::Resolution;
 pub use window::{WindowReader, WindowUse, WindowedSamples};
@@ -121,6 +125,11 @@ pub trait Samples: Send + Sync {
 
     /// The chunks that hold the samples, ascending by start; they may overlap and stretch beyond the asked range.
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError>;
+
+    /// Visits what [`Self::chunks`] returns, without copying it where that is possible.
+    fn for_each_chunk(&self, visit: &mut dyn FnMut(&Chunk)) -> Result<(), SelectError> {
+        self.chunks().map(|chunks| chunks.iter().for_each(visit))
+    }
 
     /// The one sample that there is, if it is a float and needs no decoding: a question that looks at nothing else of very many series
     /// is spared a buffer for each. `None` says nothing.
@@ -270,6 +279,32 @@ pub trait Select: Send + Sync {
         _request: &SelectRequest,
         _key: u64,
     ) -> Option<BoxFuture<'_, Result<Box<dyn IdentifiedSet>, SelectError>>> {
+        None
+    }
+
+    /// Like an unsorted [`Self::select`], with `work` done by the processes that hold the series. `None` if this source
+    /// cannot do that now. After `None` or an error, the caller discards any partial results and uses [`Self::select`].
+    fn select_distributed<'a>(
+        &'a self,
+        _request: &'a SelectRequest,
+        _work: &'a PushDown,
+    ) -> BoxFuture<'a, Result<Option<Box<dyn SeriesSet>>, SelectError>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    /// What [`Self::select`] would read. `None` if the source cannot tell; otherwise it honours
+    /// [`SelectRequest::origin`] and knows [`SeriesSet::blocks`] by its first batch.
+    fn catalog<'a>(&'a self, _request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    /// The part of a bucket that this source serves, as last known.
+    fn bucket_view(&self) -> Option<BucketView> {
+        None
+    }
+
+    /// A new session with the process behind this source; `None` for a source of this process.
+    fn session(&self) -> Option<Box<dyn Session>> {
         None
     }
 

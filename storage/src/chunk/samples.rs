@@ -67,6 +67,11 @@ impl Samples for ChunkSamples {
         Ok(self.chunks.to_vec())
     }
 
+    fn for_each_chunk(&self, visit: &mut dyn FnMut(&Chunk)) -> Result<(), SelectError> {
+        self.chunks.iter().for_each(visit);
+        Ok(())
+    }
+
     fn resolution(&self) -> i64 {
         self.chunks.iter().map(resolution_of).max().unwrap_or(0)
     }

@@ -28,6 +28,7 @@ mod streams;
 mod owners;
 mod sync;
 mod select;
+mod catalog;
 mod deletions;
 mod metrics;
 mod versions;
@@ -60,7 +61,7 @@ use select::TenantBlocks;
 use state::State;
 use std::{
     collections::BTreeSet,
-    sync::{Arc, atomic::AtomicU64},
+    sync::{Arc, OnceLock, atomic::AtomicU64},
 };
 use sync::Ledger;
 use ulid::Ulid;
@@ -78,6 +79,8 @@ struct Shared {
     settings: GatewaySettings,
     /// Labels in which HA replicas differ.
     ha_labels: RwLock<Vec<String>>,
+    /// A hash of the bucket's name and of the settings that choose blocks.
+    filters: OnceLock<u64>,
     metrics: GatewayMetrics,
     /// Replaced as a whole by each sync; queries keep the one they began with.
     state: RwLock<Arc<State>>,
@@ -124,6 +127,7 @@ impl Gateway {
                 settings,
                 metrics,
                 ha_labels: RwLock::default(),
+                filters: OnceLock::new(),
                 state: RwLock::default(),
                 freshness: Freshness::default(),
                 syncing: tokio::sync::Mutex::default(),

@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     block::label_list,
+    chunk::{aggregate::RESOLUTION_1H, windows::with_neighbours},
     external::rewrite_matchers,
     index::{Index, IndexError},
     warnings::Gaps,
@@ -25,7 +26,10 @@ use futures::{
 };
 use model::{
     matcher::Matcher,
-    select::{IdentifiedSet, LabelList, Resolution, Select, SelectError, SelectRequest, SeriesSet},
+    select::{
+        BucketView, Catalog, IdentifiedSet, LabelList, Origin, Resolution, Select, SelectError, SelectRequest,
+        SeriesSet,
+    },
     tenant::Tenant,
     time::TimeRange,
 };
@@ -74,6 +78,14 @@ impl Select for TenantBlocks {
             let found = self.find(request, Some(key)).await?;
             Ok(Box::new(found) as Box<dyn IdentifiedSet>)
         }))
+    }
+
+    fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
+        Box::pin(async move { Ok(Some(self.list(request).await)) })
+    }
+
+    fn bucket_view(&self) -> Option<BucketView> {
+        self.view()
     }
 
     fn label_names(
@@ -228,23 +240,34 @@ impl TenantBlocks {
         found
     }
 
-    /// Finds the series and where their chunks are; they come by labels, with identities if there is a `key` to make them with.
-    async fn find(&self, request: SelectRequest, key: Option<u64>) -> Result<RemoteSet, SelectError> {
-        let resolution = match request.labels_only {
+    pub(super) fn resolution_for(&self, request: &SelectRequest) -> Resolution {
+        match request.labels_only {
             true => any_resolution(),
             false => self.resolution.for_selector(&request.hints),
-        };
+        }
+    }
+
+    /// Finds the series and where their chunks are; they come by labels, with identities if there is a `key` to make them with.
+    async fn find(&self, request: SelectRequest, key: Option<u64>) -> Result<RemoteSet, SelectError> {
+        let resolution = self.resolution_for(&request);
         let choose = |state: &State| {
             if request.blocks.is_empty() {
                 return state.chosen(&self.tenant, request.range, resolution);
             }
             // A caller that names blocks makes the choice itself.
-            let mut blocks = state.overlapping(&self.tenant, request.range);
+            let mut blocks = match request.origin() {
+                None => state.overlapping(&self.tenant, request.range),
+                // The catalog includes the neighbours of downsampled blocks.
+                Some(_) => state.overlapping(&self.tenant, with_neighbours(request.range, RESOLUTION_1H)),
+            };
             blocks.retain(|block| block.meta().resolution() <= resolution.max_ms());
-            blocks.retain(|block| request.asks_block(&block.ulid().to_string()));
+            blocks.retain(|block| request.asks_bucket_block(&block.ulid().to_string()));
             blocks
         };
-        let (opened, warnings) = self.open_current(&request.matchers, request.range, choose).await;
+        let (opened, warnings) = match request.origin() {
+            Some(Origin::Local) => Default::default(),
+            _ => self.open_current(&request.matchers, request.range, choose).await,
+        };
         let gaps = Arc::new(Gaps::new(warnings));
         let mut lanes = lanes_of(&opened, &request.matchers, &gaps)?;
         let mut turn = None;

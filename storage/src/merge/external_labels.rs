@@ -3,14 +3,20 @@
 //! [`WithExternalLabels`] wraps any [`Select`], such as the head; the gateway does the same for the blocks of a bucket. An external
 //! label takes the place of a series' own label of that name, as in Thanos.
 
-use super::{Conflict, MergedSamples};
+use super::{
+    Conflict, MergedSamples,
+    identified::{WithLabels, by_labels, select_identified},
+};
 use futures::future::BoxFuture;
 use model::{
     external::rewrite_selectors,
     label::Labels,
     matcher::Matcher,
     metadata::Metadata,
-    select::{ExemplarSeries, LabelList, Listed, ReadySet, Regroup, Select, SelectError, SelectRequest, SeriesSet},
+    select::{
+        Catalog, ExemplarSeries, IdentifiedSet, LabelList, Listed, ReadySet, Regroup, Select, SelectError,
+        SelectRequest, SeriesSet,
+    },
     time::TimeRange,
 };
 use std::sync::Arc;
@@ -63,6 +69,20 @@ impl WithExternalLabels {
         // Conflicts are resolved as in the bucket, so a cut changes no result.
         let merge = |parts| MergedSamples::of(parts, Conflict::Majority);
         Ok(change.joining(merge).apply(set, &request))
+    }
+
+    async fn identified(&self, request: SelectRequest, key: u64) -> Result<Box<dyn IdentifiedSet>, SelectError> {
+        if let Some(matchers) = rewrite_matchers(&request.matchers, &self.external) {
+            let own = SelectRequest {
+                matchers,
+                ..request.clone()
+            };
+            let set = select_identified(&*self.inner, &own, key).await?;
+            if !self.may_collide(&own).await? {
+                return Ok(Box::new(WithLabels::new(set, self.external.clone(), key)));
+            }
+        }
+        by_labels(self, &request, key).await
     }
 
     /// Whether a selected series may have its own label with the name of an external one.
@@ -140,6 +160,27 @@ impl WithExternalLabels {
 impl Select for WithExternalLabels {
     fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
         Box::pin(self.select_inner(request))
+    }
+
+    fn select_identified(
+        &self,
+        request: &SelectRequest,
+        key: u64,
+    ) -> Option<BoxFuture<'_, Result<Box<dyn IdentifiedSet>, SelectError>>> {
+        Some(Box::pin(self.identified(request.clone(), key)))
+    }
+
+    fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
+        Box::pin(async move {
+            let Some(matchers) = rewrite_matchers(&request.matchers, &self.external) else {
+                return Ok(Some(Catalog::default()));
+            };
+            let own = SelectRequest {
+                matchers,
+                ..request.clone()
+            };
+            self.inner.catalog(&own).await
+        })
     }
 
     fn label_names(

@@ -2,7 +2,7 @@
 //!
 //! An unsorted input is an error, because it would yield a series twice.
 
-use super::{MergedSamples, SeriesMerge, stragglers::answers};
+use super::{Conflict, MergedSamples, SeriesMerge, VotedSamples, stragglers::answers};
 use futures::future::BoxFuture;
 use model::{
     label::Labels,
@@ -51,6 +51,8 @@ pub struct MergedSet<F: OnFailure> {
     inputs: Vec<Input>,
     /// Inputs before this one are of one process.
     near: usize,
+    /// The first input that is a share of the bucket, and the number of processes that can read the bucket.
+    shares: Option<(usize, usize)>,
     merge: SeriesMerge<Part>,
     /// The last merged series. It is held back because an input may continue it in its next batch.
     pending: Option<(Labels, Vec<Part>)>,
@@ -114,6 +116,7 @@ impl<F: OnFailure> MergedSet<F> {
         Self {
             merge: SeriesMerge::default(),
             near: inputs.len(),
+            shares: None,
             inputs,
             pending: None,
             on_failure,
@@ -129,6 +132,25 @@ impl<F: OnFailure> MergedSet<F> {
     pub fn of_processes(mut self, near: usize) -> Self {
         self.near = near;
         self
+    }
+
+    /// The same where the inputs from `first` on are shares of a bucket that `gateways` processes can read, and each
+    /// input before is the local data of one process. See [`VotedSamples`].
+    pub fn with_bucket_shares(mut self, first: usize, gateways: usize) -> Self {
+        self.shares = Some((first, gateways));
+        self
+    }
+
+    fn join(&self, mut parts: Vec<Part>) -> Box<dyn Samples> {
+        let samples = |parts: Vec<Part>| parts.into_iter().map(|(_, samples)| samples).collect();
+        let Some((first, gateways)) = self.shares else {
+            let near = parts.partition_point(|(input, _)| *input < self.near);
+            return MergedSamples::join_processes(samples(parts), near);
+        };
+        let shares = parts.split_off(parts.partition_point(|(input, _)| *input < first));
+        let bucket = (!shares.is_empty()).then(|| MergedSamples::of(samples(shares), Conflict::Majority));
+        let local = parts.into_iter().map(|(_, samples)| (samples, 1));
+        VotedSamples::of(local.collect(), bucket, gateways)
     }
 
     async fn next_batch(&mut self) -> Result<Vec<Series>, SelectError> {
@@ -153,13 +175,11 @@ impl<F: OnFailure> MergedSet<F> {
             }
             (pending, next) => {
                 if let Some((labels, parts)) = std::mem::replace(pending, next) {
-                    let near = parts.partition_point(|(input, _)| *input < self.near);
-                    let parts = parts.into_iter().map(|(_, samples)| samples).collect();
-                    let samples = MergedSamples::join_processes(parts, near);
+                    let samples = self.join(parts);
                     out.push(Series { labels, samples });
                     self.left -= 1;
                 }
-                self.done = self.left == 0 || pending.is_none();
+                self.done = self.left == 0 || self.pending.is_none();
             }
         }
         Ok(())

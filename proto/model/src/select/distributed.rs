@@ -1,0 +1,133 @@
+//! What a querier needs to divide a read among several processes.
+
+use super::{BLOCK_ID, Samples, SelectError, SelectRequest};
+use crate::{matcher::Matcher, time::TimeRange};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use std::sync::Arc;
+
+/// The block label that tells a bucket's blocks from a receiver's head and local blocks.
+const BLOCK_ORIGIN: &str = "__block_origin";
+
+/// The value of [`BLOCK_ORIGIN`] in the bucket. Local data has none.
+const BUCKET: &str = "bucket";
+
+/// Where a process has data from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// The head and the blocks on a receiver's disk.
+    Local,
+    /// The bucket, through a store gateway.
+    Bucket,
+}
+
+impl Origin {
+    /// The entry of [`SelectRequest::blocks`] that limits a request to this origin.
+    pub fn matcher(self) -> Matcher {
+        Matcher::equal(BLOCK_ORIGIN, if self == Self::Bucket { BUCKET } else { "" })
+    }
+}
+
+impl SelectRequest {
+    /// The origin to which the request is limited, if any.
+    pub fn origin(&self) -> Option<Origin> {
+        let matcher = self.blocks.iter().find(|matcher| &*matcher.name == BLOCK_ORIGIN)?;
+        Some(if matcher.matches(BUCKET) {
+            Origin::Bucket
+        } else {
+            Origin::Local
+        })
+    }
+
+    /// [`Self::asks_block`] for a block in the bucket.
+    pub fn asks_bucket_block(&self, ulid: &str) -> bool {
+        self.blocks.iter().all(|matcher| match &*matcher.name {
+            BLOCK_ID => matcher.matches(ulid),
+            BLOCK_ORIGIN => matcher.matches(BUCKET),
+            _ => matcher.matches(""),
+        })
+    }
+}
+
+/// What a source would read for a request.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Catalog {
+    /// Whether it has data of [`Origin::Local`].
+    pub has_local: bool,
+    /// ULIDs of its local blocks that can stand in for their copies in the bucket.
+    pub local_blocks: Vec<String>,
+    /// The blocks that it would read from the bucket.
+    pub bucket_blocks: Vec<CatalogBlock>,
+    /// Why `bucket_blocks` may be incomplete.
+    pub warnings: Vec<String>,
+}
+
+impl Catalog {
+    /// Adds the catalog of another source of the same process.
+    pub fn extend(&mut self, other: Self) {
+        self.has_local |= other.has_local;
+        self.local_blocks.extend(other.local_blocks);
+        self.bucket_blocks.extend(other.bucket_blocks);
+        self.warnings.extend(other.warnings);
+    }
+}
+
+/// A block in the bucket.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CatalogBlock {
+    /// Its ULID.
+    pub id: String,
+    /// A hash of its visible external labels. Blocks with different ones hold different series.
+    pub stream: u64,
+    /// Its time span.
+    pub range: TimeRange,
+}
+
+/// The part of a bucket that a source serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BucketView {
+    /// Equal for store gateways that serve the same blocks of the same bucket.
+    pub id: u64,
+    /// Whether the source has no other data, so that another with the same `id` can replace it.
+    pub is_all: bool,
+}
+
+/// A sequence of requests and responses with another process, which keeps state until the session is dropped.
+pub trait Session: Send {
+    /// Sends one request. After an error the session is closed.
+    fn exchange(&mut self, request: Bytes) -> BoxFuture<'_, Result<Bytes, SelectError>>;
+}
+
+/// An aggregation of which the processes that hold the series may each compute a part.
+pub trait Aggregation: Send + Sync {
+    /// Describes the aggregation to another process; `None` if it cannot be sent.
+    fn task(&self) -> Option<&[u8]>;
+
+    /// Adds a partial result. The series that went into it are not returned.
+    fn add_partial(&self, partial: &[u8]) -> Result<(), SelectError>;
+}
+
+/// Joins the HA replicas of a series, given in order of preference.
+pub type JoinReplicas = Arc<dyn Fn(Vec<Box<dyn Samples>>) -> Box<dyn Samples> + Send + Sync>;
+
+/// How the series of HA replicas become one.
+#[derive(Clone)]
+pub struct Deduplication {
+    /// The labels in which replicas differ.
+    pub labels: Arc<[String]>,
+    /// The name of the algorithm, for other processes.
+    pub algorithm: &'static str,
+    /// The algorithm, for this one.
+    pub join: JoinReplicas,
+}
+
+/// Work that a distributed read takes over from its caller.
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct PushDown {
+    /// Applied to every series.
+    pub deduplication: Option<Deduplication>,
+    /// Applied to as many series as pays off; the others are returned.
+    pub aggregation: Option<Arc<dyn Aggregation>>,
+}

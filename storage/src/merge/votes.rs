@@ -1,0 +1,133 @@
+//! Merges a series whose copies were each transferred once, so that conflicts are decided as if every process had sent
+//! all that it can read.
+
+use super::{Conflict, distinct, overlap::Run, read_merged, vote::elect};
+use model::{
+    sample::SampleBuffer,
+    select::{Chunk, Samples, SelectError},
+    time::TimeRange,
+};
+
+/// The local copies of a series and its part in the bucket.
+///
+/// Each process has one vote: for its local sample if it has one at that timestamp, otherwise for the bucket's.
+pub struct VotedSamples {
+    /// Each with the number of processes that hold exactly this.
+    local: Vec<(Box<dyn Samples>, usize)>,
+    bucket: Option<Box<dyn Samples>>,
+    /// The number of processes that can read the bucket.
+    gateways: usize,
+}
+
+impl VotedSamples {
+    /// Merges the parts, of which there is at least one. A single part is returned as it is.
+    pub fn of(
+        mut local: Vec<(Box<dyn Samples>, usize)>,
+        bucket: Option<Box<dyn Samples>>,
+        gateways: usize,
+    ) -> Box<dyn Samples> {
+        match bucket {
+            Some(bucket) if local.is_empty() => bucket,
+            None if local.len() == 1 => local.remove(0).0,
+            bucket => Box::new(Self {
+                local,
+                bucket,
+                gateways,
+            }),
+        }
+    }
+
+    fn parts(&self) -> impl Iterator<Item = &dyn Samples> {
+        let local = self.local.iter().map(|(samples, _)| &**samples);
+        self.bucket.as_deref().into_iter().chain(local)
+    }
+
+    /// What each process would have returned.
+    fn ballots(&self, range: TimeRange) -> Result<Vec<SampleBuffer>, SelectError> {
+        let holders: usize = self.local.iter().map(|(_, votes)| votes).sum();
+        let voters = self.local.iter().map(|(samples, votes)| (Some(&**samples), *votes));
+        let mut ballots = Vec::new();
+        for (local, votes) in voters.chain([(None, self.gateways.saturating_sub(holders))]) {
+            let mut ballot = SampleBuffer::default();
+            let parts = local.into_iter().chain(self.bucket.as_deref());
+            read_merged(parts, |part, out| part.read(range, out), Conflict::First, &mut ballot)?;
+            ballots.extend(std::iter::repeat_n(ballot, votes));
+        }
+        Ok(ballots)
+    }
+}
+
+impl Samples for VotedSamples {
+    fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
+        let begin = (buffer.timestamps.len(), buffer.histograms.len());
+        let mut run = Run::after(buffer);
+        for part in self.parts() {
+            if run.add(buffer, |out| part.read(range, out))? {
+                elect(&self.ballots(range)?, begin, buffer);
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
+        let holders: usize = self.local.iter().map(|(_, votes)| votes).sum();
+        let bucket_votes = self.gateways.saturating_sub(holders).max(1);
+        let local = self.local.iter().map(|(samples, votes)| (samples, *votes));
+        let mut chunks = Vec::new();
+        for (samples, votes) in local.chain(self.bucket.iter().map(|samples| (samples, bucket_votes))) {
+            chunks.extend(std::iter::repeat_n(samples.chunks()?, votes).flatten());
+        }
+        Ok(distinct(chunks))
+    }
+
+    fn resolution(&self) -> i64 {
+        self.parts().map(Samples::resolution).max().unwrap_or(0)
+    }
+
+    fn held_bytes(&self) -> usize {
+        self.parts().map(Samples::held_bytes).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        chunk::{ChunkSamples, encode_floats},
+        merge::MergedSamples,
+    };
+    use proptest::prelude::*;
+    use std::collections::BTreeMap;
+
+    fn samples(points: &BTreeMap<i64, u8>) -> Box<dyn Samples> {
+        let times: Vec<i64> = points.keys().copied().collect();
+        let values: Vec<f64> = points.values().map(|value| f64::from(*value)).collect();
+        Box::new(ChunkSamples::new(vec![encode_floats(&times, &values)], "test".into()))
+    }
+
+    fn points() -> impl Strategy<Value = BTreeMap<i64, u8>> {
+        proptest::collection::btree_map(0i64..6, 0u8..3, 1..6)
+    }
+
+    proptest! {
+        #[test]
+        fn the_result_equals_that_of_reading_everything_from_every_process(
+            local in proptest::collection::vec((points(), 1usize..3), 1..3),
+            bucket in points(),
+            stores in 0usize..3,
+        ) {
+            let members = local.iter().flat_map(|(points, votes)| std::iter::repeat_n(points, *votes));
+            let mut processes: Vec<_> = members.map(|own| MergedSamples::join(vec![samples(own), samples(&bucket)])).collect();
+            processes.extend((0..stores).map(|_| samples(&bucket)));
+            let parts = local.iter().map(|(points, votes)| (samples(points), *votes)).collect();
+            let voted = VotedSamples::of(parts, Some(samples(&bucket)), processes.len());
+            let [found, expected] = [voted, MergedSamples::of(processes, Conflict::Majority)].map(|merged| {
+                let mut buffer = SampleBuffer::default();
+                merged.read(TimeRange::ALL, &mut buffer).unwrap();
+                (buffer.timestamps, buffer.values)
+            });
+            prop_assert_eq!(found, expected);
+        }
+    }
+}
