@@ -11,7 +11,7 @@ use crate::ast::Span;
 use hashbrown::HashMap;
 use model::time::Moment;
 use model::{histogram::text::Shortest, time::Timestamp};
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 /// Where classic buckets had to be made monotonic: merged over all steps and series of a metric.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -41,6 +41,16 @@ pub(crate) struct Annotations {
     /// Place of each note in `entries`.
     places: HashMap<Note<'static>, usize, foldhash::fast::RandomState>,
     entries: Vec<Entry>,
+    /// Notes of other processes.
+    rendered: Vec<RenderedNote>,
+}
+
+/// A note as it travels between processes.
+#[derive(Debug)]
+pub(crate) struct RenderedNote {
+    pub(crate) text: String,
+    pub(crate) is_warning: bool,
+    pub(crate) span: Span,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -63,10 +73,28 @@ impl Annotations {
     }
 
     /// Adds all notes of `other` behind those that are already here.
-    pub(crate) fn merge(&mut self, other: Annotations) {
+    pub(crate) fn merge(&mut self, mut other: Annotations) {
+        self.rendered.append(&mut other.rendered);
         for (note, entry) in other.in_order() {
             self.insert(note, entry.span, entry.repair, entry.occurrences);
         }
+    }
+
+    /// Adds a note of another process.
+    pub(crate) fn add_rendered(&mut self, note: RenderedNote) {
+        self.rendered.push(note);
+    }
+
+    /// The notes for another process; `None` if one has counts that would have to be added up.
+    pub(crate) fn into_rendered(self) -> Option<Vec<RenderedNote>> {
+        let render = |(note, entry): (Note<'_>, Entry)| {
+            (entry.repair.is_none() && !matches!(note, Note::StartOverlap(_))).then(|| RenderedNote {
+                text: note.to_string(),
+                is_warning: note.is_warning(),
+                span: entry.span,
+            })
+        };
+        self.in_order().map(render).collect()
     }
 
     fn insert(&mut self, note: Note<'_>, span: Span, repair: Option<Repair>, occurrences: usize) {
@@ -98,9 +126,17 @@ impl Annotations {
     }
 
     /// The texts of warnings and of infos, each with line and column in `query`.
-    pub(crate) fn into_texts(self, query: &str) -> (Vec<String>, Vec<String>) {
+    pub(crate) fn into_texts(mut self, query: &str) -> (Vec<String>, Vec<String>) {
         let (mut warnings, mut infos) = (Vec::new(), Vec::new());
-        for (note, entry) in self.in_order() {
+        let rendered = std::mem::take(&mut self.rendered).into_iter();
+        let mut rendered: BTreeMap<String, RenderedNote> = rendered.map(|note| (note.text.clone(), note)).collect();
+        for (note, mut entry) in self.in_order() {
+            if !rendered.is_empty()
+                && let Some(same) = rendered.remove(&note.to_string())
+                && same.span.start > entry.span.start
+            {
+                entry.span = same.span;
+            }
             let (line, column) = entry.span.line_col(query);
             let text = match entry.repair {
                 Some(repair) => format!("{note}{repair} ({line}:{column})"),
@@ -114,6 +150,11 @@ impl Annotations {
             } else {
                 infos.push(text)
             }
+        }
+        for note in rendered.into_values() {
+            let (line, column) = note.span.line_col(query);
+            let texts = if note.is_warning { &mut warnings } else { &mut infos };
+            texts.push(format!("{} ({line}:{column})", note.text));
         }
         (warnings, infos)
     }

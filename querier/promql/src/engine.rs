@@ -3,10 +3,14 @@
 //! Three steps, so that callers decide where each runs: [`Engine::prepare`] makes a plan of a [`Query`], [`Prepared::load`] does all
 //! input and output, [`Loaded::evaluate`] computes, which takes processor time only and belongs on a thread that may be busy.
 
+mod task;
+mod load;
+
 pub use crate::query::{
     Cancel, Claim, EngineOptions, Held, Pool, Query, QueryError, QueryResult, QueryStats, SAMPLE_BYTES, StepStats,
     Times,
 };
+pub use task::PartialAggregation;
 
 use crate::{
     annotation::Annotations,
@@ -15,12 +19,14 @@ use crate::{
         self, Evaluator, Selected, Settings, Shared,
         budget::{Budget, Charge},
         counts::Counts,
+        partial::Partial,
     },
     parse::parse,
-    plan::{Grid, Plan, PlanOptions, Selection},
+    plan::{Grid, Plan, PlanOptions, Reduction},
 };
-use futures::future::try_join_all;
-use model::select::{Hints, Select, SelectRequest, Series};
+use futures::future::{BoxFuture, try_join_all};
+use load::Loader;
+use model::{select::Select, time::Timestamp};
 use std::sync::Arc;
 
 /// Evaluates queries.
@@ -37,16 +43,20 @@ pub struct Prepared {
     instant: bool,
     stats_by_step: bool,
     samples_max: usize,
-    bytes_max: usize,
+    /// The end that was asked for.
+    end: Timestamp,
+    options: EngineOptions,
     pools: Vec<Arc<Pool>>,
     settings: Settings,
 }
 
 /// A query with all that must be read for it.
 pub struct Loaded {
-    prepared: Prepared,
+    prepared: Arc<Prepared>,
     budget: Arc<Budget>,
     selected: Vec<Selected>,
+    /// Aggregations that have begun, by the index of their selection.
+    partials: Vec<Option<Partial>>,
     /// What the selected series take of the budget.
     charge: Charge,
     /// What makes the selections incomplete.
@@ -104,7 +114,8 @@ impl Engine {
             instant,
             stats_by_step: query.stats_by_step,
             samples_max: query.samples_max.unwrap_or(usize::MAX).min(self.options.samples_max),
-            bytes_max: self.options.bytes_max,
+            end,
+            options: self.options.clone(),
             pools: Vec::new(),
             settings: Settings {
                 lookback_ms,
@@ -123,105 +134,86 @@ impl Prepared {
         self
     }
 
-    /// Selects all series that the query needs, all selections at once. They are charged as they come, so that a selector of everything
-    /// fails before everything is there.
+    /// [`Self::load_on`] a runner that computes on the calling thread.
     pub async fn load(self, source: &dyn Select) -> Result<Loaded, QueryError> {
-        let budget = Budget::new(self.samples_max, self.bytes_max, self.pools.clone());
-        let loads = self
-            .plan
-            .selections
-            .iter()
-            .map(|selection| load_checked(source, selection, &budget));
-        let loaded = try_join_all(loads).await.map_err(|error| budget.reason(error))?;
-        let (mut selected, mut warnings, mut charge) = (Vec::new(), Vec::new(), budget.nothing());
-        for (series, mut more, part) in loaded {
-            selected.push(series);
-            warnings.append(&mut more);
-            charge.join(part);
+        let runner = Runner::new(Cancel::never(), |work| Box::pin(async { work() }));
+        self.load_on(source, &runner).await
+    }
+
+    /// Selects all series that the query needs, all selections at once. Large aggregations begin meanwhile, on `runner`.
+    pub async fn load_on(self, source: &dyn Select, runner: &Runner) -> Result<Loaded, QueryError> {
+        let budget = Budget::new(self.samples_max, self.options.bytes_max, self.pools.clone());
+        let prepared = Arc::new(self);
+        let loader = |(index, reduction)| Loader {
+            prepared: &prepared,
+            index,
+            reduction,
+            source,
+            budget: &budget,
+            runner,
+        };
+        let loaders = prepared.reductions().into_iter().enumerate().map(loader);
+        let loads: Vec<_> = loaders.map(Loader::load).collect();
+        let parts = try_join_all(loads).await.map_err(|error| budget.reason(error))?;
+        let (mut selected, mut partials) = (Vec::new(), Vec::new());
+        let (mut warnings, mut charge) = (Vec::new(), budget.nothing());
+        for part in parts {
+            selected.push(part.selected);
+            partials.push(part.partial);
+            warnings.extend(part.warnings);
+            charge.join(part.charge);
         }
         warnings.sort_unstable();
         warnings.dedup();
         Ok(Loaded {
-            prepared: self,
+            prepared,
             budget,
             selected,
+            partials,
             charge,
             warnings,
         })
+    }
+
+    /// The reductions by the index of their selection. There are none with per-step statistics, which they do not keep.
+    fn reductions(&self) -> Vec<Option<Reduction<'_>>> {
+        let all = self.plan.reductions(self.settings.delayed_name_removal).into_iter();
+        all.map(|found| found.filter(|_| !self.stats_by_step)).collect()
+    }
+}
+
+/// A computation that may keep its thread busy.
+pub type Work = Box<dyn FnOnce() + Send>;
+
+/// Where a query computes while it loads, and what stops it.
+pub struct Runner {
+    cancel: Cancel,
+    blocking: Box<dyn Fn(Work) -> BoxFuture<'static, ()> + Send + Sync>,
+}
+
+impl Runner {
+    /// `blocking` runs its work, and its future ends when the work has.
+    pub fn new(cancel: Cancel, blocking: impl Fn(Work) -> BoxFuture<'static, ()> + Send + Sync + 'static) -> Self {
+        let blocking = Box::new(blocking);
+        Self { cancel, blocking }
     }
 }
 
 /// A query of more steps is not told what each of them cost.
 const STEPS_COUNTED_MAX: usize = 100_000;
 
-/// What a selected series takes besides its labels and the chunks that it holds: the handle and what it points to.
-const SERIES_BYTES: usize = 160;
-
-/// Room is kept for so many series before they come, forty megabytes' worth; it costs nothing until they do.
-const ROOM_SERIES_MAX: usize = 1 << 20;
-
-/// What a selection gave, what makes it incomplete, and what it takes of the budget.
-type LoadedSelection = (Selected, Vec<String>, Charge);
-
-/// Loads a selection; once more with all labels when those that were thought to be enough are not.
-async fn load_checked(
-    source: &dyn Select,
-    selection: &Selection,
-    budget: &Arc<Budget>,
-) -> Result<LoadedSelection, QueryError> {
-    let loaded = load(source, selection, selection.hints.clone(), budget).await?;
-    if !selection.one_metric || operator::is_one_metric(&loaded.0.series) {
-        return Ok(loaded);
-    }
-    drop(loaded);
-    let hints = Hints {
-        labels: None,
-        ..selection.hints.clone()
-    };
-    load(source, selection, hints, budget).await
-}
-
-async fn load(
-    source: &dyn Select,
-    selection: &Selection,
-    hints: Hints,
-    budget: &Arc<Budget>,
-) -> Result<LoadedSelection, QueryError> {
-    let request = SelectRequest {
-        // The order in which the source has them is good enough; an order by labels costs a sort.
-        sorted: false,
-        hints,
-        account: Some(budget.clone()),
-        ..SelectRequest::new(selection.matchers.clone(), selection.range)
-    };
-    let mut set = source.select(request).await?;
-    let mut series = Vec::with_capacity(set.series_max().min(ROOM_SERIES_MAX));
-    let mut charge = budget.nothing();
-    while let Some(batch) = set.next().await {
-        let mut batch = batch?;
-        let bytes = |one: &Series| SERIES_BYTES + one.labels.text_len() + one.samples.held_bytes();
-        charge.grow_bytes(batch.iter().map(bytes).sum())?;
-        series.append(&mut batch);
-    }
-    let selected = Selected {
-        series,
-        range: selection.range,
-        stats_only: selection.stats_only,
-    };
-    Ok((selected, set.warnings(), charge))
-}
-
 impl Loaded {
     /// Computes the value of the query.
     pub fn evaluate(self, cancel: &Cancel) -> Result<QueryResult, QueryError> {
         let Prepared {
-            plan,
-            text,
+            ref plan,
+            ref text,
             instant,
             settings,
             stats_by_step,
             ..
-        } = self.prepared;
+        } = *self.prepared;
+        let aggregated: usize = self.partials.iter().flatten().map(|partial| partial.series).sum();
         let budget = self.budget;
         let shared = Shared {
             settings,
@@ -237,12 +229,13 @@ impl Loaded {
         let mut evaluator = Evaluator {
             shared,
             notes: Annotations::default(),
+            partials: self.partials,
         };
-        let value = operator::value(&mut evaluator, &plan, instant)?;
+        let value = operator::value(&mut evaluator, plan, instant)?;
         drop(self.charge);
         let peak_samples = budget.peak();
         let held = operator::held(&budget, &value)?;
-        let (notes, infos) = evaluator.notes.into_texts(&text);
+        let (notes, infos) = evaluator.notes.into_texts(text);
         let counts = &evaluator.shared.counts;
         let step = |(index, [queryable_samples, samples_read]): (usize, [u64; 2])| StepStats {
             at: plan.grid.at(index),
@@ -255,7 +248,12 @@ impl Loaded {
             samples_read: counts.read(),
             by_step: by_step.collect(),
             peak_samples,
-            series: self.selected.iter().map(|selected| selected.series.len()).sum(),
+            series: aggregated
+                + self
+                    .selected
+                    .iter()
+                    .map(|selected| selected.series.len())
+                    .sum::<usize>(),
         };
         Ok(QueryResult {
             value,

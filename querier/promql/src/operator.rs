@@ -20,6 +20,7 @@ mod instant;
 mod label;
 mod matching;
 mod part;
+pub(crate) mod partial;
 mod range;
 mod rank;
 mod scalar;
@@ -50,6 +51,7 @@ use rayon::prelude::*;
 use scalar::Scalars;
 use std::sync::Arc;
 
+pub(crate) use aggregate::batch_series;
 pub(crate) use finish::{held, value};
 
 /// The series of a selection.
@@ -103,6 +105,8 @@ pub(crate) struct Evaluator<'a> {
     pub(crate) shared: Shared<'a>,
     /// What there is to say about the result.
     pub(crate) notes: Annotations,
+    /// Aggregations that began while series were loaded, by the index of their selection.
+    pub(crate) partials: Vec<Option<partial::Partial>>,
 }
 
 /// What one thread needs for work on series; its memory is used again from series to series.

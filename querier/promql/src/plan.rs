@@ -6,7 +6,9 @@
 mod time;
 mod needed;
 mod build;
+mod reduction;
 
+pub(crate) use reduction::Reduction;
 pub(crate) use time::{Grid, Shift, Span as TimeSpan, subquery_grid};
 
 use crate::{

@@ -130,6 +130,20 @@ impl Mean {
         kahan_add(value / self.count, &mut self.value, &mut self.error);
     }
 
+    /// The whole state, for [`Self::from_parts`].
+    pub(crate) fn to_parts(self) -> ([f64; 3], bool) {
+        ([self.value, self.error, self.count], self.incremental)
+    }
+
+    pub(crate) fn from_parts([value, error, count]: [f64; 3], incremental: bool) -> Self {
+        Self {
+            value,
+            error,
+            count,
+            incremental,
+        }
+    }
+
     /// Adds all values of another.
     pub(crate) fn join(&mut self, other: &Self) {
         let count = self.count + other.count;

@@ -7,6 +7,7 @@ use crate::{
     operator::{
         column::{Cell, Cells},
         metric_name,
+        partial::{Reader, Writer},
     },
     value::Point,
 };
@@ -161,7 +162,10 @@ impl Accumulator {
                 totals.meet(others);
             }
             (Self::Count(counts, _), Self::Count(more, _)) => {
-                counts.iter_mut().zip(more).for_each(|(count, more)| *count += more);
+                counts
+                    .iter_mut()
+                    .zip(more)
+                    .for_each(|(count, more)| *count = count.saturating_add(*more));
             }
             (Self::Extreme(best, greatest), Self::Extreme(others, _)) => {
                 for (best, value) in best.iter_mut().zip(others) {
@@ -175,6 +179,62 @@ impl Accumulator {
                     .for_each(|(spread, more)| spread.join(more));
             }
             _ => unreachable!("the groups of an aggregation are all of one kind"),
+        }
+    }
+
+    /// Writes the state of each step; `None` if there are histograms.
+    pub(super) fn encode(&self, out: &mut Writer) -> Option<()> {
+        if let Self::Sum(totals, _) | Self::Mean(totals, _) = self {
+            for &met in &totals.met {
+                out.flag((met & !FLOAT == 0).then_some(met == FLOAT)?);
+            }
+        }
+        match self {
+            Self::Sum(_, Sums { sums, errors }) => sums.iter().chain(errors).for_each(|value| out.float(*value)),
+            Self::Mean(_, means) => {
+                for (numbers, incremental) in means.iter().map(|mean| mean.to_parts()) {
+                    numbers.into_iter().for_each(|value| out.float(value));
+                    out.flag(incremental);
+                }
+            }
+            Self::Count(counts, _) => counts.iter().for_each(|count| out.number((*count).into())),
+            Self::Extreme(best, _) => {
+                for best in best {
+                    out.flag(best.is_some());
+                    out.float(best.unwrap_or(0.0));
+                }
+            }
+            Self::Spread(spreads, _) => {
+                let numbers = spreads.iter().flat_map(|of| [of.count, of.mean, of.squares]);
+                numbers.for_each(|value| out.float(value));
+            }
+        }
+        Some(())
+    }
+
+    /// Replaces the state of each step with what [`Self::encode`] wrote of the same kind of group.
+    pub(super) fn decode(&mut self, input: &mut Reader<'_>) -> Option<()> {
+        fn fill<T>(steps: &mut [T], mut read: impl FnMut() -> Option<T>) -> Option<()> {
+            steps.iter_mut().try_for_each(|step| read().map(|value| *step = value))
+        }
+        if let Self::Sum(totals, _) | Self::Mean(totals, _) = self {
+            fill(&mut totals.met, || Some(if input.flag()? { FLOAT } else { 0 }))?;
+        }
+        match self {
+            Self::Sum(_, Sums { sums, errors }) => {
+                fill(sums, || input.float())?;
+                fill(errors, || input.float())
+            }
+            Self::Mean(_, means) => fill(means, || {
+                let numbers = [input.float()?, input.float()?, input.float()?];
+                Some(Mean::from_parts(numbers, input.flag()?))
+            }),
+            Self::Count(counts, _) => fill(counts, || input.number()?.try_into().ok()),
+            Self::Extreme(best, _) => fill(best, || Some(input.flag()?.then_some(input.float()?))),
+            Self::Spread(spreads, _) => fill(spreads, || {
+                let (count, mean, squares) = (input.float()?, input.float()?, input.float()?);
+                Some(Spread { count, mean, squares })
+            }),
         }
     }
 

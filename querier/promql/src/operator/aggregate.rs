@@ -11,11 +11,12 @@ use crate::{
     operator::{
         Evaluator, Scratch, Shared,
         accumulate::Accumulator,
-        budget::Charge,
+        budget::{Budget, Charge},
         column::{Cell, Cells, Column, Matrix, is_metadata, metadata},
         grouping::{GroupFinder, groups},
         instant::{lone_cell, series_cells},
         part::{PART_SERIES_MIN, Part, Share},
+        partial::{Reader, Writer, malformed},
         range::is_range_function,
         scalar::Scalars,
     },
@@ -23,10 +24,11 @@ use crate::{
     query::QueryError,
 };
 use model::{cpu::give_way_at_times, label::Labels, select::Series};
+use std::sync::Arc;
 
 /// Series that are evaluated before they are accumulated. Waking threads for few cells costs more than the cells, and many cells leave
 /// the caches before they are accumulated.
-fn batch(grid: Grid) -> usize {
+pub(crate) fn batch_series(grid: Grid) -> usize {
     (BATCH_CELLS / grid.count.max(1)).clamp(512, 4096)
 }
 
@@ -47,20 +49,46 @@ impl Evaluator<'_> {
     }
 
     fn accumulate(&mut self, aggregate: &Aggregate, grid: Grid) -> Result<Matrix, QueryError> {
+        let selection = aggregate.operand().map(|operand| operand.selection);
+        let partial = selection.and_then(|selection| self.partials.get_mut(selection)?.take());
+        let (mut groups, is_unordered) = match partial {
+            Some(partial) if partial.groups.grid != grid => {
+                return Err(QueryError::Internal("an aggregation began at other times".into()));
+            }
+            Some(partial) => {
+                self.notes.merge(partial.notes);
+                (self.shared.counts).add(partial.counts.queryable(), partial.counts.read());
+                (partial.groups, partial.is_unordered)
+            }
+            None => (Accumulation::new(&self.shared.budget, aggregate, grid)?, false),
+        };
+        self.add_operand(aggregate, grid, &mut groups)?;
+        let mut columns = groups.finish(&mut self.notes);
+        if is_unordered {
+            columns.sort_by(|a, b| a.labels.cmp(&b.labels));
+        }
+        self.matrix(columns)
+    }
+
+    /// Evaluates the operand of an aggregation and adds its series to their groups.
+    pub(super) fn add_operand(
+        &mut self,
+        aggregate: &Aggregate,
+        grid: Grid,
+        groups: &mut Accumulation,
+    ) -> Result<(), QueryError> {
         self.shared.cancel.check()?;
-        let without_metadata;
-        let mut groups = Accumulation::new(self, aggregate, grid)?;
         match &aggregate.inner.kind {
             Kind::Instant(instant) if instant.yields == Yield::Value => {
                 let (span, selected) = (aggregate.inner.span, &self.shared.selected[instant.selection]);
-                for batch in selected.series.chunks(batch(grid)) {
+                for batch in selected.series.chunks(batch_series(grid)) {
                     let batch = match grid.count {
-                        1 if !instant.smoothed => self.add_lone(batch, instant, grid, &mut groups)?,
+                        1 if !instant.smoothed => self.add_lone(batch, instant, grid, groups)?,
                         _ => batch,
                     };
                     self.add_batch(
                         batch,
-                        &mut groups,
+                        groups,
                         |series| (&series.labels, false),
                         |shared, series, scratch| series_cells(shared, selected, series, instant, span, grid, scratch),
                     )?;
@@ -77,15 +105,14 @@ impl Evaluator<'_> {
                     let matrix = self.range_columns(&call, grid)?;
                     groups.add_all(&matrix, &mut self.notes)?;
                 } else {
-                    if drops_name && !delayed && aggregate.without {
+                    if drops_name && !delayed {
                         // The items still have the labels that the function drops.
-                        without_metadata = [&aggregate.grouping[..], &["__type__".into(), "__unit__".into()]].concat();
-                        groups.finder = GroupFinder::new(&without_metadata, true);
+                        groups.finder.ignore_metadata();
                     }
-                    for batch in items.chunks(batch(grid)) {
+                    for batch in items.chunks(batch_series(grid)) {
                         self.add_batch(
                             batch,
-                            &mut groups,
+                            groups,
                             |item| (item.labels(), delayed && drops_name || item.drop_name()),
                             |shared, item, scratch| call.cells(shared, item, grid, scratch),
                         )?;
@@ -97,15 +124,14 @@ impl Evaluator<'_> {
                 groups.add_all(&matrix, &mut self.notes)?;
             }
         }
-        let columns = groups.finish(&mut self.notes);
-        self.matrix(columns)
+        Ok(())
     }
 
     /// Evaluates the series of a batch, and adds them to their groups. `labels` also tells whether a series wishes its name to be dropped.
     fn add_batch<T: Sync>(
         &mut self,
         batch: &[T],
-        groups: &mut Accumulation<'_>,
+        groups: &mut Accumulation,
         labels: impl Fn(&T) -> (&Labels, bool) + Sync,
         cells: impl Fn(&Shared<'_>, &T, &mut Scratch) -> Result<Cells, QueryError> + Sync,
     ) -> Result<(), QueryError> {
@@ -134,7 +160,7 @@ impl Evaluator<'_> {
         batch: &'s [Series],
         instant: &Instant,
         grid: Grid,
-        groups: &mut Accumulation<'_>,
+        groups: &mut Accumulation,
     ) -> Result<&'s [Series], QueryError> {
         self.shared.cancel.check()?;
         let lookback_ms = self.shared.settings.lookback_ms;
@@ -222,12 +248,12 @@ fn quantiles(columns: &[&Column], phi: &Scalars, grid: Grid) -> Cells {
 }
 
 /// All groups so far.
-struct Accumulation<'a> {
+pub(super) struct Accumulation {
     op: AggregateOp,
     /// Where the query speaks of what is aggregated.
     span: Span,
-    steps: usize,
-    finder: GroupFinder<'a>,
+    grid: Grid,
+    finder: GroupFinder,
     /// By their numbers.
     groups: Vec<Group>,
     /// A group without series.
@@ -244,18 +270,21 @@ struct Group {
     total: Option<Accumulator>,
 }
 
-impl<'a> Accumulation<'a> {
-    fn new(evaluator: &Evaluator<'_>, aggregate: &'a Aggregate, grid: Grid) -> Result<Self, QueryError> {
+impl Accumulation {
+    pub(super) fn new(budget: &Arc<Budget>, aggregate: &Aggregate, grid: Grid) -> Result<Self, QueryError> {
+        if grid.count > budget.max() {
+            return Err(QueryError::TooManySamples);
+        }
         let op = aggregate.op;
         let blank = Accumulator::new(op, grid.count);
         Ok(Self {
             op,
             span: aggregate.inner.span,
-            steps: grid.count,
+            grid,
             finder: GroupFinder::new(&aggregate.grouping, aggregate.without),
             groups: Vec::new(),
             blank: blank.ok_or_else(|| QueryError::Internal(format!("{op} cannot be accumulated")))?,
-            charge: evaluator.shared.budget.take(0)?,
+            charge: budget.take(0)?,
         })
     }
 
@@ -303,7 +332,7 @@ impl<'a> Accumulation<'a> {
                 (Share::Several(several), Some(total)) => total.join(&several),
                 (Share::Several(several), none) => {
                     *none = Some(several);
-                    self.charge.grow(self.steps)?;
+                    self.charge.grow(self.grid.count)?;
                 }
             }
         }
@@ -319,9 +348,33 @@ impl<'a> Accumulation<'a> {
     fn total(&mut self, place: usize) -> Result<&mut Accumulator, QueryError> {
         let total = &mut self.groups[place].total;
         if total.is_none() {
-            self.charge.grow(self.steps)?;
+            self.charge.grow(self.grid.count)?;
         }
         Ok(total.get_or_insert_with(|| self.blank.clone()))
+    }
+
+    /// Writes the groups that have a value; `None` if one has histograms.
+    pub(super) fn encode(self, out: &mut Writer) -> Option<()> {
+        for (labels, group) in self.finder.into_labels().iter().zip(self.groups) {
+            if let Some(total) = group.total {
+                out.labels(labels);
+                out.flag(group.drop_name);
+                total.encode(out)?;
+            }
+        }
+        Some(())
+    }
+
+    /// Adds the groups that another process wrote.
+    pub(super) fn add_encoded(&mut self, input: &mut Reader<'_>) -> Result<(), QueryError> {
+        let mut other = self.blank.clone();
+        while !input.is_empty() {
+            let (labels, drop_name) = input.labels().zip(input.flag()).ok_or_else(malformed)?;
+            other.decode(input).ok_or_else(malformed)?;
+            let place = self.place(&labels, drop_name);
+            self.total(place)?.join(&other);
+        }
+        Ok(())
     }
 
     /// The groups as columns, in the order in which they came up.

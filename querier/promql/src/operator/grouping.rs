@@ -52,8 +52,8 @@ fn names_group(grouping: &[String], without: bool, name: &str) -> bool {
 }
 
 /// Numbers groups as series come. Labels of a group are made once, when its first series comes.
-pub(super) struct GroupFinder<'a> {
-    grouping: &'a [String],
+pub(super) struct GroupFinder {
+    grouping: Vec<String>,
     without: bool,
     /// Labels of the groups.
     groups: Vec<Labels>,
@@ -63,10 +63,10 @@ pub(super) struct GroupFinder<'a> {
     hashing: RandomState,
 }
 
-impl<'a> GroupFinder<'a> {
-    pub(super) fn new(grouping: &'a [String], without: bool) -> Self {
+impl GroupFinder {
+    pub(super) fn new(grouping: &[String], without: bool) -> Self {
         Self {
-            grouping,
+            grouping: grouping.to_vec(),
             without,
             groups: Vec::new(),
             places: HashMap::default(),
@@ -74,9 +74,18 @@ impl<'a> GroupFinder<'a> {
         }
     }
 
+    /// Makes `without` ignore type and unit as well as the name.
+    pub(super) fn ignore_metadata(&mut self) {
+        for name in ["__type__", "__unit__"] {
+            if self.without && !self.grouping.iter().any(|known| known == name) {
+                self.grouping.push(name.to_owned());
+            }
+        }
+    }
+
     /// The number of the group of a series: that of a known one, or else the number of groups so far.
     pub(super) fn place(&mut self, labels: &Labels) -> usize {
-        let (grouping, without) = (self.grouping, self.without);
+        let (grouping, without) = (&self.grouping[..], self.without);
         if !without && grouping.is_empty() {
             if self.groups.is_empty() {
                 self.groups.push(Labels::empty());

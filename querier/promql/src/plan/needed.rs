@@ -66,7 +66,7 @@ pub(super) fn labels(aggregate: &Aggregate, delayed_name_removal: bool) -> Optio
 }
 
 /// Whether the function makes a value of each window, series by series.
-fn is_range_function(function: Function) -> bool {
+pub(super) fn is_range_function(function: Function) -> bool {
     function != Function::AbsentOverTime && function.signature().args.contains(&ValueType::Matrix)
 }
 

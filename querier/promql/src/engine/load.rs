@@ -1,0 +1,208 @@
+//! Loads the selections of a query. The series of a [`Reduction`] are aggregated as they arrive, here or by the processes
+//! that hold them.
+
+use super::{Prepared, Runner, task};
+use crate::{
+    operator::{
+        self, Selected,
+        budget::{Budget, Charge},
+        partial::Partial,
+    },
+    plan::Reduction,
+    query::QueryError,
+};
+use futures::channel::oneshot;
+use model::select::{Aggregation, PushDown, Select, SelectError, SelectRequest, Series, SeriesSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// What a selected series takes besides its labels and the chunks that it holds: the handle and what it points to.
+const SERIES_BYTES: usize = 160;
+
+/// The most series for which room is reserved before they arrive.
+const ROOM_SERIES_MAX: usize = 1 << 20;
+
+/// A reduction aggregates its series once it holds this many, or this many bytes.
+const HELD_SERIES_MAX: usize = 8192;
+const HELD_BYTES_MAX: usize = 8 << 20;
+
+/// A loaded selection.
+pub(super) struct Part {
+    /// The series that are not in `partial`.
+    pub(super) selected: Selected,
+    pub(super) partial: Option<Partial>,
+    /// What makes it incomplete.
+    pub(super) warnings: Vec<String>,
+    /// What `selected` takes of the budget.
+    pub(super) charge: Charge,
+}
+
+/// Loads one selection.
+pub(super) struct Loader<'a> {
+    pub(super) prepared: &'a Arc<Prepared>,
+    pub(super) index: usize,
+    pub(super) reduction: Option<Reduction<'a>>,
+    pub(super) source: &'a dyn Select,
+    pub(super) budget: &'a Arc<Budget>,
+    pub(super) runner: &'a Runner,
+}
+
+/// A reduction in progress.
+struct Running {
+    task: Option<Vec<u8>>,
+    partial: Mutex<Option<Partial>>,
+}
+
+impl Running {
+    fn partial(&self) -> MutexGuard<'_, Option<Partial>> {
+        self.partial.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn admits(&self, series: &[Series]) -> bool {
+        let labels = series.iter().map(|series| &series.labels);
+        self.partial().as_mut().is_some_and(|partial| partial.admits(labels))
+    }
+}
+
+impl Aggregation for Running {
+    fn task(&self) -> Option<&[u8]> {
+        self.task.as_deref()
+    }
+
+    fn add_partial(&self, bytes: &[u8]) -> Result<(), SelectError> {
+        let added = self.partial().as_mut().map(|partial| partial.add_encoded(bytes));
+        let failed = |error: QueryError| SelectError::Unavailable(error.to_string());
+        added.transpose().map(drop).map_err(failed)
+    }
+}
+
+impl Loader<'_> {
+    /// Loads the selection. If its series turn out to be of several metrics where that matters, it is loaded again, whole
+    /// and with all labels.
+    pub(super) async fn load(mut self) -> Result<Part, QueryError> {
+        let selection = &self.prepared.plan.selections[self.index];
+        let mut request = SelectRequest {
+            sorted: false,
+            hints: selection.hints.clone(),
+            account: Some(self.budget.clone()),
+            ..SelectRequest::new(selection.matchers.clone(), selection.range)
+        };
+        let is_valid = |part: &Part| !selection.one_metric || operator::is_one_metric(&part.selected.series);
+        if let Some(part) = self.read(&request).await?.filter(is_valid) {
+            return Ok(part);
+        }
+        (request.hints.labels, self.reduction) = (None, None);
+        let part = self.read(&request).await?;
+        part.ok_or_else(|| QueryError::Internal("a selection was not loaded".into()))
+    }
+
+    /// Tries a distributed read, and falls back to a plain one if that is unavailable or a process fails during it.
+    async fn read(&self, request: &SelectRequest) -> Result<Option<Part>, QueryError> {
+        let running = self.start()?;
+        let mut work = PushDown::default();
+        work.aggregation = running.clone().map(|running| running as Arc<dyn Aggregation>);
+        let distributed = match self.source.select_distributed(request, &work).await {
+            Ok(Some(set)) => Some(self.drain(set, running.clone(), true).await),
+            Ok(None) => None,
+            Err(error) => Some(Err(error.into())),
+        };
+        let running = match distributed {
+            None => running,
+            Some(Err(QueryError::Select(SelectError::Unavailable(_) | SelectError::Corrupt(_)))) => self.start()?,
+            Some(result) => return result,
+        };
+        drop(work);
+        let set = self.source.select(request.clone()).await?;
+        self.drain(set, running, false).await
+    }
+
+    fn start(&self) -> Result<Option<Arc<Running>>, QueryError> {
+        let start = |reduction| {
+            Ok(Arc::new(Running {
+                task: task::describe(self.prepared, reduction),
+                partial: Mutex::new(Some(Partial::new(reduction, self.budget)?)),
+            }))
+        };
+        self.reduction.as_ref().map(start).transpose()
+    }
+
+    /// Reads `set` to its end; `None` if the reduction met several metrics. Series are charged as they come, so that a
+    /// selector of everything fails before everything is there.
+    async fn drain(
+        &self,
+        mut set: Box<dyn SeriesSet>,
+        running: Option<Arc<Running>>,
+        is_unordered: bool,
+    ) -> Result<Option<Part>, QueryError> {
+        let bytes_of = |series: &[Series]| -> usize {
+            let bytes = |one: &Series| SERIES_BYTES + one.labels.text_len() + one.samples.held_bytes();
+            series.iter().map(bytes).sum()
+        };
+        let room = running.as_ref().map_or(ROOM_SERIES_MAX, |_| HELD_SERIES_MAX);
+        let mut series = Vec::with_capacity(set.series_max().min(room));
+        let (mut charge, mut held) = (self.budget.nothing(), 0);
+        while let Some(batch) = set.next().await {
+            let mut batch = batch?;
+            let bytes = bytes_of(&batch);
+            charge.grow_bytes(bytes)?;
+            held += bytes;
+            series.append(&mut batch);
+            let Some((running, reduction)) = running.as_ref().zip(self.reduction.as_ref()) else {
+                continue;
+            };
+            // Whole batches only, so that the result does not depend on when series were aggregated.
+            let whole = series.len() - series.len() % operator::batch_series(reduction.grid);
+            if whole > 0 && (series.len() >= HELD_SERIES_MAX || held >= HELD_BYTES_MAX) {
+                let mut rest = Vec::with_capacity(series.len());
+                rest.extend(series.drain(whole..));
+                if !running.admits(&series) {
+                    return Ok(None);
+                }
+                self.aggregate(running, std::mem::replace(&mut series, rest)).await?;
+                (charge, held) = (self.budget.nothing(), bytes_of(&series));
+                charge.grow_bytes(held)?;
+            }
+        }
+        let mut partial = running.and_then(|running| running.partial().take());
+        partial.take_if(|partial| partial.series == 0 && !is_unordered);
+        match &mut partial {
+            Some(partial) => {
+                partial.is_unordered = is_unordered;
+                if !partial.admits(series.iter().map(|series| &series.labels)) {
+                    return Ok(None);
+                }
+            }
+            None if is_unordered => series.sort_by(|a, b| a.labels.cmp(&b.labels)),
+            None => {}
+        }
+        let selection = &self.prepared.plan.selections[self.index];
+        let selected = Selected {
+            series,
+            range: selection.range,
+            stats_only: selection.stats_only,
+        };
+        Ok(Some(Part {
+            selected,
+            partial,
+            warnings: set.warnings(),
+            charge,
+        }))
+    }
+
+    /// Adds `series` to the reduction, on a thread that may compute.
+    async fn aggregate(&self, running: &Arc<Running>, series: Vec<Series>) -> Result<(), QueryError> {
+        let (prepared, index, running) = (self.prepared.clone(), self.index, running.clone());
+        let (budget, cancel) = (self.budget.clone(), self.runner.cancel.clone());
+        let (sender, receiver) = oneshot::channel();
+        let work = move || {
+            let reduction = prepared.reductions().swap_remove(index);
+            if let Some((partial, reduction)) = running.partial().as_mut().zip(reduction) {
+                let what = (&reduction, &prepared.plan.selections[index]);
+                // The receiver is gone if the query was canceled.
+                let _ = sender.send(partial.add_series(what, series, (prepared.settings, &budget, &cancel)));
+            }
+        };
+        (self.runner.blocking)(Box::new(work)).await;
+        let panicked = |_| QueryError::Internal("the evaluation panicked".into());
+        receiver.await.map_err(panicked)?
+    }
+}

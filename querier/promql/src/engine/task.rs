@@ -1,0 +1,116 @@
+//! Describes an aggregation to another process, which computes it over some of the series.
+//!
+//! A task is the whole query with the querier's language options and the position of the aggregation in it, so that
+//! notes refer to the user's text and the two processes need not be configured alike.
+
+use super::{Engine, Prepared};
+use crate::{
+    operator::{budget::Budget, partial::Partial},
+    plan::Reduction,
+    query::{Cancel, EngineOptions, Pool, Query, QueryError, Times},
+};
+use model::{label::Labels, select::Series};
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+/// Changes with the format of tasks or partial results. A process refuses other versions.
+const VERSION: i64 = 1;
+
+/// Longer queries are not sent, because every process would parse them for every selector.
+const TEXT_BYTES_MAX: usize = 16 << 10;
+
+/// The task for a reduction of `prepared`.
+pub(super) fn describe(prepared: &Prepared, reduction: &Reduction<'_>) -> Option<Vec<u8>> {
+    let (options, grid) = (&prepared.options, prepared.plan.grid);
+    (prepared.text.len() <= TEXT_BYTES_MAX).then(|| {
+        let task = json!({
+            "version": VERSION,
+            "query": prepared.text,
+            "start": grid.start,
+            "end": prepared.end,
+            "step": if prepared.instant { 0 } else { grid.step_ms },
+            "lookback": prepared.settings.lookback_ms,
+            "subquery_step": options.subquery_step_ms,
+            "samples_max": prepared.samples_max.min(i64::MAX as usize),
+            "delayed_name_removal": options.delayed_name_removal,
+            "use_start_timestamps": options.use_start_timestamps,
+            "type_and_unit_labels": options.type_and_unit_labels,
+            "position": [reduction.span.start, reduction.span.end],
+        });
+        task.to_string().into_bytes()
+    })
+}
+
+/// An aggregation that another process has asked this one to compute in part.
+pub struct PartialAggregation {
+    prepared: Prepared,
+    /// The index of its selection.
+    index: usize,
+}
+
+impl PartialAggregation {
+    /// Reads a task from [`model::select::Aggregation::task`]. Evaluations are charged to `pool`.
+    pub fn new(task: &[u8], pool: Arc<Pool>) -> Result<Self, QueryError> {
+        let unknown = || QueryError::Parse("the aggregation task has an unknown format".into());
+        let task: Value = serde_json::from_slice(task).map_err(|_| unknown())?;
+        let (query, options) = read(&task).ok_or_else(unknown)?;
+        let prepared = Engine::new(options).prepare(&query)?.within(pool);
+        let is_meant =
+            |reduction: &Reduction<'_>| task["position"] == json!([reduction.span.start, reduction.span.end]);
+        let reduction = prepared.reductions().into_iter().flatten().find(is_meant);
+        let index = reduction.ok_or_else(unknown)?.operand.selection;
+        Ok(Self { prepared, index })
+    }
+
+    fn reduction(&self) -> Reduction<'_> {
+        let reduction = self.prepared.reductions().swap_remove(self.index);
+        reduction.expect("it was found in this plan")
+    }
+
+    /// Whether the partial result for series with these labels is smaller than their `chunk_bytes`.
+    pub fn pays_off<'l>(&self, labels: impl Iterator<Item = &'l Labels>, chunk_bytes: usize) -> bool {
+        Partial::pays_off(&self.reduction(), labels, chunk_bytes)
+    }
+
+    /// The partial result for `series`, which hold only floats, for [`model::select::Aggregation::add_partial`].
+    pub fn evaluate(&self, series: Vec<Series>, cancel: &Cancel) -> Result<Vec<u8>, QueryError> {
+        let (prepared, reduction) = (&self.prepared, self.reduction());
+        let budget = Budget::new(prepared.samples_max, prepared.options.bytes_max, prepared.pools.clone());
+        let mut partial = Partial::new(&reduction, &budget)?;
+        let unfit = || QueryError::Execution("these series cannot be aggregated in parts".into());
+        if !partial.admits(series.iter().map(|series| &series.labels)) {
+            return Err(unfit());
+        }
+        let what = (&reduction, &prepared.plan.selections[self.index]);
+        partial.add_series(what, series, (prepared.settings, &budget, cancel))?;
+        partial.encode().ok_or_else(unfit)
+    }
+}
+
+fn read(task: &Value) -> Option<(Query, EngineOptions)> {
+    let (number, flag) = (|key| task.get(key)?.as_i64(), |key| task.get(key)?.as_bool());
+    let text = task.get("query")?.as_str()?;
+    if number("version")? != VERSION || text.len() > TEXT_BYTES_MAX {
+        return None;
+    }
+    let (start, end) = (number("start")?, number("end")?);
+    let query = Query {
+        text: text.to_owned(),
+        times: match number("step")? {
+            0 => Times::Instant(start),
+            step_ms => Times::Range { start, end, step_ms },
+        },
+        lookback_ms: Some(number("lookback")?),
+        samples_max: Some(number("samples_max")?.try_into().ok()?),
+        stats_by_step: false,
+    };
+    // The querier has accepted the syntax already.
+    let options = EngineOptions {
+        subquery_step_ms: number("subquery_step")?,
+        delayed_name_removal: flag("delayed_name_removal")?,
+        use_start_timestamps: flag("use_start_timestamps")?,
+        type_and_unit_labels: flag("type_and_unit_labels")?,
+        ..EngineOptions::everything()
+    };
+    Some((query, options))
+}
