@@ -488,7 +488,7 @@ pub fn questions_table(rows: &[Row]) -> String {
 }
 
 /// Cells under each other, the first column to the left.
-fn aligned(cells: &[Vec<String>]) -> String {
+pub(super) fn aligned(cells: &[Vec<String>]) -> String {
     let columns = cells[0].len();
     let width = |column: usize| cells.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..columns).map(width).collect();

@@ -3,6 +3,7 @@
 use super::{LoadArguments, parse_duration};
 use crate::{
     benchmark::{
+        cluster,
         compare::{Extent, Row, contest, contest_thanos, questions_table, table},
         html::{page, suite_page},
         markdown::{benchmarks, contents},
@@ -60,6 +61,9 @@ pub struct CompareArguments {
     /// each round; print their tables as Markdown.
     #[arg(long, conflicts_with_all = ["questions", "mixed"])]
     suite: bool,
+    /// Measure the cost of queries in replicated rings beside one node, instead of comparing servers.
+    #[arg(long, conflicts_with_all = ["suite", "servers", "rounds", "questions", "mixed", "html", "thanos", "json", "churn", "replicas", "tenants"])]
+    cluster: bool,
     /// Divide the suite's series counts by this, for a smoke test; the figures are then meaningless.
     #[arg(long, value_name = "NUMBER", requires = "suite", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     fraction: u32,
@@ -87,6 +91,10 @@ impl CompareArguments {
                 ..plan
             },
         };
+        if self.cluster {
+            println!("{}", cluster::run(&self.dir, &plan, self.load.series)?);
+            return Ok(true);
+        }
         let fleet = self.load.fleet(plan.step, Vec::new())?;
         let mut rows = Vec::new();
         let mut contestants = self.contestants(&binaries)?;
