@@ -16,7 +16,7 @@ mod reflect;
 #[cfg(test)]
 mod conformance;
 
-pub use client::{ClientTls, EndpointInfo, SeriesStream, StoreClient};
+pub use client::{ClientTls, EndpointInfo, SeriesStream, SessionStream, StoreClient};
 pub use convert::selectors_to_query;
 pub use reflect::add_reflection;
 pub use series::{SeriesError, WireSeries};
@@ -27,6 +27,16 @@ const TENANT_KEY: &str = "thanos-tenant";
 
 /// Metadata key that marks a call from a Narthex process.
 const NATIVE_KEY: &str = "narthex-client";
+
+/// The method of read sessions between Narthex processes. The querier defines their payloads.
+const SESSION_PATH: &str = "/narthex.v1.Reads/Session";
+
+/// A request or response of a read session.
+#[derive(prost::Message)]
+struct SessionFrame {
+    #[prost(bytes = "bytes", tag = "1")]
+    payload: bytes::Bytes,
+}
 
 /// Announced in place of an empty label set. Thanos discards empty sets, and would then skip a store whose other sets
 /// do not match a query, although the unlabelled data may.

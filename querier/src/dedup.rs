@@ -13,7 +13,10 @@ use gap_fill::join_replicas;
 use model::{
     matcher::Matcher,
     metadata::Metadata,
-    select::{ExemplarSeries, LabelList, Listed, Regroup, Select, SelectError, SelectRequest, Series, SeriesSet},
+    select::{
+        Deduplication, ExemplarSeries, Hints, JoinReplicas, LabelList, Listed, PushDown, Regroup, Select, SelectError,
+        SelectRequest, Series, SeriesSet,
+    },
     time::TimeRange,
 };
 use projecting::ProjectedSet;
@@ -64,26 +67,38 @@ struct Read {
 
 impl Read {
     async fn series(&self, request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
-        let set = match (self.replica_labels.is_empty(), self.downsampling.clone()) {
-            (true, None) => self.inner.select(request).await?,
-            (true, Some(downsampling)) => Box::new(ProjectedSet {
-                hints: request.hints.clone(),
-                set: self.inner.select(request).await?,
-                downsampling,
-            }),
-            (false, _) => self.deduplicated(request).await?,
+        let set = match self.replica_labels.is_empty() {
+            true => self.projected(self.inner.select(request.clone()).await?, &request.hints),
+            false => self.deduplicated(request).await?,
         };
-        Ok(match self.is_whole {
-            true => Box::new(WholeSet { set }),
-            false => set,
-        })
+        Ok(self.whole(set))
     }
 
-    async fn deduplicated(&self, request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
-        // A limit counts deduplicated series, and the sort order decides which replica is preferred.
+    /// Makes the warnings of `set` an error, unless a partial response is allowed.
+    fn whole(&self, set: Box<dyn SeriesSet>) -> Box<dyn SeriesSet> {
+        match self.is_whole {
+            true => Box::new(WholeSet { set }),
+            false => set,
+        }
+    }
+
+    /// Picks the aggregates of downsampled series that are not deduplicated.
+    fn projected(&self, set: Box<dyn SeriesSet>, hints: &Hints) -> Box<dyn SeriesSet> {
+        match self.downsampling.clone() {
+            Some(downsampling) => Box::new(ProjectedSet {
+                hints: hints.clone(),
+                set,
+                downsampling,
+            }),
+            None => set,
+        }
+    }
+
+    /// The request for the replicas of the series of `request`.
+    fn replicas_of(&self, request: &SelectRequest) -> SelectRequest {
+        // A limit counts deduplicated series.
         let mut replicas = SelectRequest {
             limit: 0,
-            sorted: true,
             ..request.clone()
         };
         replicas.hints.newest_only = false;
@@ -91,15 +106,51 @@ impl Read {
             // Its choice depends on where it starts, and Thanos starts where Prometheus does.
             replicas.range.min = request.range.min.saturating_sub(request.hints.lead_ms);
         }
-        let (dedup, hints) = (self.dedup, request.hints.clone());
-        let set = self.inner.select(replicas).await?;
-        let change = Regroup::without(&self.replica_labels, request.sorted);
-        let downsampling = self.downsampling.clone();
-        let join = move |parts| match &downsampling {
+        replicas
+    }
+
+    fn join(&self, hints: &Hints) -> JoinReplicas {
+        let (dedup, hints, downsampling) = (self.dedup, hints.clone(), self.downsampling.clone());
+        Arc::new(move |parts| match &downsampling {
             Some(downsampling) => downsampling.join(parts, dedup, &hints),
             None => join_replicas(parts, dedup, &hints),
+        })
+    }
+
+    async fn deduplicated(&self, request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
+        // The sort order decides which replica is preferred.
+        let replicas = SelectRequest {
+            sorted: true,
+            ..self.replicas_of(&request)
         };
-        Ok(change.joining(join).apply(set, &request))
+        let (set, join) = (self.inner.select(replicas).await?, self.join(&request.hints));
+        let change = Regroup::without(&self.replica_labels, request.sorted);
+        Ok(change.joining(move |parts| join(parts)).apply(set, &request))
+    }
+
+    async fn distributed(
+        &self,
+        request: &SelectRequest,
+        work: &PushDown,
+    ) -> Result<Option<Box<dyn SeriesSet>>, SelectError> {
+        if work.deduplication.is_some() {
+            return Ok(None);
+        }
+        if self.replica_labels.is_empty() {
+            let set = self.inner.select_distributed(request, work).await?;
+            return Ok(set.map(|set| self.whole(self.projected(set, &request.hints))));
+        }
+        let (mut replicas, mut work) = (self.replicas_of(request), work.clone());
+        if let Some(names) = &mut replicas.hints.labels {
+            *names = names.iter().chain(&*self.replica_labels).cloned().collect();
+        }
+        work.deduplication = Some(Deduplication {
+            labels: self.replica_labels.clone(),
+            algorithm: self.dedup.name(),
+            join: self.join(&request.hints),
+        });
+        let set = self.inner.select_distributed(&replicas, &work).await?;
+        Ok(set.map(|set| self.whole(set)))
     }
 
     /// The list that `answer` gives; an error when it lacks something and must not.
@@ -123,6 +174,14 @@ impl Read {
 impl Select for Read {
     fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
         Box::pin(self.series(request))
+    }
+
+    fn select_distributed<'a>(
+        &'a self,
+        request: &'a SelectRequest,
+        work: &'a PushDown,
+    ) -> BoxFuture<'a, Result<Option<Box<dyn SeriesSet>>, SelectError>> {
+        Box::pin(self.distributed(request, work))
     }
 
     fn label_names(

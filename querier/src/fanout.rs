@@ -9,11 +9,19 @@ mod single;
 mod grace_period;
 mod unordered;
 mod peeked;
+mod failures;
+mod served;
+mod division;
+mod divided;
+mod holder;
+mod distributed;
 
 use crate::{
     merge::{MergedSet, OnFailure, exemplar::merge_exemplars, stragglers::answers},
     metrics::SourceMetrics,
+    scan::Scans,
 };
+use failures::{Failures, named};
 use futures::future::BoxFuture;
 use grace_period::Silence;
 use model::{
@@ -21,7 +29,8 @@ use model::{
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        ExemplarSeries, LabelList, Listed, Resolution, Select, SelectError, SelectRequest, SelectTenants, SeriesSet,
+        BucketView, Catalog, ExemplarSeries, IdentifiedSet, LabelList, Listed, PushDown, Resolution, Select,
+        SelectError, SelectRequest, SelectTenants, SeriesSet,
     },
     tenant::Tenant,
     time::{TimeRange, Timestamp},
@@ -133,6 +142,8 @@ struct Rules {
     /// Why answers are incomplete even when every source answers.
     lack: Arc<RwLock<Option<&'static str>>>,
     gap_checks: Arc<RwLock<Vec<GapCheck>>>,
+    /// `None` where every source is asked for all it has.
+    scans: Option<Arc<Scans>>,
 }
 
 /// Returns the reasons why data in a time range may be missing from every source.
@@ -178,6 +189,12 @@ impl Fanout {
     /// The same, going on without replicas that are silent when the others have answered and may be spared.
     pub fn with_patience(mut self, clock: Arc<dyn Clock>) -> Self {
         self.rules.silence = Some(Arc::new(Silence::new(clock)));
+        self
+    }
+
+    /// The same, dividing reads among Narthex processes so that each block is read once and each series sent once.
+    pub fn with_distribution(mut self, scans: Arc<Scans>) -> Self {
+        self.rules.scans = Some(scans);
         self
     }
 
@@ -234,21 +251,18 @@ impl SelectTenants for Fanout {
             let groups = self.groups.read();
             (groups.all.clone(), groups.near())
         };
-        if let [lone] = &*sources
-            && !self.has_gaps()
-        {
-            return Arc::new(LoneSource::new(lone, tenant, resolution, self.rules.clone()));
-        }
-        let selects = sources
-            .iter()
-            .map(|source| source.select.tenant_at(tenant, resolution))
-            .collect();
-        Arc::new(TenantFanout {
+        let selects = sources.iter().map(|source| source.select.tenant_at(tenant, resolution));
+        let fanout = TenantFanout {
+            selects: selects.collect(),
             sources,
             near,
-            selects,
+            resolution,
             rules: self.rules.clone(),
-        })
+        };
+        match fanout.sources.len() == 1 && !self.has_gaps() {
+            true => Arc::new(LoneSource::new(fanout)),
+            false => Arc::new(fanout),
+        }
     }
 
     fn tenants(&self) -> Vec<Tenant> {
@@ -264,11 +278,13 @@ impl SelectTenants for Fanout {
 }
 
 /// The sources of one tenant.
+#[derive(Clone)]
 struct TenantFanout {
     sources: Arc<[Source]>,
     /// How many of them are of this process; they are the first.
     near: usize,
-    selects: Vec<Arc<dyn Select>>,
+    selects: Arc<[Arc<dyn Select>]>,
+    resolution: Resolution,
     rules: Rules,
 }
 
@@ -279,11 +295,22 @@ impl TenantFanout {
         failures: &mut Failures,
         ask: impl Fn(&'a dyn Select) -> BoxFuture<'a, Result<T, SelectError>>,
     ) -> Result<Vec<Option<T>>, SelectError> {
-        let asked = self.selects.iter().map(|select| ask(&**select)).enumerate();
-        let mut all = Vec::with_capacity(self.selects.len());
+        let all = (0..self.selects.len()).collect();
+        self.ask_some(failures, all, |index| ask(&*self.selects[index])).await
+    }
+
+    /// Like [`Self::ask_all`] for the sources with these indices; the others give `None`.
+    async fn ask_some<'a, T>(
+        &self,
+        failures: &mut Failures,
+        indices: Vec<usize>,
+        ask: impl Fn(usize) -> BoxFuture<'a, Result<T, SelectError>>,
+    ) -> Result<Vec<Option<T>>, SelectError> {
+        let asked: Vec<_> = indices.into_iter().map(|index| (index, ask(index))).collect();
+        let mut all: Vec<_> = self.selects.iter().map(|_| None).collect();
         let answers = answers(asked, Result::is_err, |missing| failures.patience(missing));
         for (index, answer) in answers.await {
-            all.push(match answer {
+            all[index] = match answer {
                 Some(Ok(answer)) => {
                     failures.answered(index);
                     Some(answer)
@@ -296,7 +323,7 @@ impl TenantFanout {
                     failures.given_up(index)?;
                     None
                 }
-            });
+            };
         }
         Ok(all)
     }
@@ -308,6 +335,13 @@ impl TenantFanout {
             Some(reason) => Err(SelectError::Unavailable(reason.to_owned())),
             None => Ok(Failures {
                 sources: self.sources.clone(),
+                views: Vec::from_iter(
+                    self.selects
+                        .iter()
+                        .filter(|_| !self.is_local())
+                        .map(|of| of.bucket_view()),
+                ),
+                reported: Vec::new(),
                 rules: self.rules.clone(),
                 oldest: range.min,
                 failed: Vec::new(),
@@ -315,23 +349,54 @@ impl TenantFanout {
             }),
         }
     }
+
+    /// Asks every source for all it has, and merges that.
+    async fn select_everywhere(&self, mut request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
+        let mut failures = self.failures(request.range)?;
+        let replicated = self.sources.iter().skip(1).any(|source| source.replicated);
+        if !request.sorted && !replicated && !self.selects.is_empty() {
+            return self.select_unsorted(request, failures).await;
+        }
+        request.sorted = true;
+        let sets = self.ask_all(&mut failures, |select| select.select(request.clone()));
+        let merged = MergedSet::new(sets.await?, request.limit, failures);
+        Ok(Box::new(merged.of_processes(self.near)))
+    }
 }
 
 impl Select for TenantFanout {
-    fn select(&self, mut request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
+    fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
         Box::pin(async move {
-            let mut failures = self.failures(request.range)?;
-            let replicated = self.sources.iter().skip(1).any(|source| source.replicated);
-            if !request.sorted && !replicated && !self.selects.is_empty() {
-                return self.select_unsorted(request, failures).await;
+            match self.select_divided(&request).await? {
+                Some(set) => Ok(set),
+                None => self.select_everywhere(request).await,
             }
-            request.sorted = true;
-            let sets = self
-                .ask_all(&mut failures, |select| select.select(request.clone()))
-                .await?;
-            let merged = MergedSet::new(sets, request.limit, failures).of_processes(self.near);
-            Ok(Box::new(merged) as Box<dyn SeriesSet>)
         })
+    }
+
+    fn select_identified(
+        &self,
+        request: &SelectRequest,
+        key: u64,
+    ) -> Option<BoxFuture<'_, Result<Box<dyn IdentifiedSet>, SelectError>>> {
+        request.origin().filter(|_| self.is_local())?;
+        Some(Box::pin(self.select_origin(request.clone(), key)))
+    }
+
+    fn select_distributed<'a>(
+        &'a self,
+        request: &'a SelectRequest,
+        work: &'a PushDown,
+    ) -> BoxFuture<'a, Result<Option<Box<dyn SeriesSet>>, SelectError>> {
+        Box::pin(self.distribute(request, work))
+    }
+
+    fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
+        Box::pin(self.local_catalog(request))
+    }
+
+    fn bucket_view(&self) -> Option<BucketView> {
+        self.local_view()
     }
 
     fn label_names(
@@ -391,105 +456,6 @@ impl Select for TenantFanout {
                 .await?;
             Ok(merge(answers, &failures, merge_metadata))
         })
-    }
-}
-
-/// The sources that failed during one question, and whether that can be borne.
-struct Failures {
-    sources: Arc<[Source]>,
-    rules: Rules,
-    /// How far back the question goes.
-    oldest: Timestamp,
-    /// Indices and errors, in the order of failing.
-    failed: Vec<(usize, SelectError)>,
-    /// What else makes the answer incomplete.
-    gaps: Vec<String>,
-}
-
-impl Failures {
-    /// Whether more replicas failed than the write quorum makes up for.
-    fn replicas_exhausted(&self) -> bool {
-        self.is_exhausted_with(0)
-    }
-
-    /// The same if `more` replicas failed as well.
-    fn is_exhausted_with(&self, more: usize) -> bool {
-        let replicated = |(index, _): &&(usize, SelectError)| self.sources[*index].replicated;
-        let failed = self.failed.iter().filter(replicated).count();
-        failed + more > self.rules.spare.read().since(self.oldest)
-    }
-
-    fn answered(&self, index: usize) {
-        if let Some(silence) = &self.rules.silence {
-            silence.answered(&self.sources[index].name);
-        }
-    }
-}
-
-impl OnFailure for Failures {
-    fn failed(&mut self, index: usize, error: SelectError) -> Result<(), SelectError> {
-        let source = &self.sources[index];
-        if let Some(metrics) = &self.rules.metrics {
-            metrics.failed(&source.name);
-        }
-        // Asking for too much, or going away, is the asker's doing: other sources cannot make up for it.
-        if matches!(error, SelectError::Limit(_) | SelectError::Canceled(_)) {
-            return Err(named(&source.name, error));
-        }
-        tracing::debug!(source = &*source.name, %error, "source failed");
-        let replicated = source.replicated;
-        self.failed.push((index, error.clone()));
-        let bearable = replicated && !self.replicas_exhausted();
-        match self.rules.policy {
-            Policy::Strict if !bearable => Err(named(&self.sources[index].name, error)),
-            Policy::Strict | Policy::Partial => Ok(()),
-        }
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        if self.sources.is_empty() {
-            return [&[NOBODY_ASKED.to_owned()], &self.gaps[..]].concat();
-        }
-        let exhausted = self.replicas_exhausted();
-        let missing = self
-            .failed
-            .iter()
-            .filter(|(index, _)| exhausted || !self.sources[*index].replicated);
-        let failed = missing.map(|(index, error)| format!("source {} failed: {error}", self.sources[*index].name));
-        failed
-            .chain(self.gaps.iter().cloned())
-            .map(|text| format!("the result may be incomplete: {text}"))
-            .collect()
-    }
-
-    fn patience(&self, missing: &[usize]) -> Option<BoxFuture<'static, ()>> {
-        let silence = self.rules.silence.as_ref()?;
-        let sources = missing.iter().map(|index| &self.sources[*index]);
-        let is_spare = sources.clone().all(|source| source.replicated) && !self.is_exhausted_with(missing.len());
-        is_spare.then(|| silence.enough(sources.map(|source| &source.name)))
-    }
-
-    fn given_up(&mut self, index: usize) -> Result<(), SelectError> {
-        let name = &self.sources[index].name;
-        if let Some(silence) = &self.rules.silence {
-            silence.given_up(name);
-        }
-        let text = "it did not respond within the grace period";
-        self.failed(index, SelectError::Unavailable(text.to_owned()))
-    }
-}
-
-/// What an answer says that had to be made without sources: of a member before it has its ring, or of a querier without endpoints.
-const NOBODY_ASKED: &str = "no source was queried: no endpoint or ring member is known yet";
-
-/// The error with the name of the source before it.
-fn named(source: &str, error: SelectError) -> SelectError {
-    let text = format!("source {source} failed: {error}");
-    match error {
-        SelectError::Limit(_) => SelectError::Limit(text),
-        SelectError::Unavailable(_) => SelectError::Unavailable(text),
-        SelectError::Corrupt(_) => SelectError::Corrupt(text),
-        SelectError::Canceled(_) => SelectError::Canceled(text),
     }
 }
 

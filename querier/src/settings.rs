@@ -13,6 +13,14 @@ pub enum Dedup {
 }
 
 impl Dedup {
+    /// The name that [`Self::named`] accepts.
+    pub fn name(self) -> &'static str {
+        match self {
+            Dedup::Gaps => "gaps",
+            Dedup::Penalty => "penalty",
+        }
+    }
+
     /// The algorithm of this name.
     pub fn named(name: &str) -> Option<Self> {
         match name {

@@ -10,6 +10,7 @@ mod data;
 mod reads;
 mod external_labels;
 mod compaction;
+mod distributed;
 
 use anyhow::{Context, ensure};
 use data::{DataSet, SELECTORS, promql};

@@ -4,6 +4,9 @@
 //! reader slows the other side down; dropping a stream cancels it over there.
 
 mod inventory;
+mod session;
+
+pub use session::SessionStream;
 
 use super::{
     MESSAGE_BYTES_MAX, NATIVE_KEY, PLACEHOLDER_LABEL, TENANT_KEY, aggregate, convert,

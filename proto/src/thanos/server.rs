@@ -8,6 +8,7 @@ mod frames;
 mod inventory;
 mod places;
 mod portable;
+mod session;
 
 pub use portable::EncodeChunks;
 
@@ -60,6 +61,7 @@ pub struct StoreService {
     default_tenant: Tenant,
     /// Serves callers other than Narthex, if they get different labels.
     thanos_view: Option<Arc<dyn SelectTenants>>,
+    sessions: Option<session::OpenSession>,
     inventory: Option<Arc<dyn super::inventory::Inventory>>,
 }
 
@@ -78,6 +80,7 @@ impl StoreService {
             encode: None,
             default_tenant: Tenant::default(),
             thanos_view: None,
+            sessions: None,
             inventory: None,
         }
     }
@@ -127,6 +130,7 @@ pub fn routes(service: StoreService) -> Router {
     let router = unary(router, "/thanos.Store/LabelNames", &service, label_names);
     let router = unary(router, "/thanos.Store/LabelValues", &service, label_values);
     let router = streaming(router, "/thanos.Store/Series", &service, answer_series);
+    let router = session::route(router, &service);
     let router = streaming(router, "/thanos.Exemplars/Exemplars", &service, exemplars);
     let router = inventory::routes(router, &service);
     streaming(router, "/thanos.Metadata/MetricMetadata", &service, metadata)
@@ -351,10 +355,12 @@ async fn answer_series(
         hints,
         ..SelectRequest::new(matchers, TimeRange::new(request.min_time, request.max_time))
     };
+    let is_divided = asked.origin().is_some();
     let set = open(select, asked, &request.without_replica_labels)
         .await
         .map_err(|error| convert::status_of(&error))?;
     let frames = Frames::new(set, &request, shard, blocks.is_some(), place, service.encode);
+    let frames = if is_divided { frames.with_blocks_first() } else { frames };
     Ok(futures::stream::try_unfold(frames, step).boxed())
 }
 

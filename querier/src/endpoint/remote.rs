@@ -1,6 +1,7 @@
 //! An endpoint as a source.
 
 mod inventory;
+mod session;
 
 use super::{
     EndpointSettings,
@@ -15,14 +16,15 @@ use model::{
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        Chunk, ExemplarSeries, LabelList, Listed, ReadySet, Regroup, Resolution, Select, SelectError, SelectRequest,
-        SelectTenants, Series, SeriesSet,
+        BucketView, Catalog, Chunk, ExemplarSeries, LabelList, Listed, ReadySet, Regroup, Resolution, Select,
+        SelectError, SelectRequest, SelectTenants, Series, SeriesSet, Session,
     },
     tenant::Tenant,
     time::TimeRange,
 };
 use parking_lot::RwLock;
 use proto::thanos::{EndpointInfo, SeriesStream, StoreClient};
+use session::RemoteSession;
 use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 use storage::chunk::{
     ChunkSamples,
@@ -51,6 +53,8 @@ struct Shared {
     env: Env,
     settings: EndpointSettings,
     health: RwLock<Health>,
+    /// The part of a bucket that it served when it was last asked.
+    view: RwLock<Option<BucketView>>,
     origin: Arc<str>,
 }
 
@@ -68,6 +72,7 @@ impl Endpoint {
                 env: env.clone(),
                 settings,
                 health: RwLock::default(),
+                view: RwLock::default(),
                 origin: format!("endpoint {address}").into(),
             }),
         })
@@ -80,7 +85,11 @@ impl Endpoint {
 
     /// Asks what it holds. Call it from time to time; questions rely on the last answer, and fail at once while there is none.
     pub async fn probe(&self) -> Result<(), SelectError> {
-        self.shared.probe().await.map(drop)
+        let info = self.shared.probe().await?;
+        if info.isolates_tenants && info.component == "store" {
+            self.shared.refresh_view().await;
+        }
+        Ok(())
     }
 
     /// Whether it has described itself as a Thanos component.
@@ -260,9 +269,11 @@ impl RemoteSelect {
     ) -> Result<Box<dyn SeriesSet>, SelectError> {
         let endpoint = &self.endpoint;
         let series = endpoint.client.series_at(&self.tenant, request, without, resolution);
+        let is_divided = request.origin().is_some();
         Ok(Box::new(RemoteSet {
             endpoint: endpoint.clone(),
-            stream: Some(endpoint.begin(series).await?),
+            stream: Some(endpoint.begin(endpoint.watch_if(is_divided, Box::pin(series))).await?),
+            is_divided,
             pending: None,
             warnings: Vec::new(),
             blocks: Vec::new(),
@@ -448,6 +459,18 @@ impl Select for RemoteSelect {
         Box::pin(self.select_inner(request))
     }
 
+    fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
+        Box::pin(self.remote_catalog(request))
+    }
+
+    fn bucket_view(&self) -> Option<BucketView> {
+        *self.endpoint.view.read()
+    }
+
+    fn session(&self) -> Option<Box<dyn Session>> {
+        Some(Box::new(RemoteSession::new(self.endpoint.clone(), self.tenant.clone())))
+    }
+
     fn label_names(
         &self,
         matchers: Vec<Matcher>,
@@ -485,6 +508,8 @@ struct RemoteSet {
     endpoint: Arc<Shared>,
     /// `None` after the end.
     stream: Option<SeriesStream>,
+    /// Whether it is part of a divided read, which can turn to other sources.
+    is_divided: bool,
     /// The last series of the frame before: more of its chunks may follow.
     pending: Option<(Labels, Vec<Chunk>)>,
     warnings: Vec<String>,
@@ -498,6 +523,7 @@ impl RemoteSet {
         while out.is_empty() {
             let Some(stream) = &mut self.stream else { break };
             let frame = async { stream.next().await.transpose() };
+            let frame = self.endpoint.watch_if(self.is_divided, frame);
             let Some(frame) = self.endpoint.call(frame).await? else {
                 (self.warnings, self.blocks) = (stream.warnings().to_vec(), stream.blocks().to_vec());
                 self.stream = None;
@@ -549,6 +575,9 @@ impl SeriesSet for RemoteSet {
     }
 
     fn blocks(&self) -> Vec<String> {
-        self.blocks.clone()
+        self.stream
+            .as_ref()
+            .map_or(&self.blocks[..], SeriesStream::blocks)
+            .to_vec()
     }
 }

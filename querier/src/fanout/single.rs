@@ -1,15 +1,14 @@
 //! A fan-out over one source. Responses pass through, and a failure is an error under every policy.
 
-use super::{Rules, Source};
+use super::{Rules, TenantFanout};
 use futures::future::BoxFuture;
 use model::{
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        ExemplarSeries, IdentifiedBatch, IdentifiedSet, LabelList, Listed, Resolution, Select, SelectError,
-        SelectRequest, Series, SeriesSet,
+        BucketView, Catalog, ExemplarSeries, IdentifiedBatch, IdentifiedSet, LabelList, Listed, PushDown, Select,
+        SelectError, SelectRequest, Series, SeriesSet,
     },
-    tenant::Tenant,
     time::TimeRange,
 };
 use std::sync::Arc;
@@ -18,16 +17,19 @@ use std::sync::Arc;
 pub(super) struct LoneSource {
     select: Arc<dyn Select>,
     blame: Blame,
+    /// For the reads that do not simply pass through.
+    fanout: TenantFanout,
 }
 
 impl LoneSource {
-    pub(super) fn new(source: &Source, tenant: &Tenant, resolution: Resolution, rules: Rules) -> Self {
+    pub(super) fn new(fanout: TenantFanout) -> Self {
         Self {
-            select: source.select.tenant_at(tenant, resolution),
+            select: fanout.selects[0].clone(),
             blame: Blame {
-                name: source.name.clone(),
-                rules,
+                name: fanout.sources[0].name.clone(),
+                rules: fanout.rules.clone(),
             },
+            fanout,
         }
     }
 }
@@ -71,6 +73,22 @@ impl Select for LoneSource {
             let blame = self.blame.clone();
             Ok(Box::new(Blamed { set, blame }) as Box<dyn IdentifiedSet>)
         }))
+    }
+
+    fn select_distributed<'a>(
+        &'a self,
+        request: &'a SelectRequest,
+        work: &'a PushDown,
+    ) -> BoxFuture<'a, Result<Option<Box<dyn SeriesSet>>, SelectError>> {
+        self.fanout.select_distributed(request, work)
+    }
+
+    fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
+        self.fanout.catalog(request)
+    }
+
+    fn bucket_view(&self) -> Option<BucketView> {
+        self.fanout.bucket_view()
     }
 
     fn label_names(

@@ -80,7 +80,10 @@ impl TenantFanout {
             }
         }
         let last = sources.pop();
-        let held: usize = sources.iter().map(|(_, source)| source.series_max()).sum();
+        let held = sources
+            .iter()
+            .map(|(_, source)| source.series_max())
+            .fold(0, usize::saturating_add);
         if held > JOINED_SERIES_MAX {
             let failures = self.failures(request.range)?;
             return self.select_peeked(request, failures).await;

@@ -7,7 +7,11 @@ use super::{
     Querier,
     gate::{Full, Gate, Permit},
 };
-use crate::{dedup::Reading, settings::QuerierSettings};
+use crate::{
+    dedup::Reading,
+    guards::{CancelOnDrop, ClaimAccount},
+    settings::QuerierSettings,
+};
 use futures::future::{Either, select};
 use hashbrown::HashMap;
 use model::{
@@ -16,7 +20,7 @@ use model::{
     tenant::Tenant,
 };
 use parking_lot::Mutex;
-use promql::engine::{Cancel, Claim, Engine, Pool, Prepared, Query, QueryError, QueryResult, SAMPLE_BYTES};
+use promql::engine::{Cancel, Claim, Engine, Pool, Prepared, Query, QueryError, QueryResult, Runner, SAMPLE_BYTES};
 use std::{
     future::Future,
     pin::pin,
@@ -76,25 +80,6 @@ impl Pools {
     }
 }
 
-/// A claim and its current size in bytes.
-#[derive(Debug)]
-struct ClaimAccount(Mutex<(Claim, usize)>);
-
-impl Account for ClaimAccount {
-    fn hold(&self, bytes: usize) -> Result<(), SelectError> {
-        let (claim, held) = &mut *self.0.lock();
-        *held += bytes;
-        claim.set(*held).map_err(|error| SelectError::Limit(error.to_string()))
-    }
-
-    fn release(&self, bytes: usize) {
-        let (claim, held) = &mut *self.0.lock();
-        *held -= bytes;
-        // Shrinking takes effect even if other requests keep the pool over its limit.
-        let _ = claim.set(*held);
-    }
-}
-
 /// An answer and where the time went.
 pub(crate) struct Evaluated {
     pub(crate) result: QueryResult,
@@ -143,7 +128,7 @@ impl Evaluator {
 
     /// Charges what sources buffer for a request other than PromQL to the memory for queries.
     pub(crate) fn account(&self, tenant: &Tenant) -> Arc<dyn Account> {
-        Arc::new(ClaimAccount(Mutex::new((self.claim(tenant), 0))))
+        Arc::new(ClaimAccount::new(self.claim(tenant)))
     }
 
     /// Evaluates `query` over what `source` gives, all within `timeout`. Who met a damaged chunk while reading knows of it from then on and
@@ -203,14 +188,16 @@ impl Evaluator {
             None => self.enter(tenant, deadline).await?,
         };
         let entered = self.env.clock.monotonic();
-        let loaded = self.until(deadline, prepared.load(source));
+        let clock = self.env.clock.clone();
+        let cancel = Cancel::new(move || clock.monotonic() >= deadline);
+        let _stop_when_dropped = CancelOnDrop(cancel.clone());
+        let spawn = self.env.spawn.clone();
+        let runner = Runner::new(cancel.clone(), move |work| spawn.blocking("query", work));
+        let loaded = self.until(deadline, prepared.load_on(source, &runner));
         let loaded = loaded.instrument(trace_span!(target: "spans", "select")).await;
         let loaded = loaded.ok_or_else(|| timed_out("expression evaluation"))??;
         let loaded_at = self.env.clock.monotonic();
 
-        let clock = self.env.clock.clone();
-        let cancel = Cancel::new(move || clock.monotonic() >= deadline);
-        let _stop_when_dropped = CancelOnDrop(cancel.clone());
         let (sender, receiver) = oneshot::channel();
         let work = self.env.spawn.blocking(
             "query",
@@ -304,13 +291,4 @@ impl QuerierSettings {
 
 fn timed_out(phase: &str) -> QueryError {
     QueryError::Timeout(phase.to_owned())
-}
-
-/// Cancels the evaluation when the one who waits for it goes.
-struct CancelOnDrop(Cancel);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.cancel();
-    }
 }

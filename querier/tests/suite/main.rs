@@ -3,6 +3,7 @@
 mod administration;
 mod bounds;
 mod common;
+mod distributed;
 mod endpoints;
 mod fanout;
 mod frontend;

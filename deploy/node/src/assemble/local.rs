@@ -62,7 +62,8 @@ impl Build<'_> {
         // Else every block would be set aside, and answers be empty.
         try_folder(env, &gateway_settings.cache_dir)?;
         let gateway = Gateway::new(env.clone(), store.clone(), gateway_settings, registry);
-        local.gateway = Some(Arc::new(gateway.with_ha_labels(settings.query_replica_labels.clone())));
+        let gateway = gateway.with_ha_labels(settings.query_replica_labels.clone());
+        local.gateway = Some(Arc::new(gateway.with_bucket_name(&bucket.shown)));
         local.bucket = Some(store.clone());
         local.bucket_shown = bucket.shown;
         if self.role.ingests() {

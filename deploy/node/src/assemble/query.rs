@@ -19,7 +19,7 @@ use membership::{
 };
 use model::admin::Administer;
 use proto::grpc::unary::UnaryClient;
-use querier::{EndpointSet, EndpointSettings, Fanout, Policy, Querier};
+use querier::{EndpointSet, EndpointSettings, Fanout, Policy, Querier, Scans};
 use receiver::replicate::transport::GrpcPeers;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -28,6 +28,7 @@ use tokio::sync::watch;
 pub(super) struct Reading {
     pub(super) policy: Policy,
     pub(super) fanout: Arc<Fanout>,
+    pub(super) scans: Arc<Scans>,
     /// Processes that the settings name.
     pub(super) endpoints: Arc<EndpointSet>,
     /// The members of a ring.
@@ -40,10 +41,16 @@ impl Build<'_> {
             true => Policy::Partial,
             false => Policy::Strict,
         };
-        let fanout = Fanout::new(Vec::new())
+        // Scans only save work, so they get less memory than the queries that need it.
+        let samples_max = translate::querier(self.settings, &self.env).samples_together_max / 2;
+        let scans = Scans::new(self.env.clone(), samples_max, &mut self.registry);
+        let mut fanout = Fanout::new(Vec::new())
             .with_policy(policy)
             .with_patience(self.env.clock.clone())
             .with_metrics(&mut self.registry);
+        if self.settings.query_distributed {
+            fanout = fanout.with_distribution(scans.clone());
+        }
         fanout.set_sources(local.sources(), 0);
         let fanout = Arc::new(fanout);
         let endpoint_settings = endpoints::endpoint_settings(self.settings, &*self.env.fs)?;
@@ -60,6 +67,7 @@ impl Build<'_> {
             endpoints: set(endpoint_settings, "endpoints", false),
             members: set(member_settings, "ring", true),
             fanout,
+            scans,
         })
     }
 

@@ -49,7 +49,9 @@ impl Build<'_> {
             show_tenant: self.settings.store_show_tenant_label,
             members: reading.members.clone(),
         };
+        let scans = reading.scans.clone();
         StoreService::new(shared, describe, querier::endpoint::selectors_of)
+            .with_sessions(move |data, tenant| scans.session(data, tenant))
             .with_thanos_view(Arc::new(view))
             .with_default_tenant(self.default_tenant.clone())
             .with_concurrency(self.settings.store.store_concurrency)

@@ -25,6 +25,10 @@ pub struct ServerSettings {
     /// OTLP ingestion.
     #[command(flatten)]
     pub otlp: super::OtlpSettings,
+    /// Divide reads among Narthex processes, so that each block is read once and each series is sent once or aggregated
+    /// where it is stored; with false, every endpoint sends all it has
+    #[arg(long = "query.distributed", env = "NARTHEX_QUERY_DISTRIBUTED", value_name = "BOOL", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Querying")]
+    pub query_distributed: bool,
 
     /// Compaction and retention.
     #[command(flatten)]

@@ -18,11 +18,13 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Responses by request.
 pub(crate) type Responses = BTreeMap<String, String>;
 
-const GRAPHS: [&str; 5] = [
+const GRAPHS: [&str; 7] = [
     "requests_total",
     "rate(requests_total[2m])",
     "sum by (env, replica, tenant_id) (count_over_time(requests_total[3m]))",
     "count by (env) ({zone=\"z\"})",
+    "sum by (id) (requests_total{zone=\"z\"})",
+    "max without (zone) (resets(requests_total[2m]) * 2)",
     "histogram_quantile(0.9, rate(latency[2m]))",
 ];
 

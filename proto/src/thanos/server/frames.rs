@@ -129,7 +129,16 @@ impl Frames {
         }
     }
 
+    /// Also names the blocks before the first series, so that the caller can turn to another source in time.
+    pub(super) fn with_blocks_first(mut self) -> Self {
+        self.blocks = self.set.as_ref().map(|set| set.blocks());
+        self
+    }
+
     async fn next(&mut self) -> Result<Option<SeriesResult>, Status> {
+        if let Some(blocks) = self.blocks.take_if(|_| self.set.is_some()) {
+            return Ok(Some(blocks_told(blocks)));
+        }
         loop {
             let frame = self.gather()?;
             if frame.is_some() {

@@ -1,0 +1,61 @@
+//! Distributed reads: push-down with holes in replicas, during a join, and over several store gateways.
+
+use super::{
+    Exemplars, Reference,
+    deployment::{Deployment, cut, grpc},
+};
+use anyhow::ensure;
+use loadtest::process::Server;
+
+/// The sum of a counter over some processes.
+fn total<'a>(servers: impl IntoIterator<Item = &'a Server>, name: &str) -> anyhow::Result<f64> {
+    let mut total = 0.0;
+    for server in servers {
+        let page = server.api().get("/metrics")?.text();
+        let value = page.lines().find_map(|line| line.strip_prefix(name));
+        total += value.map_or(Ok(0.0), |value| value.trim().parse())?;
+    }
+    Ok(total)
+}
+
+const AGGREGATED: &str = "narthex_scan_series_total{outcome=\"aggregated\"}";
+
+#[test]
+fn push_down_agrees_with_one_head_with_holes_and_during_a_join() -> anyhow::Result<()> {
+    let reference = Reference::record(&Deployment::new()?.process("", 0)?.start()?)?;
+    let deployment = Deployment::new()?;
+    let mut ring = deployment.ring(|_| Vec::new())?;
+    let join = format!("--cluster.join={}", grpc(ring[0].launch()));
+    // One member misses the late samples of both tenants, and stays in the ring with those holes.
+    reference.data.write(&ring[2], false)?;
+    let absent = ring.remove(2);
+    let launch = absent.launch().clone();
+    absent.kill()?;
+    reference.data.write(&ring[1], true)?;
+    ring.push(launch.start()?);
+    let querier = deployment.process("query", 0)?.with(&join).start()?;
+    reference.check("replica with holes", &querier, Exemplars::Present)?;
+
+    let newcomer = deployment.process("receive", 3)?.with(&join);
+    let mut newcomer = newcomer.with("--cluster.replication-factor=3").spawn()?;
+    reference.check("during a join", &querier, Exemplars::Present)?;
+    newcomer.wait_ready(std::time::Duration::from_secs(60))?;
+    ring.push(newcomer);
+    // Repeated under the new placement, the samples fill some holes and give the newcomer copies.
+    for late in [false, true] {
+        reference.data.write(&ring[3], late)?;
+    }
+    reference.check("after a join", &querier, Exemplars::Present)?;
+    ensure!(total(&ring, AGGREGATED)? > 0.0, "nothing was pushed down");
+
+    ring.iter().try_for_each(cut)?;
+    drop((ring, querier));
+    let store = |number| deployment.process("store", number)?.start();
+    let mut stores = vec![store(0)?, store(1)?];
+    let querier = deployment.querier(1, &[&stores[0], &stores[1]])?;
+    reference.check("two gateways", &querier, Exemplars::Absent)?;
+    let shares = [total(&stores[..1], AGGREGATED)?, total(&stores[1..], AGGREGATED)?];
+    ensure!(shares[0] + shares[1] > 0.0, "nothing was pushed down to a gateway");
+    stores.remove(usize::from(shares[1] > shares[0])).kill()?;
+    reference.check("one of two gateways", &querier, Exemplars::Absent)
+}

@@ -1,0 +1,60 @@
+//! The client's side of a read session.
+
+use super::{
+    super::{SESSION_PATH, SessionFrame, convert},
+    StoreClient, tagged,
+};
+use bytes::Bytes;
+use futures::channel::mpsc;
+use http::uri::PathAndQuery;
+use model::{select::SelectError, tenant::Tenant};
+use tonic::{Code, Streaming};
+use tonic_prost::ProstCodec;
+
+/// An open read session. Dropping it cancels the call.
+pub struct SessionStream {
+    requests: mpsc::UnboundedSender<SessionFrame>,
+    responses: Streaming<SessionFrame>,
+}
+
+impl StoreClient {
+    /// Opens a session with its first request; `None` if the endpoint serves no sessions.
+    pub async fn session(&self, tenant: &Tenant, first: Bytes) -> Result<Option<SessionStream>, SelectError> {
+        let (requests, queued) = mpsc::unbounded();
+        // The receiver is alive.
+        let _ = requests.unbounded_send(SessionFrame { payload: first });
+        let (path, codec) = (PathAndQuery::from_static(SESSION_PATH), ProstCodec::default());
+        let mut grpc = self.ready().await?;
+        match grpc.streaming(tagged(queued, tenant)?, path, codec).await {
+            Ok(responses) => Ok(Some(SessionStream {
+                requests,
+                responses: responses.into_inner(),
+            })),
+            Err(status) if status.code() == Code::Unimplemented => Ok(None),
+            Err(status) => Err(convert::error_of(&status)),
+        }
+    }
+}
+
+impl SessionStream {
+    /// Sends the next request.
+    pub fn send(&self, payload: Bytes) {
+        // If the call has ended, `receive` says why.
+        let _ = self.requests.unbounded_send(SessionFrame { payload });
+    }
+
+    /// Waits for the response to the last request.
+    pub async fn receive(&mut self) -> Result<Bytes, SelectError> {
+        match self.responses.message().await {
+            Ok(Some(frame)) => Ok(frame.payload),
+            Ok(None) => Err(SelectError::Unavailable("the read session ended early".to_owned())),
+            Err(status) => Err(convert::error_of(&status)),
+        }
+    }
+
+    /// Ends the call without a reset. HTTP/2 servers close connections on which many calls are reset.
+    pub async fn close(mut self) {
+        self.requests.close_channel();
+        while let Ok(Some(_)) = self.responses.message().await {}
+    }
+}

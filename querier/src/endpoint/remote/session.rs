@@ -1,0 +1,132 @@
+//! Read sessions with a Narthex endpoint.
+
+use super::{RemoteSelect, Shared};
+use crate::scan::message::{self, CatalogResponse, Command, Read};
+use bytes::Bytes;
+use futures::future::{BoxFuture, Either, select};
+use model::{
+    select::{Catalog, Resolution, SelectError, SelectRequest, Session},
+    tenant::Tenant,
+    time::TimeRange,
+};
+use proto::thanos::SessionStream;
+use std::{pin::pin, sync::Arc, time::Duration};
+
+/// How often an endpoint is pinged while a divided read waits for it, and how long it has to respond.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Shared {
+    /// Awaits a call. If it `is_watched`, it fails early when the endpoint hangs, but not when only the call is slow.
+    pub(super) async fn watch_if<T>(
+        &self,
+        is_watched: bool,
+        call: impl Future<Output = Result<T, SelectError>>,
+    ) -> Result<T, SelectError> {
+        if !is_watched {
+            return call.await;
+        }
+        let hangs = async {
+            loop {
+                self.env.clock.sleep(PING_INTERVAL).await;
+                let (ping, timeout) = (Box::pin(self.client.info()), self.env.clock.sleep(PING_TIMEOUT));
+                if matches!(select(ping, timeout).await, Either::Right(_)) {
+                    return SelectError::Unavailable("it stopped responding".to_owned());
+                }
+            }
+        };
+        match select(pin!(call), pin!(hangs)).await {
+            Either::Left((result, _)) => result,
+            Either::Right((error, _)) => Err(error),
+        }
+    }
+
+    /// The endpoint's catalog; `None` if it has none, as older versions do. Remembers the part of a bucket that it serves.
+    async fn catalog(self: &Arc<Self>, tenant: &Tenant, read: Read) -> Result<Option<Catalog>, SelectError> {
+        let mut session = RemoteSession::new(self.clone(), tenant.clone());
+        let response = session.try_exchange(Command::Catalog(read).into_bytes()).await?;
+        let response = response.map(message::decode::<CatalogResponse>).transpose()?;
+        let (mut catalog, view) = response.map(CatalogResponse::into_parts).unwrap_or_default();
+        *self.view.write() = view;
+        for warning in catalog.iter_mut().flat_map(|catalog| &mut catalog.warnings) {
+            *warning = self.told(warning);
+        }
+        Ok(catalog)
+    }
+
+    /// Learns what a store gateway serves before any query does, so that another can replace it if it then fails.
+    pub(super) async fn refresh_view(self: &Arc<Self>) {
+        let nothing = SelectRequest::new(Vec::new(), TimeRange::new(i64::MIN, i64::MIN));
+        let catalog = self.catalog(&self.settings.default_tenant, Read::new(&nothing, Resolution::RAW));
+        // After a failure the last view stays.
+        select(pin!(catalog), self.env.clock.sleep(PING_INTERVAL)).await;
+    }
+}
+
+impl RemoteSelect {
+    pub(super) async fn remote_catalog(&self, request: &SelectRequest) -> Result<Option<Catalog>, SelectError> {
+        let Some((info, _)) = self.scope(&request.matchers, request.range).await? else {
+            return Ok(Some(Catalog::default()));
+        };
+        if !info.isolates_tenants {
+            return Ok(None);
+        }
+        let read = Read::new(request, self.resolution);
+        self.endpoint.begin(self.endpoint.catalog(&self.tenant, read)).await
+    }
+}
+
+/// A session that connects with its first request.
+pub(super) struct RemoteSession {
+    endpoint: Arc<Shared>,
+    tenant: Tenant,
+    /// `None` before the first request, during a request and after an error.
+    stream: Option<SessionStream>,
+}
+
+impl RemoteSession {
+    pub(super) fn new(endpoint: Arc<Shared>, tenant: Tenant) -> Self {
+        Self {
+            endpoint,
+            tenant,
+            stream: None,
+        }
+    }
+
+    /// `None` if the endpoint serves no sessions.
+    async fn try_exchange(&mut self, request: Bytes) -> Result<Option<Bytes>, SelectError> {
+        let stream = match self.stream.take() {
+            Some(stream) => {
+                stream.send(request);
+                Some(stream)
+            }
+            None => self.endpoint.client.session(&self.tenant, request).await?,
+        };
+        let Some(mut stream) = stream else { return Ok(None) };
+        let response = stream.receive().await?;
+        self.stream = Some(stream);
+        Ok(Some(response))
+    }
+}
+
+impl Session for RemoteSession {
+    fn exchange(&mut self, request: Bytes) -> BoxFuture<'_, Result<Bytes, SelectError>> {
+        Box::pin(async move {
+            let endpoint = self.endpoint.clone();
+            let response = endpoint
+                .call(endpoint.watch_if(true, self.try_exchange(request)))
+                .await?;
+            response.ok_or_else(|| SelectError::Unavailable("it serves no read sessions".to_owned()))
+        })
+    }
+}
+
+impl Drop for RemoteSession {
+    fn drop(&mut self) {
+        if let Some(stream) = self.stream.take() {
+            let timeout = self.endpoint.env.clock.sleep(PING_TIMEOUT);
+            let close = async { drop(select(pin!(stream.close()), timeout).await) };
+            self.endpoint.env.spawn.question("close read session", Box::pin(close));
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! A sorted read in which each block is read by one source.
+//!
+//! Sources confirm the blocks that they read. If one is missed, or a source that nothing replaces fails, the read is
+//! repeated from every source, and continues after the last series that was returned.
+
+use super::{
+    Failures, TenantFanout,
+    division::{Division, Offer},
+    peeked::Peeked,
+};
+use crate::merge::{MergedSet, OnFailure};
+use futures::future::{BoxFuture, join, try_join_all};
+use model::{
+    label::Labels,
+    matcher::{MatchOp, Matcher},
+    select::{BLOCK_ID, Origin, SelectError, SelectRequest, Series, SeriesSet},
+};
+use std::collections::HashSet;
+
+/// A read, divided among the sources that responded.
+pub(super) struct Plan {
+    pub(super) division: Division,
+    /// Sources without a catalog, which are asked for all they have.
+    pub(super) plain: Vec<usize>,
+    pub(super) failures: Failures,
+}
+
+/// Fails unless all `assigned` blocks were `read`.
+pub(super) fn verify(assigned: &[String], read: &[String]) -> Result<(), SelectError> {
+    let read: HashSet<&String> = read.iter().collect();
+    match assigned.iter().find(|id| !read.contains(id)) {
+        Some(id) => Err(SelectError::Unavailable(format!("block {id} was not read"))),
+        None => Ok(()),
+    }
+}
+
+/// `request` for the local data of a source.
+pub(super) fn local_request(request: &SelectRequest) -> SelectRequest {
+    SelectRequest {
+        blocks: vec![Origin::Local.matcher()],
+        ..request.clone()
+    }
+}
+
+/// `request` for these blocks of the bucket.
+pub(super) fn share_request(request: &SelectRequest, blocks: &[String]) -> Result<SelectRequest, SelectError> {
+    let ids = Matcher::new(MatchOp::Regex, BLOCK_ID, &blocks.join("|"));
+    let ids = ids.map_err(|error| SelectError::Unavailable(error.to_string()))?;
+    Ok(SelectRequest {
+        blocks: vec![Origin::Bucket.matcher(), ids],
+        ..request.clone()
+    })
+}
+
+impl TenantFanout {
+    /// Asks every source what it would read, and divides that; `None` where reads are not divided.
+    pub(super) async fn plan(&self, request: &SelectRequest) -> Result<Option<Plan>, SelectError> {
+        if self.rules.scans.is_none() || self.is_local() || !request.blocks.is_empty() {
+            return Ok(None);
+        }
+        let mut failures = self.failures(request.range)?;
+        let catalogs = self.ask_all(&mut failures, |select| select.catalog(request)).await?;
+        let (mut offers, mut plain) = (Vec::new(), Vec::new());
+        for (source, catalog) in catalogs.iter().enumerate() {
+            match catalog {
+                Some(Some(catalog)) => {
+                    failures.reported.extend(catalog.warnings.iter().cloned());
+                    offers.push(Offer {
+                        source,
+                        name: &self.sources[source].name,
+                        is_store: source >= self.near && !catalog.has_local,
+                        catalog,
+                    });
+                }
+                Some(None) => plain.push(source),
+                None => {}
+            }
+        }
+        Ok(Some(Plan {
+            division: Division::new(&offers),
+            plain,
+            failures,
+        }))
+    }
+
+    /// Counts a read that is repeated in a plainer way.
+    pub(super) fn fall_back(&self, error: &SelectError) {
+        tracing::debug!(%error, "repeating a divided read");
+        if let Some(scans) = &self.rules.scans {
+            scans.fallbacks.inc();
+        }
+    }
+
+    /// The divided read; `None` if dividing saves nothing or has failed.
+    pub(super) async fn select_divided(
+        &self,
+        request: &SelectRequest,
+    ) -> Result<Option<Box<dyn SeriesSet>>, SelectError> {
+        let Some(plan) = self.plan(request).await?.filter(|plan| plan.division.saves_reads()) else {
+            return Ok(None);
+        };
+        let request = SelectRequest {
+            sorted: true,
+            ..request.clone()
+        };
+        match self.open_divided(&request, plan).await {
+            Ok(set) => Ok(Some(Box::new(Resuming {
+                set,
+                fallback: Some((self.clone(), request)),
+                last: None,
+            }))),
+            Err(error @ (SelectError::Unavailable(_) | SelectError::Corrupt(_))) => {
+                self.fall_back(&error);
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn open_divided(&self, request: &SelectRequest, plan: Plan) -> Result<Box<dyn SeriesSet>, SelectError> {
+        let Plan {
+            division,
+            plain,
+            mut failures,
+        } = plan;
+        let open = async |source: usize, request: SelectRequest, assigned: &[String]| {
+            let mut set = self.selects[source].select(request).await?;
+            if assigned.is_empty() {
+                return Ok(set);
+            }
+            let first = set.next().await.transpose()?;
+            verify(assigned, &set.blocks())?;
+            Ok::<_, SelectError>(Box::new(Peeked::new(first, set)) as Box<dyn SeriesSet>)
+        };
+        let is_needed = |source: &usize| division.local.get(source).is_some_and(|blocks| !blocks.is_empty());
+        let local = |source: usize| -> BoxFuture<'_, _> {
+            match division.local.get(&source) {
+                Some(assigned) => Box::pin(open(source, local_request(request), assigned)),
+                None => Box::pin(open(source, request.clone(), &[])),
+            }
+        };
+        let needed: Vec<usize> = division.local.keys().copied().filter(is_needed).collect();
+        let others = division.local.keys().copied().filter(|source| !is_needed(source));
+        let others = self.ask_some(&mut failures, others.chain(plain).collect(), local);
+        let mut needed_sets: Vec<_> = needed.iter().map(|source| local(*source)).collect();
+        for (source, blocks) in &division.shares {
+            needed_sets.push(Box::pin(open(*source, share_request(request, blocks)?, blocks)));
+        }
+        let (sets, needed_sets) = join(others, try_join_all(needed_sets)).await;
+        let (mut sets, mut needed_sets) = (sets?, needed_sets?.into_iter());
+        for source in &needed {
+            sets[*source] = needed_sets.next();
+        }
+        let first_share = sets.len();
+        sets.extend(needed_sets.map(Some));
+        let needed = needed.into_iter().chain(first_share..sets.len()).collect();
+        let merged = MergedSet::new(sets, request.limit, Needed { needed, failures });
+        Ok(Box::new(merged.with_bucket_shares(first_share, division.gateways)))
+    }
+}
+
+/// Ends a merge when an input fails whose blocks no other input reads.
+struct Needed {
+    needed: Vec<usize>,
+    failures: Failures,
+}
+
+impl OnFailure for Needed {
+    fn failed(&mut self, input: usize, error: SelectError) -> Result<(), SelectError> {
+        match self.needed.contains(&input) {
+            true => Err(error),
+            false => self.failures.failed(input, error),
+        }
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.failures.warnings()
+    }
+
+    fn patience(&self, missing: &[usize]) -> Option<BoxFuture<'static, ()>> {
+        let is_needed = missing.iter().any(|input| self.needed.contains(input));
+        (!is_needed).then(|| self.failures.patience(missing))?
+    }
+
+    fn given_up(&mut self, input: usize) -> Result<(), SelectError> {
+        self.failures.given_up(input)
+    }
+}
+
+/// A divided read that becomes an undivided one if it fails.
+struct Resuming {
+    set: Box<dyn SeriesSet>,
+    /// `None` once it was used.
+    fallback: Option<(TenantFanout, SelectRequest)>,
+    /// The last series that was returned.
+    last: Option<Labels>,
+}
+
+impl Resuming {
+    async fn next_batch(&mut self) -> Result<Option<Vec<Series>>, SelectError> {
+        loop {
+            match self.set.next().await.transpose() {
+                Ok(Some(mut batch)) => {
+                    let returned = batch.partition_point(|series| Some(&series.labels) <= self.last.as_ref());
+                    batch.drain(..returned);
+                    if let Some(series) = batch.last() {
+                        self.last = Some(series.labels.clone());
+                        return Ok(Some(batch));
+                    }
+                }
+                Err(error @ (SelectError::Unavailable(_) | SelectError::Corrupt(_))) => {
+                    let Some((fanout, request)) = self.fallback.take() else {
+                        return Err(error);
+                    };
+                    fanout.fall_back(&error);
+                    self.set = fanout.select_everywhere(request).await?;
+                }
+                ended => return ended,
+            }
+        }
+    }
+}
+
+impl SeriesSet for Resuming {
+    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
+        Box::pin(async move { self.next_batch().await.transpose() })
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.set.warnings()
+    }
+
+    fn blocks(&self) -> Vec<String> {
+        self.set.blocks()
+    }
+}

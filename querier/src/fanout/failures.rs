@@ -1,0 +1,126 @@
+//! The sources that failed during one read, and whether others make up for them.
+
+use super::{Policy, Rules, Source};
+use crate::merge::OnFailure;
+use futures::future::BoxFuture;
+use model::{
+    select::{BucketView, SelectError},
+    time::Timestamp,
+};
+use std::sync::Arc;
+
+pub(super) struct Failures {
+    pub(super) sources: Arc<[Source]>,
+    /// What each source serves of a bucket; empty if all sources are of this process.
+    pub(super) views: Vec<Option<BucketView>>,
+    pub(super) rules: Rules,
+    /// How far back the read goes.
+    pub(super) oldest: Timestamp,
+    /// Indices and errors, in the order of failing.
+    pub(super) failed: Vec<(usize, SelectError)>,
+    /// What else makes the result incomplete.
+    pub(super) gaps: Vec<String>,
+    /// Warnings that sources gave outside their series.
+    pub(super) reported: Vec<String>,
+}
+
+impl Failures {
+    /// Whether the result is complete without source `index`, if the sources `missing` fail as well. That holds for a
+    /// replica while the write quorum makes up for it, and for a store gateway while another serves the same blocks.
+    pub(super) fn is_tolerated(&self, index: usize, missing: &[usize]) -> bool {
+        let lost = || self.failed.iter().map(|(index, _)| index).chain(missing);
+        if self.sources[index].replicated {
+            let lost = lost().filter(|index| self.sources[**index].replicated).count();
+            return lost <= self.rules.spare.read().since(self.oldest);
+        }
+        let Some(Some(BucketView { id, is_all: true })) = self.views.get(index) else {
+            return false;
+        };
+        let replaces = |(other, view): (usize, &Option<BucketView>)| {
+            view.is_some_and(|view| view.id == *id) && !lost().any(|lost| *lost == other)
+        };
+        self.views.iter().enumerate().any(replaces)
+    }
+
+    /// The failures that nothing makes up for.
+    fn uncovered(&self) -> impl DoubleEndedIterator<Item = &(usize, SelectError)> {
+        self.failed.iter().filter(|(index, _)| !self.is_tolerated(*index, &[]))
+    }
+
+    pub(super) fn answered(&self, index: usize) {
+        if let Some(silence) = &self.rules.silence {
+            silence.answered(&self.sources[index].name);
+        }
+    }
+}
+
+impl OnFailure for Failures {
+    fn failed(&mut self, index: usize, error: SelectError) -> Result<(), SelectError> {
+        let source = &self.sources[index];
+        if let Some(metrics) = &self.rules.metrics {
+            metrics.failed(&source.name);
+        }
+        // Asking for too much, or going away, is the asker's doing: other sources cannot make up for it.
+        if matches!(error, SelectError::Limit(_) | SelectError::Canceled(_)) {
+            return Err(named(&source.name, error));
+        }
+        tracing::debug!(source = &*source.name, %error, "source failed");
+        self.failed.push((index, error));
+        match self
+            .uncovered()
+            .next_back()
+            .filter(|_| self.rules.policy == Policy::Strict)
+        {
+            Some((index, error)) => Err(named(&self.sources[*index].name, error.clone())),
+            None => Ok(()),
+        }
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        if self.sources.is_empty() {
+            return [&[NOBODY_ASKED.to_owned()], &self.gaps[..]].concat();
+        }
+        let failed = self
+            .uncovered()
+            .map(|(index, error)| format!("source {} failed: {error}", self.sources[*index].name));
+        failed
+            .chain(self.gaps.iter().cloned())
+            .map(|text| format!("the result may be incomplete: {text}"))
+            .chain(self.reported.iter().cloned())
+            .collect()
+    }
+
+    fn patience(&self, missing: &[usize]) -> Option<BoxFuture<'static, ()>> {
+        let silence = self.rules.silence.as_ref()?;
+        let sources = missing.iter().map(|index| &self.sources[*index]);
+        let mut lost = missing.iter().chain(self.failed.iter().map(|(index, _)| index));
+        // A source that has already failed without a replacement is no reason to wait for the others.
+        let is_spare = lost.all(|index| {
+            self.is_tolerated(*index, missing) || !(missing.contains(index) || self.is_tolerated(*index, &[]))
+        });
+        is_spare.then(|| silence.enough(sources.map(|source| &source.name)))
+    }
+
+    fn given_up(&mut self, index: usize) -> Result<(), SelectError> {
+        let name = &self.sources[index].name;
+        if let Some(silence) = &self.rules.silence {
+            silence.given_up(name);
+        }
+        let text = "it did not respond within the grace period";
+        self.failed(index, SelectError::Unavailable(text.to_owned()))
+    }
+}
+
+/// What an answer says that had to be made without sources: of a member before it has its ring, or of a querier without endpoints.
+const NOBODY_ASKED: &str = "no source was queried: no endpoint or ring member is known yet";
+
+/// The error with the name of the source before it.
+pub(super) fn named(source: &str, error: SelectError) -> SelectError {
+    let text = format!("source {source} failed: {error}");
+    match error {
+        SelectError::Limit(_) => SelectError::Limit(text),
+        SelectError::Unavailable(_) => SelectError::Unavailable(text),
+        SelectError::Corrupt(_) => SelectError::Corrupt(text),
+        SelectError::Canceled(_) => SelectError::Canceled(text),
+    }
+}

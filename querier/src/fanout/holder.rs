@@ -1,0 +1,117 @@
+//! One scan of a distributed read, in this process or another, as the querier sees it.
+
+use crate::scan::{
+    HeldScan,
+    message::{self, Command, Entry, Fetch, Fetched, Page, malformed},
+};
+use bytes::{Buf as _, Bytes};
+use model::select::{SelectError, Series, Session};
+use std::{collections::VecDeque, sync::Arc};
+
+/// The next page is requested when fewer entries than this are left, so that no window is small.
+const REFILL_ENTRIES: usize = 1 << 12;
+
+/// Where a scan runs.
+pub(super) enum Scan {
+    Local(Box<HeldScan>),
+    /// With the name of the process, for errors.
+    Remote(Box<dyn Session>, Arc<str>),
+}
+
+/// A scan and what it has listed.
+pub(super) struct Holder {
+    scan: Scan,
+    /// Whether it reads the bucket, not a receiver's local data.
+    pub(super) is_bucket: bool,
+    /// Listed entries that were not yet decided on. None of the pieces is empty.
+    listed: VecDeque<Bytes>,
+    is_listed: bool,
+    /// The position of the first of `listed` in the scan.
+    position: u32,
+    /// What the next fetch asks for.
+    pub(super) wanted: Fetch,
+}
+
+/// The series that a holder returned, and its partial result.
+pub(super) struct Delivery {
+    pub(super) series: std::vec::IntoIter<Series>,
+    pub(super) partial: Option<Bytes>,
+}
+
+impl Holder {
+    pub(super) fn new(scan: Scan, is_bucket: bool, first: Page) -> Result<Self, SelectError> {
+        let mut holder = Self {
+            scan,
+            is_bucket,
+            listed: VecDeque::new(),
+            is_listed: false,
+            position: 0,
+            wanted: Fetch::default(),
+        };
+        holder.add(first).map(|()| holder)
+    }
+
+    fn add(&mut self, page: Page) -> Result<(), SelectError> {
+        if !page.entries.len().is_multiple_of(Entry::BYTES) || (page.entries.is_empty() && !page.is_last) {
+            return Err(malformed());
+        }
+        self.is_listed = page.is_last;
+        self.listed
+            .extend(Some(page.entries).filter(|entries| !entries.is_empty()));
+        Ok(())
+    }
+
+    /// Requests the next page if few entries are left.
+    pub(super) async fn refill(&mut self) -> Result<(), SelectError> {
+        if self.is_listed || self.listed.iter().map(Bytes::len).sum::<usize>() >= REFILL_ENTRIES * Entry::BYTES {
+            return Ok(());
+        }
+        let page = match &mut self.scan {
+            Scan::Local(scan) => scan.page(),
+            Scan::Remote(session, _) => message::decode(session.exchange(Command::List(()).into_bytes()).await?)?,
+        };
+        self.add(page)
+    }
+
+    /// Whether entries remain that were not yet listed, and none that were.
+    pub(super) fn needs_page(&self) -> bool {
+        self.listed.is_empty() && !self.is_listed
+    }
+
+    /// The next entry.
+    #[inline]
+    pub(super) fn peek(&self) -> Option<Entry> {
+        Entry::read(self.listed.front()?)
+    }
+
+    /// Moves past the entry that [`Self::peek`] returned, and returns its position.
+    #[inline]
+    pub(super) fn advance(&mut self) -> u32 {
+        if let Some(entries) = self.listed.front_mut() {
+            entries.advance(Entry::BYTES);
+            self.listed.pop_front_if(|entries| entries.is_empty());
+        }
+        self.position = self.position.wrapping_add(1);
+        self.position.wrapping_sub(1)
+    }
+
+    /// Fetches what is [`wanted`](Self::wanted).
+    pub(super) async fn fetch(&mut self) -> Result<Delivery, SelectError> {
+        let wanted = std::mem::take(&mut self.wanted);
+        let (sent, aggregated) = (wanted.send.len(), wanted.aggregate.len());
+        let (series, partial) = match &mut self.scan {
+            Scan::Remote(session, name) if sent + aggregated > 0 => {
+                let fetched: Fetched = message::decode(session.exchange(Command::Fetch(wanted).into_bytes()).await?)?;
+                let series = message::read_series(&fetched.series, name).ok_or_else(malformed)?;
+                (series, fetched.partial)
+            }
+            Scan::Remote(..) => (Vec::new(), None),
+            Scan::Local(scan) => (scan.take(&[wanted.send, wanted.aggregate].concat())?, None),
+        };
+        if series.len() != sent + if partial.is_some() { 0 } else { aggregated } {
+            return Err(malformed());
+        }
+        let series = series.into_iter();
+        Ok(Delivery { series, partial })
+    }
+}

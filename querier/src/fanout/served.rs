@@ -1,0 +1,97 @@
+//! What the sources of one process tell a querier that divides a read.
+
+use super::TenantFanout;
+use crate::merge::OnFailure as _;
+use futures::future::BoxFuture;
+use model::select::{BucketView, Catalog, IdentifiedBatch, IdentifiedSet, SelectError, SelectRequest};
+use storage::merge::select_identified;
+
+impl TenantFanout {
+    /// Whether all sources are of this process.
+    pub(super) fn is_local(&self) -> bool {
+        self.near == self.sources.len()
+    }
+
+    pub(super) async fn local_catalog(&self, request: &SelectRequest) -> Result<Option<Catalog>, SelectError> {
+        self.failures(request.range)?;
+        if !self.is_local() {
+            return Ok(None);
+        }
+        let mut all = Catalog::default();
+        for select in self.selects.iter() {
+            // A plain read decides whether a failing source fails the whole process.
+            match select.catalog(request).await {
+                Ok(Some(catalog)) => all.extend(catalog),
+                _ => return Ok(None),
+            }
+        }
+        // A querier skips a process that offers nothing, and would miss these.
+        all.warnings.extend(self.failures(request.range)?.warnings());
+        Ok(Some(all))
+    }
+
+    pub(super) fn local_view(&self) -> Option<BucketView> {
+        let view = self.selects.iter().find_map(|select| select.bucket_view());
+        view.filter(|_| self.is_local()).map(|view| BucketView {
+            is_all: view.is_all && self.selects.len() == 1,
+            ..view
+        })
+    }
+
+    /// The series of all sources, one after the other. Only one source has any, since the request names an origin.
+    pub(super) async fn select_origin(
+        &self,
+        request: SelectRequest,
+        key: u64,
+    ) -> Result<Box<dyn IdentifiedSet>, SelectError> {
+        let warnings = self.failures(request.range)?.warnings();
+        let mut sets = Vec::new();
+        for select in self.selects.iter() {
+            sets.push(select_identified(&**select, &request, key).await?);
+        }
+        Ok(Box::new(Chained {
+            sets,
+            current: 0,
+            warnings,
+        }))
+    }
+}
+
+struct Chained {
+    sets: Vec<Box<dyn IdentifiedSet>>,
+    current: usize,
+    warnings: Vec<String>,
+}
+
+impl IdentifiedSet for Chained {
+    fn next(&mut self) -> BoxFuture<'_, Option<Result<IdentifiedBatch, SelectError>>> {
+        Box::pin(async move {
+            loop {
+                match self.sets.get_mut(self.current)?.next().await {
+                    None => self.current += 1,
+                    Some(Err(error)) => {
+                        self.current = self.sets.len();
+                        return Some(Err(error));
+                    }
+                    batch => return batch,
+                }
+            }
+        })
+    }
+
+    fn series_max(&self) -> usize {
+        self.sets
+            .iter()
+            .map(|set| set.series_max())
+            .fold(0, usize::saturating_add)
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let all = self.sets.iter().flat_map(|set| set.warnings());
+        self.warnings.iter().cloned().chain(all).collect()
+    }
+
+    fn blocks(&self) -> Vec<String> {
+        self.sets.iter().flat_map(|set| set.blocks()).collect()
+    }
+}

@@ -1,0 +1,175 @@
+//! Answers the requests of a read session.
+
+use super::{
+    HeldScan, Replicas,
+    message::{self, CatalogResponse, Command, Fetch, Fetched, Open, Page, Request, malformed},
+};
+use crate::{dedup::gap_fill::join_replicas, guards::CancelOnDrop, settings::Dedup};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use model::{
+    env::Env,
+    select::{SelectError, SelectTenants, Series, Session},
+    tenant::Tenant,
+};
+use prometheus_client::{
+    metrics::{counter::Counter, family::Family},
+    registry::Registry,
+};
+use promql::engine::{Cancel, PartialAggregation, Pool};
+use prost::Message as _;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// What the scans of a process share.
+pub struct Scans {
+    env: Env,
+    pub(crate) pool: Arc<Pool>,
+    /// Seeds the identities that this process asks for.
+    pub(crate) key: u64,
+    sent: Counter,
+    aggregated: Counter,
+    /// Distributed reads that were given up for a plain one.
+    pub(crate) fallbacks: Counter,
+}
+
+impl Scans {
+    /// All scans together may hold as much memory as `samples_max` samples take.
+    pub fn new(env: Env, samples_max: usize, registry: &mut Registry) -> Arc<Self> {
+        let series = Family::<[(&str, &str); 1], Counter>::default();
+        let help = "Series that this process sent to queriers in distributed reads, or aggregated for them";
+        registry.register("narthex_scan_series", help, series.clone());
+        let fallbacks = Counter::default();
+        let help = "Distributed or divided reads that this querier repeated in a plainer way";
+        registry.register("narthex_scan_fallbacks", help, fallbacks.clone());
+        let outcome = |name| series.get_or_create(&[("outcome", name)]).clone();
+        Arc::new(Self {
+            pool: Pool::new("distributed reads", samples_max),
+            key: env.rng.next_u64(),
+            sent: outcome("sent"),
+            aggregated: outcome("aggregated"),
+            fallbacks,
+            env,
+        })
+    }
+
+    /// The serving side of a session over the data of `tenant`.
+    pub fn session(self: &Arc<Self>, data: Arc<dyn SelectTenants>, tenant: Tenant) -> Box<dyn Session> {
+        Box::new(Served {
+            scans: self.clone(),
+            data,
+            tenant,
+            open: None,
+        })
+    }
+}
+
+struct Served {
+    scans: Arc<Scans>,
+    data: Arc<dyn SelectTenants>,
+    tenant: Tenant,
+    open: Option<OpenScan>,
+}
+
+struct OpenScan {
+    held: HeldScan,
+    replicas: Option<Replicas>,
+    /// `None` also if the task is of a version that this process does not know; series are then sent.
+    aggregation: Option<Arc<PartialAggregation>>,
+}
+
+impl Session for Served {
+    fn exchange(&mut self, request: Bytes) -> BoxFuture<'_, Result<Bytes, SelectError>> {
+        Box::pin(async move {
+            let command = message::decode::<Request>(request)?.command.ok_or_else(malformed)?;
+            let response = match (command, &mut self.open) {
+                (Command::Catalog(read), _) => {
+                    let (request, resolution) = read.into_request()?;
+                    let source = self.data.tenant_at(&self.tenant, resolution);
+                    CatalogResponse::new(source.catalog(&request).await?, source.bucket_view()).encode_to_vec()
+                }
+                (Command::Open(open), None) => self.open(open).await?.encode_to_vec(),
+                (Command::List(()), Some(scan)) => scan.held.page().encode_to_vec(),
+                (Command::Fetch(fetch), Some(scan)) => scan.fetch(&fetch, &self.scans).await?.encode_to_vec(),
+                _ => return Err(malformed()),
+            };
+            Ok(response.into())
+        })
+    }
+}
+
+impl Served {
+    async fn open(&mut self, open: Open) -> Result<Page, SelectError> {
+        let (request, resolution) = open.read.into_request()?;
+        let (source, pool) = (self.data.tenant_at(&self.tenant, resolution), &self.scans.pool);
+        let mut replicas = None;
+        if !open.replica_labels.is_empty() {
+            let (dedup, hints) = (Dedup::named(&open.deduplication), request.hints.clone());
+            let dedup = dedup.ok_or_else(malformed)?;
+            let join = Arc::new(move |parts| join_replicas(parts, dedup, &hints));
+            replicas = Some(Replicas::new(open.replica_labels.clone().into(), join, &request));
+        }
+        let mut held = HeldScan::open(&*source, request, (open.key, &open.replica_labels), pool.clone()).await?;
+        let page = held.page();
+        self.open = Some(OpenScan {
+            held,
+            replicas,
+            aggregation: PartialAggregation::new(&open.task, pool.clone()).ok().map(Arc::new),
+        });
+        Ok(page)
+    }
+}
+
+impl OpenScan {
+    async fn fetch(&mut self, fetch: &Fetch, scans: &Scans) -> Result<Fetched, SelectError> {
+        let mut series = self.held.take(&fetch.send)?;
+        let (groups, bytes) = self.held.groups(&fetch.aggregate)?;
+        let labels = groups.iter().filter_map(|group| self.held.labels(group[0]));
+        let aggregation = self.aggregation.clone().filter(|_| !groups.is_empty());
+        let partial = match aggregation.filter(|aggregation| aggregation.pays_off(labels, bytes)) {
+            Some(aggregation) => {
+                let partial = evaluate(aggregation, self.join(&groups)?, &scans.env).await?;
+                scans.aggregated.inc_by(fetch.aggregate.len() as u64);
+                Some(partial.into())
+            }
+            None => {
+                series.extend(self.held.take(&fetch.aggregate)?);
+                None
+            }
+        };
+        scans.sent.inc_by(series.len() as u64);
+        let series = message::write_series(&series)?;
+        Ok(Fetched { series, partial })
+    }
+
+    /// One series for each group.
+    fn join(&mut self, groups: &[&[u32]]) -> Result<Vec<Series>, SelectError> {
+        let (mut series, mut members) = (Vec::with_capacity(groups.len()), Vec::new());
+        for group in groups {
+            for position in *group {
+                members.push(self.held.take_one(*position).ok_or_else(malformed)?);
+            }
+            match &mut self.replicas {
+                Some(replicas) => series.push(replicas.join(&mut members)?),
+                None => series.append(&mut members),
+            }
+        }
+        Ok(series)
+    }
+}
+
+/// After an error the querier evaluates the series itself, and so reports the query's own errors in the usual way.
+async fn evaluate(
+    aggregation: Arc<PartialAggregation>,
+    series: Vec<Series>,
+    env: &Env,
+) -> Result<Vec<u8>, SelectError> {
+    let cancel = Cancel::never();
+    let _cancel_on_drop = CancelOnDrop(cancel.clone());
+    let (sender, receiver) = oneshot::channel();
+    let work = move || drop(sender.send(aggregation.evaluate(series, &cancel)));
+    env.spawn.blocking("partial aggregation", Box::new(work)).await;
+    let result = receiver.await.map_err(|_| "the evaluation panicked".to_owned());
+    let result = result.and_then(|result| result.map_err(|error| error.to_string()));
+    result.map_err(SelectError::Unavailable)
+}

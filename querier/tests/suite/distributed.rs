@@ -1,0 +1,338 @@
+//! Distributed and divided reads, between real servers on loopback whose data and faults the tests choose.
+
+mod cluster;
+
+use cluster::{Cluster, Data, Fault, Node};
+use model::{label::Labels, sample::SampleBuffer};
+use promql::{
+    engine::{Engine, EngineOptions, Query, QueryError, QueryResult, Times},
+    script::{self, LoadedSeries, Target},
+    value::Value,
+};
+use proptest::prelude::*;
+use querier::{Dedup, Reading};
+use std::sync::atomic::Ordering;
+
+const STEP: i64 = 15_000;
+
+fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+}
+
+fn series(labels: &[(&str, &str)], points: impl IntoIterator<Item = (i64, f64)>) -> (Labels, SampleBuffer) {
+    let mut samples = SampleBuffer::default();
+    points
+        .into_iter()
+        .for_each(|(step, value)| samples.push_float(step * STEP, value));
+    (Labels::new(labels.iter().copied()).unwrap(), samples)
+}
+
+/// `count` counters in ten groups, with samples at these steps.
+fn counters(count: usize, steps: std::ops::Range<i64>) -> Data {
+    let one = |number: usize| {
+        let (id, group) = (number.to_string(), (number % 10).to_string());
+        let labels = [("__name__", "m_total"), ("id", &*id), ("group", &*group)];
+        series(&labels, steps.clone().map(|step| (step, step as f64)))
+    };
+    (0..count).map(one).collect()
+}
+
+fn graph(text: &str) -> Query {
+    Query {
+        text: text.to_owned(),
+        times: Times::Range {
+            start: 0,
+            end: 10 * STEP,
+            step_ms: STEP,
+        },
+        lookback_ms: None,
+        samples_max: None,
+        stats_by_step: false,
+    }
+}
+
+fn plain() -> Reading {
+    Reading {
+        partial: true,
+        replica_labels: [].into(),
+        dedup: Dedup::Gaps,
+    }
+}
+
+/// Checks that a query gives the same with and without distribution, and returns the result.
+async fn check(cluster: &Cluster, text: &str, reading: &Reading) -> QueryResult {
+    let engine = Engine::default();
+    let found = cluster.evaluate(&engine, &graph(text), reading, true).await.unwrap();
+    let reads = cluster.take_block_reads();
+    let expected = cluster.evaluate(&engine, &graph(text), reading, false).await.unwrap();
+    cluster.set_block_reads(reads);
+    assert_eq!(format!("{:?}", found.value), format!("{:?}", expected.value), "{text}");
+    assert_eq!(found.infos, expected.infos, "{text}");
+    let counts = |result: &QueryResult| (result.stats.series, result.stats.total_queryable_samples);
+    assert_eq!(counts(&found), counts(&expected), "{text}");
+    found
+}
+
+/// The last value of the only series of a result.
+fn last_value(result: &QueryResult) -> f64 {
+    match &result.value {
+        Value::Matrix(all) if all.len() == 1 => all[0].floats.last().unwrap().1,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn equal_replicas_send_each_series_once_or_not_at_all() {
+    let cluster = Cluster::start((0..3).map(|_| Node::member(counters(200, 0..11))).collect()).await;
+    check(&cluster, "m_total", &plain()).await;
+    assert_eq!((cluster.count("sent"), cluster.count("aggregated")), (200, 0));
+    check(&cluster, "sum by (group) (rate(m_total[1m]))", &plain()).await;
+    assert_eq!((cluster.count("sent"), cluster.count("aggregated")), (200, 200));
+    assert_eq!(cluster.count("fallbacks"), 0);
+}
+
+#[tokio::test]
+async fn an_aggregation_holds_a_bounded_number_of_series() {
+    // More than a page, on members that overlap in part. Together the series take several times the limit.
+    let all = counters(70_000, 10..11);
+    let part = |skip: usize| Node::member(all.iter().skip(skip).take(60_000).cloned().collect());
+    let cluster = Cluster::start(vec![part(0), part(10_000)]).await;
+    let engine = Engine::new(EngineOptions {
+        bytes_max: 4 << 20,
+        ..EngineOptions::default()
+    });
+    for distributed in [true, false] {
+        let result = cluster
+            .evaluate(&engine, &graph("count(m_total > 0)"), &plain(), distributed)
+            .await;
+        assert_eq!(last_value(&result.unwrap()), 70_000.0);
+    }
+    assert_eq!((cluster.count("aggregated"), cluster.count("fallbacks")), (70_000, 0));
+    let whole = cluster
+        .evaluate(&engine, &graph("quantile(0.5, m_total)"), &plain(), true)
+        .await;
+    assert!(
+        matches!(whole, Err(QueryError::TooManyBytes(_))),
+        "{:?}",
+        whole.map(drop)
+    );
+}
+
+#[tokio::test]
+async fn series_of_several_metrics_are_not_aggregated_in_parts() {
+    let gauge = |kind| {
+        series(
+            &[("__name__", "m"), ("__type__", kind)],
+            (0..11).map(|step| (step, 1.0)),
+        )
+    };
+    let nodes = ["gauge", "counter"].map(|kind| Node::member(vec![gauge(kind)]));
+    let cluster = Cluster::start(nodes.into()).await;
+    let result = cluster
+        .evaluate(&Engine::default(), &graph("sum(-m)"), &plain(), true)
+        .await;
+    assert!(result.unwrap_err().to_string().contains("same labelset"));
+}
+
+/// Two members with one local block each, and two store gateways, over four windows of two copies.
+fn with_bucket() -> Vec<Node> {
+    let block = |window: i64, copy: &str| {
+        (
+            format!("{window}{copy}"),
+            window,
+            counters(40, window * 2..window * 2 + 2),
+        )
+    };
+    let bucket: Vec<_> = (0..4)
+        .flat_map(|window| ["a", "b"].map(|copy| block(window, copy)))
+        .collect();
+    let member = |copy| {
+        Node::member(counters(40, 8..11))
+            .with_local(block(3, copy))
+            .with_bucket(&bucket)
+    };
+    vec![member("a"), member("b"), Node::store(&bucket), Node::store(&bucket)]
+}
+
+/// The sum of all samples of [`with_bucket`].
+const TOTAL: &str = "sum(sum_over_time(m_total[1h]))";
+
+#[tokio::test]
+async fn each_block_is_read_once() {
+    let cluster = Cluster::start(with_bucket()).await;
+    let once = ["0a", "0b", "1a", "1b", "2a", "2b", "3a", "3b"];
+    assert_eq!(last_value(&check(&cluster, TOTAL, &plain()).await), 40.0 * 55.0);
+    assert_eq!(cluster.take_block_reads(), once);
+    assert_eq!(cluster.read_sorted().await, (40, 40 * 11, Vec::new()));
+    assert_eq!(cluster.take_block_reads(), once);
+    assert_eq!(cluster.count("fallbacks"), 0);
+}
+
+#[tokio::test]
+async fn any_one_process_may_fail_at_any_point() {
+    let mut fallbacks = 0;
+    for fault in [Fault::Down, Fault::MissesBlocks, Fault::FailsMidway, Fault::FailsFetch] {
+        for faulty in 0..4 {
+            let cluster = Cluster::start(with_bucket()).await;
+            *cluster.nodes[faulty].fault.lock() = Some(fault);
+            let result = cluster
+                .evaluate(&Engine::default(), &graph(TOTAL), &plain(), true)
+                .await
+                .unwrap();
+            assert_eq!(last_value(&result), 40.0 * 55.0, "{fault:?} at {faulty}");
+            assert_eq!(result.warnings, [""; 0], "{fault:?} at {faulty}");
+            assert_eq!(
+                cluster.read_sorted().await,
+                (40, 40 * 11, Vec::new()),
+                "{fault:?} at {faulty}"
+            );
+            fallbacks += cluster.count("fallbacks");
+        }
+    }
+    assert!(fallbacks >= 8, "only {fallbacks} faults were met");
+}
+
+#[tokio::test]
+async fn a_gateway_is_replaced_only_by_one_with_the_same_blocks() {
+    let bucket = [("a".to_owned(), 0, counters(5, 0..2))];
+    let (other, same) = (Node::store(&[]), Node::store(&bucket));
+    other.view.store(2, Ordering::Relaxed);
+    let cluster = Cluster::start(vec![Node::store(&bucket), same, other]).await;
+    for (down, is_complete) in [(0, true), (1, false)] {
+        *cluster.nodes[down].fault.lock() = Some(Fault::Down);
+        let result = cluster
+            .evaluate(&Engine::default(), &graph(TOTAL), &plain(), true)
+            .await;
+        assert_eq!(result.unwrap().warnings.is_empty(), is_complete);
+    }
+}
+
+#[tokio::test]
+async fn a_process_of_an_older_version_is_read_as_before() {
+    let mut nodes = with_bucket();
+    nodes[0].serves_sessions = false;
+    let cluster = Cluster::start(nodes).await;
+    assert_eq!(last_value(&check(&cluster, TOTAL, &plain()).await), 40.0 * 55.0);
+    assert_eq!((cluster.count("sent"), cluster.count("fallbacks")), (0, 0));
+}
+
+/// What one process holds of twelve series, three HA pairs in two groups: nothing, the usual samples, or others.
+fn holdings() -> impl Strategy<Value = Data> {
+    let odd = proptest::collection::btree_map(0i64..11, 0u8..3, 1..11);
+    let one = prop_oneof![1 => Just(None), 5 => Just(Some(None)), 1 => odd.prop_map(|odd| Some(Some(odd)))];
+    proptest::collection::vec(one, 12).prop_map(|all| {
+        let make = |(number, held): (usize, Option<Option<std::collections::BTreeMap<i64, u8>>>)| {
+            let [group, id, replica] = [number / 6, number / 2 % 3, number % 2].map(|value| value.to_string());
+            let labels = [
+                ("__name__", "m"),
+                ("group", &*group),
+                ("id", &*id),
+                ("replica", &*replica),
+            ];
+            let usual = (0..11)
+                .filter(|step| (step + number as i64) % 5 != 0)
+                .map(|step| (step, step as u8));
+            let points = held?.unwrap_or_else(|| usual.collect());
+            Some(series(
+                &labels,
+                points.into_iter().map(|(step, value)| (step, value.into())),
+            ))
+        };
+        all.into_iter().enumerate().filter_map(make).collect()
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+
+    #[test]
+    fn holes_and_conflicts_give_the_result_of_reading_everything(
+        members in proptest::collection::vec(holdings(), 1..5),
+        bucket in proptest::option::of(holdings()),
+        is_member: bool,
+    ) {
+        runtime().block_on(async {
+            let bucket = Vec::from_iter(bucket.map(|data| ("a".to_owned(), 0, data)));
+            let mut nodes: Vec<_> = members.into_iter().map(|data| Node::member(data).with_bucket(&bucket)).collect();
+            nodes[0].is_local = is_member;
+            let cluster = Cluster::start(nodes).await;
+            let deduplicated = |dedup| Reading { replica_labels: ["replica".to_owned()].into(), dedup, ..plain() };
+            for reading in [plain(), deduplicated(Dedup::Gaps), deduplicated(Dedup::Penalty)] {
+                for text in ["m", "sum by (group) (m)", "max without (id) (increase(m[1m]))", "count(m == 2)"] {
+                    check(&cluster, text, &reading).await;
+                }
+            }
+            assert_eq!(cluster.count("fallbacks"), 0);
+        });
+    }
+}
+
+/// Four members with three copies of each series, of which every fourth copy lacks a sample.
+struct Ring {
+    runtime: tokio::runtime::Runtime,
+    cluster: Cluster,
+    loaded: usize,
+}
+
+impl Target for Ring {
+    fn clear(&mut self) -> Result<(), String> {
+        self.cluster.nodes.iter().for_each(|node| node.head.lock().clear());
+        Ok(())
+    }
+
+    fn load(&mut self, series: Vec<LoadedSeries>) -> Result<(), String> {
+        for LoadedSeries { labels, samples } in series {
+            self.loaded += 1;
+            let first = labels.stable_hash() as usize % 4;
+            for copy in 0..3 {
+                let mut samples = samples.clone();
+                if copy == 0 && self.loaded.is_multiple_of(4) && samples.starts.is_empty() {
+                    samples.timestamps.pop();
+                    samples.values.pop();
+                }
+                self.cluster.nodes[(first + copy) % 4]
+                    .head
+                    .lock()
+                    .push((labels.clone(), samples));
+            }
+        }
+        Ok(())
+    }
+
+    fn evaluate(&mut self, query: &Query) -> Result<QueryResult, QueryError> {
+        let engine = Engine::new(EngineOptions::everything());
+        self.runtime
+            .block_on(self.cluster.evaluate(&engine, query, &plain(), true))
+    }
+}
+
+#[test]
+fn the_language_scripts_pass_through_push_down() {
+    let runtime = runtime();
+    let cluster = runtime.block_on(Cluster::start((0..4).map(|_| Node::member(Vec::new())).collect()));
+    let mut ring = Ring {
+        runtime,
+        cluster,
+        loaded: 0,
+    };
+    let own = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("promql/tests/scripts");
+    let directory = std::env::var_os("NARTHEX_PROMQL_SCRIPTS").map_or(own, Into::into);
+    let (mut passed, mut failures) = (0, Vec::new());
+    let paths = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    // Narthex writes no chunks with start timestamps, so that script cannot be loaded into a ring.
+    for path in paths.filter(|path| !path.ends_with("starts.test")) {
+        let report = script::run_on("", &std::fs::read_to_string(&path).unwrap(), &mut ring);
+        failures.extend(
+            report
+                .failures
+                .iter()
+                .map(|failure| format!("{}: {failure}", path.display())),
+        );
+        passed += report.passed;
+    }
+    assert!(failures.is_empty(), "{passed} passed, but:\n{}", failures.join("\n"));
+    assert!(passed >= 260 && ring.cluster.count("aggregated") > 500, "{passed}");
+}
