@@ -12,6 +12,8 @@ mod query;
 mod store;
 mod compact;
 mod rules;
+pub(crate) mod tsdb;
+mod thanos_data;
 mod inventory;
 mod sidecar;
 mod check;
@@ -63,6 +65,8 @@ pub struct Assembly {
     ingester: Option<Arc<Ingester>>,
     membership: Option<Arc<Membership>>,
     pub(crate) ruler: Option<Arc<::rules::ruler::Ruler>>,
+    /// What `--remote-write.address` serves.
+    pub(crate) write_front: Option<(Front, Arc<Web>)>,
 }
 
 /// Where a process listens.
@@ -138,9 +142,11 @@ pub async fn assemble_server(
         rule_source: RuleSlot::default(),
         book,
     };
+    let thanos_data = build.find_thanos_data()?;
     let local = build
         .open_local()
         .map_err(|error| whose_folder(error, &settings.data_dir))?;
+    build.import_thanos_data(thanos_data, &local).await?;
     let reading = build.open_reading(&local)?;
     let membership = build.open_membership(&local).await?;
     let parts = build.follow_others(&local, &reading, membership.as_ref())?;
@@ -152,9 +158,7 @@ pub async fn assemble_server(
     let mut receiver = None;
     if let Some(membership) = &membership {
         let taking = build.receiver(membership)?;
-        router = router.merge(receiver::http::routes(taking.clone()));
-        router = router.merge(receiver::api::text::routes(taking.clone()));
-        router = router.merge(receiver::api::otlp::routes(taking.clone()));
+        router = router.merge(receive::routes(&taking));
         router = router.merge(membership::member::http::routes(membership.clone()));
         receiver = Some(taking);
     }
@@ -218,6 +222,7 @@ impl Build<'_> {
             authenticates,
             "add credentials to --web.config.file",
         );
+        let write_front = self.write_front(receiver.as_ref(), &web)?;
         web.register_metrics(&mut self.registry);
         self.metrics.complete(self.registry);
         let admin = Arc::new(Admin {
@@ -231,7 +236,8 @@ impl Build<'_> {
             membership: membership.clone(),
             admin_api: self.settings.web_enable_admin_api,
         });
-        let router = router.merge(admin::routes(admin));
+        let has_data_api = self.settings.listeners.http_data_api;
+        let router = if has_data_api { router } else { Router::new() }.merge(admin::routes(admin));
         // From Thanos samples come over gRPC, placed already or not.
         let thanos = membership
             .as_deref()
@@ -242,7 +248,7 @@ impl Build<'_> {
             });
         let front = Front {
             router: tenancy::guard(router, tenancy, &web, &self.env)?,
-            writes: receiver.filter(|_| tenancy::is_open(tenancy)),
+            writes: receiver.filter(|_| has_data_api && tenancy::is_open(tenancy)),
         };
         let services = receive::with_otlp(services_of(service, thanos, self.env)?, &front);
         Ok(Assembly {
@@ -255,6 +261,7 @@ impl Build<'_> {
             ingester: local.ingester,
             membership,
             ruler: None,
+            write_front,
         })
     }
 }

@@ -4,6 +4,8 @@ mod arguments;
 #[cfg(test)]
 mod docs_tests;
 mod sidecar;
+mod thanos;
+mod service;
 
 use crate::{
     assemble, env,
@@ -101,7 +103,11 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
     };
     if let Some(tool) = Maintenance::chosen(&arguments.matches) {
         let (tool, runtime) = (tool.unwrap_or_else(|error| error.exit()), start_tool()?);
-        return runtime.block_on(tool.run(&env::real(runtime.handle().clone())));
+        let env = env::real(runtime.handle().clone());
+        return match &arguments.service {
+            Some(repeated) => runtime.block_on(service::run(&arguments.matches, repeated, &env)),
+            None => runtime.block_on(tool.run(&env)),
+        };
     }
     let parsed = CommandLine::from_arg_matches(&arguments.matches).unwrap_or_else(|error| error.exit());
     let (role, settings) = match parsed.command {
@@ -238,8 +244,20 @@ async fn run_server(role: Role, settings: ServerSettings, env: Env) -> anyhow::R
         http: address,
         grpc: rpc_address,
     };
+    let write_listener = match settings.listeners.remote_write_address.filter(|_| role.ingests()) {
+        Some(address) => Some(listen(address, "--remote-write.address").await?),
+        None => None,
+    };
     let assembly = assemble::assemble_server(role, &settings, addresses, env.clone(), stop.clone()).await?;
     let welcome = banner::welcome(role, &settings, address, &assembly.web, &assembly.bucket_shown);
+    let port = format!(":{}", address.port());
+    let welcome = ["/", " "].iter().fold(welcome, |text, end| {
+        text.replacen(
+            &format!("{port}{end}"),
+            &format!("{port}{}{end}", settings.listeners.route_prefix()),
+            1,
+        )
+    });
     banner::say(match settings.rules.is_separate_role {
         true => welcome.replacen(&role.to_string(), "rule (ruler)", 1),
         false => welcome,
@@ -253,7 +271,11 @@ async fn run_server(role: Role, settings: ServerSettings, env: Env) -> anyhow::R
         &env,
         stop.clone(),
     );
-    server::serve(listener, assembly.front.clone(), assembly.web.clone(), env, stop).await;
+    let writes = write_listener.zip(assembly.write_front.clone());
+    let writes = writes.map(|(listener, (front, web))| server::serve(listener, front, web, env.clone(), stop.clone()));
+    let front = assembly.front.clone().below_prefix(&settings.listeners);
+    let main = server::serve(listener, front, assembly.web.clone(), env, stop);
+    tokio::join!(main, futures::future::OptionFuture::from(writes));
     assembly.shutdown().await;
     tracing::info!("stopped");
     Ok(ExitCode::SUCCESS)
@@ -272,7 +294,7 @@ async fn run_compactor(compact: Compact) -> anyhow::Result<ExitCode> {
     let (front, web) = assemble::assemble_compactor(settings, bucket.store, address, &env, &stop)?;
     tracing::info!(bucket = bucket.shown, %address, "compactor started");
     stop_on_signal(stop.clone(), None)?;
-    server::serve(listener, front, web, env, stop).await;
+    server::serve(listener, front.below_prefix(&settings.listeners), web, env, stop).await;
     Ok(ExitCode::SUCCESS)
 }
 

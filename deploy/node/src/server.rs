@@ -5,6 +5,7 @@ pub mod grpc_tls;
 pub mod auth;
 pub mod tenancy;
 mod request_line;
+mod prefix;
 
 use crate::server::{
     auth::{PeerCertificate, Web, is_cross_site},

@@ -3,7 +3,7 @@
 //! Short forms run with all tests; the long ones by `make cluster`.
 #![expect(clippy::disallowed_methods, reason = "tests live in real time beside real servers")]
 
-mod balancer;
+pub(crate) mod balancer;
 mod wires;
 mod ring;
 mod kill;

@@ -7,3 +7,4 @@ mod replay;
 mod live;
 mod compaction;
 mod inventory;
+mod replacement;

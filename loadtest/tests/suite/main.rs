@@ -17,6 +17,7 @@ mod interop;
 mod ledger;
 mod long_term;
 mod metrics;
+mod migration;
 mod protocols;
 mod released;
 mod rules;

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use loadtest::{
     clock::now_ms,
     http::{Client, form},
-    process::{Launch, PROMETHEUS, PROMTOOL, Server, installed},
+    process::{Launch, PROMETHEUS, PROMTOOL, installed},
     wire::AnySeries,
 };
 use serde_json::{Value, json};
@@ -42,7 +42,7 @@ impl Prometheus {
         Ok(Self::with_config(&config)?.uncompacted())
     }
 
-    fn with_config(config: &Value) -> Result<Self> {
+    pub(crate) fn with_config(config: &Value) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let launch = Launch::prometheus(dir.path(), &config.to_string())?;
         std::fs::create_dir(&launch.data)?;
@@ -55,7 +55,7 @@ impl Prometheus {
     }
 
     /// Adds a block with one sample of `history`, and returns its directory.
-    fn add_block(&self, at: i64, value: u32) -> Result<PathBuf> {
+    pub(crate) fn add_block(&self, at: i64, value: u32) -> Result<PathBuf> {
         let (input, before) = (self.dir.path().join("history.txt"), blocks(&self.launch.data));
         std::fs::write(&input, format!("history {value} {}\n# EOF\n", at / 1000))?;
         let mut command = Command::new(PROMTOOL);
@@ -147,7 +147,7 @@ pub(crate) fn check_inventory(querier: &Node, rule_sites: &str, target_sites: &s
 }
 
 /// Makes a CA and one certificate for both directions. Returns the flags of a server and of a client.
-fn certificates(dir: &Path) -> Result<(String, [String; 4])> {
+pub(crate) fn certificates(dir: &Path) -> Result<(String, [String; 4])> {
     let new = "req -x509 -days 2 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
     let leaf = "-CA ca.pem -CAkey ca.key -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE";
     for arguments in [
@@ -192,7 +192,7 @@ fn two_sites_answer_through_a_global_querier_over_mutual_tls() -> Result<()> {
         );
         node.start(&[flags, &[&server, "--endpoint.interval=1s"]].concat())
     };
-    let site = |name: &str, value| -> Result<(Node, Vec<(Node, Server, Prometheus)>)> {
+    let site = |name: &str, value| -> Result<(Node, Vec<_>)> {
         let mut pair = Vec::new();
         for replica in ["a", "b"] {
             let prometheus = Prometheus::new(

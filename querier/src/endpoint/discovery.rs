@@ -335,7 +335,8 @@ fn expand(fs: &dyn Fs, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 impl Listed {
-    /// Reads a list of addresses or of Prometheus target groups. An error leaves the previous content.
+    /// Reads a list of addresses or of Prometheus target groups, or Thanos's endpoint configuration. An error
+    /// leaves the previous content.
     fn reload(&mut self, fs: &dyn Fs, path: &Path) -> anyhow::Result<()> {
         let text = config::read(fs, path)?;
         if text == self.text {
@@ -344,7 +345,12 @@ impl Listed {
         config::check_complete(&self.text, &text)?;
         let spec = |node: &Node| Spec::parse(node.text()?).map_err(|message| node.error(message));
         let mut specs = Vec::new();
-        for item in Node::parse(&text)?.items()? {
+        let root = Node::parse(&text)?;
+        let items = match root.entries().is_ok() {
+            true => &thanos_addresses(&root)?,
+            false => root.items()?,
+        };
+        for item in items {
             if item.text().is_ok() {
                 specs.push(spec(item)?);
                 continue;
@@ -365,6 +371,29 @@ impl Listed {
         *self = Self { text, specs };
         Ok(())
     }
+}
+
+/// The addresses in Thanos's endpoint configuration. Every endpoint is strict here, and a group is one endpoint.
+fn thanos_addresses(root: &Node) -> anyhow::Result<Vec<Node>> {
+    let check_client = |client: Node| {
+        client.check_keys(&["tls_config", "server_name", "compression"])?;
+        let is_plain = client.get("tls_config").entries()?.is_empty() && client.get("server_name").text()?.is_empty();
+        anyhow::ensure!(
+            is_plain,
+            client.error("TLS is the same for all endpoints; set it with --endpoint.tls")
+        );
+        Ok(())
+    };
+    root.check_keys(&["endpoints", "default_client_config"])?;
+    check_client(root.get("default_client_config"))?;
+    let address = |entry: &Node| {
+        entry.check_keys(&["address", "strict", "group", "service_config", "client_config"])?;
+        check_client(entry.get("client_config"))?;
+        let address = entry.get("address");
+        address.text()?;
+        Ok(address)
+    };
+    root.get("endpoints").items()?.iter().map(address).collect()
 }
 
 /// Validates endpoints and endpoint files without resolving names. A missing file may appear later, so it is a warning.

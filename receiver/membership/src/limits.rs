@@ -4,6 +4,7 @@
 
 mod node_minimum;
 mod persist;
+mod thanos;
 
 use crate::member::Membership;
 use anyhow::{Context, ensure};
@@ -129,6 +130,13 @@ impl LimitSource for LimitBook {
 
 fn parse(text: &str) -> anyhow::Result<LimitsFile> {
     let root = Node::parse(text)?;
+    if root
+        .entries()?
+        .iter()
+        .any(|(key, _)| key.text().is_ok_and(|key| key == "write"))
+    {
+        return thanos::parse(&root);
+    }
     root.check_keys(&["process", "default", "tenants"])?;
     let mut file = LimitsFile {
         process: limits(&root.get("process"), &PROCESS_KEYS).context("process")?,

@@ -1,6 +1,7 @@
 //! Wiring of the write path: ring membership and the receiver.
 
 use super::{Build, local::Local, translate};
+use crate::server::auth::Web;
 use crate::server::{Front, tenancy};
 use axum::{
     extract::{MatchedPath, Request},
@@ -23,7 +24,48 @@ pub(super) fn with_otlp(services: Routes, front: &Front) -> Routes {
     services.into_axum_router().route(otlp::GRPC_PATH, post(forward)).into()
 }
 
+/// The routes of all write protocols.
+pub(super) fn routes(receiver: &Arc<Receiver>) -> Router {
+    receiver::http::routes(receiver.clone())
+        .merge(receiver::api::text::routes(receiver.clone()))
+        .merge(receiver::api::otlp::routes(receiver.clone()))
+}
+
 impl Build<'_> {
+    /// What the separate listener for writes serves, if there is one.
+    pub(super) fn write_front(
+        &self,
+        receiver: Option<&Arc<Receiver>>,
+        main: &Arc<Web>,
+    ) -> anyhow::Result<Option<(Front, Arc<Web>)>> {
+        let (flags, mut settings) = (&self.settings.listeners, self.settings.tenancy.clone());
+        let own_file = &flags.remote_write_web_config_file;
+        let Some((receiver, address)) = receiver.zip(flags.remote_write_address) else {
+            let is_unused = receiver.is_some() && own_file.is_some();
+            anyhow::ensure!(
+                !is_unused,
+                "--remote-write.web-config-file needs --remote-write.address"
+            );
+            return Ok(None);
+        };
+        let web = match own_file {
+            Some(path) => Web::follow(settings.web_config_file.insert(path.clone()).clone(), &self.files)?,
+            None => main.clone(),
+        };
+        let authenticates = web.access().protections.authenticates();
+        super::warn_if_exposed(
+            "remote write",
+            address,
+            authenticates,
+            "add credentials to its web configuration",
+        );
+        let front = Front {
+            router: tenancy::guard(routes(receiver), &settings, &web, &self.env)?,
+            writes: tenancy::is_open(&settings).then(|| receiver.clone()),
+        };
+        Ok(Some((front, web)))
+    }
+
     /// The place in the ring of a process that takes samples.
     pub(super) async fn open_membership(&mut self, local: &Local) -> anyhow::Result<Option<Arc<Membership>>> {
         let Some(ingester) = &local.ingester else {

@@ -132,6 +132,7 @@ pub(crate) fn assemble_sidecar(
         ingester: None,
         membership: None,
         ruler: None,
+        write_front: None,
     };
     Ok((assembly, Box::pin(async move { sidecar.follow().await })))
 }

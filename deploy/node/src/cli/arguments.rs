@@ -1,5 +1,6 @@
 //! Argument handling common to all subcommands: the settings file, and keeping secrets out of help and usage errors.
 
+use super::thanos;
 use crate::{
     settings::{self, ServerSettings},
     tools::{compact, import, maintenance::Maintenance},
@@ -19,12 +20,18 @@ pub(super) struct Arguments {
     pub(super) given: Vec<String>,
     /// To be logged once logging has started.
     pub(super) warnings: Vec<String>,
+    /// Set for a bucket tool that runs as a service in Thanos.
+    pub(super) service: Option<thanos::Service>,
 }
 
 /// Usage errors and requests for help are returned as [`clap::Error`].
 pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Result<Arguments> {
     let mut command = prepared(command);
-    let mut warnings = Vec::new();
+    let thanos::Translated {
+        arguments,
+        notes: mut warnings,
+        service,
+    } = thanos::translate(&command, arguments)?;
     let arguments = settings::merge(&command, arguments, &mut warnings)?;
     let matches = command.try_get_matches_from_mut(arguments).map_err(redact)?;
     let (mut leaf, mut values) = (&command, &matches);
@@ -58,6 +65,7 @@ pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Resul
         matches,
         given,
         warnings,
+        service,
     })
 }
 

@@ -32,7 +32,7 @@ pub(super) async fn run(settings: ServerSettings) -> anyhow::Result<ExitCode> {
         stop.clone(),
     );
     tokio::select! {
-        () = server::serve(http, assembly.front, assembly.web, env, stop) => Ok(ExitCode::SUCCESS),
+        () = server::serve(http, assembly.front.below_prefix(&settings.listeners), assembly.web, env, stop) => Ok(ExitCode::SUCCESS),
         error = unsafe_setup => Err(error),
     }
 }

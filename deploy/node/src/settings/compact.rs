@@ -129,6 +129,7 @@ impl ServerSettings {
         settings.consistency_delay = flags.consistency_delay;
         settings.delete_delay = flags.delete_delay;
         settings.retention = flags.retention(env)?;
+        settings.selector = super::bucket::selector(&self.store, env)?;
         settings.downsample = !flags.downsampling_disable;
         settings.deduplication = (!flags.deduplication_replica_labels.is_empty()).then(|| Deduplication {
             labels: flags.deduplication_replica_labels.clone(),

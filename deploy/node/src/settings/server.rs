@@ -30,6 +30,20 @@ pub struct ServerSettings {
     #[arg(long = "query.distributed", env = "NARTHEX_QUERY_DISTRIBUTED", value_name = "BOOL", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Querying")]
     pub query_distributed: bool,
 
+    /// Data directory of a stopped Thanos receiver or ruler. At start-up, its WAL and the blocks that it has not uploaded
+    /// are imported into the bucket; default: --data.dir
+    #[arg(
+        long = "import.thanos-dir",
+        env = "NARTHEX_IMPORT_THANOS_DIR",
+        value_name = "DIR",
+        help_heading = "Bucket"
+    )]
+    pub import_thanos_dir: Option<std::path::PathBuf>,
+
+    /// Where routes are served.
+    #[command(flatten)]
+    pub listeners: super::ListenerSettings,
+
     /// Compaction and retention.
     #[command(flatten)]
     pub compact: CompactSettings,

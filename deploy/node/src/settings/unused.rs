@@ -9,6 +9,8 @@ pub(crate) fn unused_by_role(role: Role, name: &str) -> Option<&'static str> {
     let under = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix));
     let for_receivers = under(&[
         "wal.",
+        "import.",
+        "remote-write.",
         "write.",
         "otlp.",
         "ring.",

@@ -37,6 +37,7 @@ pub(crate) fn uses(tool: &str, flag: &str) -> bool {
     let among = |prefixes: &[&str]| prefixes.iter().any(|prefix| flag.starts_with(prefix));
     among(&[
         "objstore.",
+        "selector.",
         "config.file",
         "data.dir",
         "dry-run",
@@ -45,7 +46,14 @@ pub(crate) fn uses(tool: &str, flag: &str) -> bool {
     ]) || match tool {
         "compact" => {
             (is_compactor_flag(flag) && flag != "compact.enable")
-                || among(&["wait", "log.", "http.address", "web.config.file"])
+                || among(&[
+                    "wait",
+                    "log.",
+                    "http.address",
+                    "web.config.file",
+                    "web.route-prefix",
+                    "web.external-url",
+                ])
         }
         "cleanup" => flag == "delete-delay",
         "retention" => among(&["retention", "downsampling.", "consistency-delay"]),

@@ -1,31 +1,20 @@
 //! `narthex tools import`: what a Prometheus has in its data folder goes into the bucket, the last hours included.
 
 use crate::{
+    assemble::tsdb::{convert, keep_stopped},
     env,
     ops::banner::say,
     settings::{Settings, bucket},
 };
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use clap::Args;
-use model::{env::Fs, label::Labels, select::Chunk, tenant::Tenant, time::Timestamp};
-use proto::compression::{Decompressor, Encoding};
-use sha2::{Digest as _, Sha256};
-use std::{
-    collections::BTreeMap,
-    io,
-    path::{Path, PathBuf},
-    process::ExitCode,
-    sync::Arc,
-};
+use model::tenant::Tenant;
+use std::{collections::BTreeMap, path::PathBuf, process::ExitCode, sync::Arc};
 use storage::{
     block::BlockMeta,
     bucket::{UploadError, Uploaded, upload_block},
-    prometheus::{Import as Job, Imported, WalCompression},
+    prometheus::{Import as Job, Imported},
 };
-use ulid::Ulid;
-
-/// A record of Prometheus's log has at most so many bytes when decompressed.
-const RECORD_BYTES_MAX: usize = 256 << 20;
 
 /// Folder in the data folder for blocks on their way.
 const WORK_DIR: &str = "import";
@@ -83,7 +72,7 @@ impl Import {
                 tracing::warn!("--label {name} has no effect on `import`; use {flag}");
             }
         }
-        let _lock = keep_stopped(&*env.fs, &self.prometheus_data)?;
+        let _lock = keep_stopped(&*env.fs, &self.prometheus_data, "Prometheus")?;
         let bucket = bucket::open(&self.settings, &env)?;
         let folder = self.settings.data_dir.join(WORK_DIR);
         // What an import left that did not end: blocks get the same ids again, so nothing comes twice.
@@ -104,18 +93,7 @@ impl Import {
         let is_data = ["wal", "chunks_head"]
             .iter()
             .any(|name| env.fs.list(&self.prometheus_data.join(name)).is_ok());
-        let mut decompressor = Decompressor::default();
-        let mut imported = job.run(
-            &|window, series| block_id(&labels, window, series),
-            &mut |compression, bytes| {
-                let encoding = match compression {
-                    WalCompression::Snappy => Encoding::Snappy,
-                    WalCompression::Zstd => Encoding::Zstd,
-                };
-                let unpacked = decompressor.decompress(encoding, bytes, RECORD_BYTES_MAX);
-                unpacked.ok().map(<[u8]>::to_vec)
-            },
-        )?;
+        let mut imported = convert(&job, false)?;
         ensure!(
             is_data || !imported.blocks.is_empty(),
             "{} is not a Prometheus data directory: it has neither blocks nor a write-ahead log",
@@ -133,30 +111,6 @@ impl Import {
             .remove_dir(&folder)
             .with_context(|| format!("remove {}", folder.display()))?;
         Ok(tell(&imported, &bucket.shown))
-    }
-}
-
-/// Sees to it that the samples are not still being written: a Prometheus that runs holds a lock on its folder. None begins on it either
-/// until the lock is dropped.
-fn keep_stopped(fs: &dyn Fs, data: &Path) -> anyhow::Result<Option<Box<dyn Send + Sync>>> {
-    let path = data.join("lock");
-    // One that ended in peace took the file with it.
-    if fs.size(&path).is_err() {
-        return Ok(None);
-    }
-    match fs.lock(&path) {
-        Ok(lock) => Ok(Some(lock)),
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => bail!(
-            "Prometheus is running on {}: stop it first, or import one of its snapshots",
-            data.display()
-        ),
-        Err(error) => {
-            eprintln!(
-                "cannot determine whether Prometheus is running on {}: {error}",
-                data.display()
-            );
-            Ok(None)
-        }
     }
 }
 
@@ -207,26 +161,4 @@ fn tell(imported: &Imported, bucket: &str) -> ExitCode {
         );
     }
     code
-}
-
-/// The id of the block with a window of the head: the same one whenever the same is imported, and only then.
-fn block_id(labels: &BTreeMap<String, String>, window: Timestamp, series: &[(Labels, Vec<Chunk>)]) -> Ulid {
-    let mut hasher = Sha256::new();
-    let mut add = |bytes: &[u8]| {
-        hasher.update((bytes.len() as u64).to_le_bytes());
-        hasher.update(bytes);
-    };
-    add(&window.to_le_bytes());
-    let external = labels.iter().flat_map(|(name, value)| [name, value]);
-    external.for_each(|text| add(text.as_bytes()));
-    for (labels, chunks) in series {
-        add(labels.to_string().as_bytes());
-        for chunk in chunks {
-            add(&[chunk.encoding]);
-            add(&chunk.data);
-        }
-    }
-    let hash: [u8; 32] = hasher.finalize().into();
-    let random = hash.iter().fold(0u128, |number, byte| number << 8 | u128::from(*byte));
-    Ulid::from_parts(window.max(0) as u64, random)
 }

@@ -2,7 +2,7 @@
 
 use super::server::{Credentials, server, shown};
 use crate::ops::banner::say;
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use cluster::group::Group;
 use serde_json::{Value, json};
@@ -14,6 +14,9 @@ use std::{
 
 /// A change waits for the members to agree.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// How often `drain --wait` reads the ring.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// `narthex tools ring …`
 #[derive(Debug, Args)]
@@ -46,6 +49,12 @@ enum Verb {
     Drain {
         /// Member id or address
         member: String,
+        /// Return only when the member is GONE and can be stopped
+        #[arg(long)]
+        wait: bool,
+        /// Exit with 1 if it has not left by then; the drain continues
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = crate::settings::duration, requires = "wait")]
+        timeout: Duration,
     },
     /// Remove a member that is lost or has left
     Remove {
@@ -95,16 +104,60 @@ impl Ring {
             }
             Verb::Recover { data_dir } => return recover(data_dir).await,
             Verb::Join { member } => ("join", json!({"member": member})),
-            Verb::Drain { member } => ("drain", json!({"member": member})),
+            Verb::Drain { member, .. } => ("drain", json!({"member": member})),
             Verb::Remove { member, force } => ("remove", json!({"member": member, "force": force})),
             Verb::AcceptLoss => ("accept-loss", json!({})),
             Verb::Weight { member, weight } => ("weight", json!({"member": member, "weight": weight})),
             Verb::ReplicationFactor { copies } => ("replication-factor", json!({"replication_factor": copies})),
         };
         let url = format!("{base}/{change}");
-        let shown = answer(client.post(&url).json(&wish), &url).await?;
-        print!("{}", membership::member::http::text(&shown["data"]));
+        let mut shown = answer(client.post(&url).json(&wish), &url).await?["data"].take();
+        if let Verb::Drain {
+            member,
+            wait: true,
+            timeout,
+        } = &self.verb
+        {
+            shown = wait_until_gone(&client, &base, shown, member, *timeout).await?;
+        }
+        print!("{}", membership::member::http::text(&shown));
         Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// Polls the ring, which was `shown` last, until `member` has left it. A failed request is repeated.
+async fn wait_until_gone(
+    client: &reqwest::Client,
+    url: &str,
+    mut shown: Value,
+    member: &str,
+    timeout: Duration,
+) -> anyhow::Result<Value> {
+    let clock = crate::env::real(tokio::runtime::Handle::current()).clock;
+    let (deadline, mut failure) = (clock.monotonic().saturating_add(timeout), String::new());
+    // Earlier members with the same address are listed too, as GONE.
+    let is_named = |entry: &&Value| entry["address"] == member || entry["id"].to_string().trim_matches('"') == member;
+    loop {
+        let mut entries = shown["members"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(is_named)
+            .peekable();
+        ensure!(entries.peek().is_some(), "the ring does not list the member {member}");
+        if entries.all(|entry| entry["state"] == "GONE") {
+            return Ok(shown);
+        }
+        let ring = membership::member::http::text(&shown);
+        ensure!(
+            clock.monotonic() < deadline,
+            "{member} has not left after {timeout:?}{failure}\n{ring}"
+        );
+        clock.sleep(POLL_INTERVAL).await;
+        match answer(client.get(url), url).await {
+            Ok(ring) => (shown, failure) = (ring, String::new()),
+            Err(error) => failure = format!("; {error:#}"),
+        }
     }
 }
 

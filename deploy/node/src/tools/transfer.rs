@@ -43,6 +43,9 @@ pub(crate) struct Replicate {
     /// Copy only this resolution: 0s, 5m or 1h (repeatable)
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     resolution: Vec<Duration>,
+    /// Copy only this compaction level (repeatable)
+    #[arg(long, value_name = "LEVEL")]
+    compaction: Vec<u32>,
     /// Copy only this block (repeatable)
     #[arg(long, value_name = "ULID")]
     id: Vec<Ulid>,
@@ -97,6 +100,7 @@ impl Replicate {
         let value = |name: &str| meta.thanos.as_ref()?.labels.get(name).map(String::as_str);
         let resolution = Duration::from_millis(meta.resolution().unsigned_abs());
         (self.resolution.is_empty() || self.resolution.contains(&resolution))
+            && (self.compaction.is_empty() || self.compaction.contains(&meta.compaction.level))
             && selector
                 .iter()
                 .all(|matcher| matcher.matches(value(&matcher.name).unwrap_or("")))

@@ -1,11 +1,8 @@
 //! The ring changes under load: nodes join, leave, are lost and replaced; the number of copies changes. Nothing is lost or refused.
 
-use crate::cluster::ring::{Cluster, Load, PATIENCE, under_load};
+use crate::cluster::ring::{Cluster, Load, under_load};
 use loadtest::clock::now_ms;
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::Duration;
 
 const SAMPLES: u64 = 15_000;
 
@@ -46,12 +43,9 @@ fn nodes_come_and_go_under_load() -> anyhow::Result<()> {
         let leaving = cluster.nodes[2].grpc.clone();
         let struck_off = cluster.nodes[0].tools_ring(&["remove", &leaving]);
         anyhow::ensure!(struck_off.is_err_and(|error| error.to_string().contains("tools ring drain")));
-        cluster.nodes[0].tools_ring(&["drain", &leaving])?;
-        let deadline = Instant::now() + PATIENCE;
-        while state_of(&cluster.nodes[0].ring()?, &leaving) != Some("GONE") {
-            anyhow::ensure!(Instant::now() < deadline, "it does not leave\n{}", cluster.logs());
-            thread::sleep(Duration::from_millis(100));
-        }
+        let hurried = cluster.nodes[0].tools_ring(&["drain", &leaving, "--wait", "--timeout=0s"]);
+        anyhow::ensure!(hurried.is_err_and(|error| error.to_string().contains("has not left")));
+        cluster.nodes[0].tools_ring(&["drain", &leaving, "--wait", "--timeout=90s"])?;
         let gone = cluster.nodes[0].tools_ring(&["show", "--json"])?;
         anyhow::ensure!(
             state_of(&serde_json::from_str(&gone)?, &leaving) == Some("GONE"),

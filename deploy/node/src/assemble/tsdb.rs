@@ -1,0 +1,81 @@
+//! Reads the data directory of a stopped Prometheus or Thanos, for both kinds of import.
+
+use anyhow::bail;
+use model::{env::Fs, label::Labels, select::Chunk, time::Timestamp};
+use proto::compression::{Decompressor, Encoding};
+use sha2::{Digest as _, Sha256};
+use std::{collections::BTreeMap, io, path::Path};
+use storage::prometheus::{Import, Imported, WalCompression};
+use ulid::Ulid;
+
+/// A record of Prometheus's log has at most so many bytes when decompressed.
+const RECORD_BYTES_MAX: usize = 256 << 20;
+
+/// Writes the samples of the head as blocks and, unless `head_only` is set, copies of the existing blocks.
+pub(crate) fn convert(job: &Import<'_>, head_only: bool) -> anyhow::Result<Imported> {
+    let mut decompressor = Decompressor::default();
+    let mut decompress = |compression, bytes: &[u8]| {
+        let encoding = match compression {
+            WalCompression::Snappy => Encoding::Snappy,
+            WalCompression::Zstd => Encoding::Zstd,
+        };
+        let unpacked = decompressor.decompress(encoding, bytes, RECORD_BYTES_MAX);
+        unpacked.ok().map(<[u8]>::to_vec)
+    };
+    let new_id = |window, series: &[_]| block_id(&job.labels, window, series);
+    Ok(match head_only {
+        true => job.run_head(&new_id, &mut decompress)?,
+        false => job.run(&new_id, &mut decompress)?,
+    })
+}
+
+/// Sees to it that the samples are not still being written: a Prometheus that runs holds a lock on its folder. None begins on it either
+/// until the lock is dropped.
+pub(crate) fn keep_stopped(fs: &dyn Fs, data: &Path, program: &str) -> anyhow::Result<Option<Box<dyn Send + Sync>>> {
+    let path = data.join("lock");
+    // One that ended in peace took the file with it.
+    if fs.size(&path).is_err() {
+        return Ok(None);
+    }
+    match fs.lock(&path) {
+        Ok(lock) => Ok(Some(lock)),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => bail!(
+            "{program} is running on {}: stop it first{}",
+            data.display(),
+            if program == "Prometheus" {
+                ", or import one of its snapshots"
+            } else {
+                ""
+            }
+        ),
+        Err(error) => {
+            eprintln!(
+                "cannot determine whether {program} is running on {}: {error}",
+                data.display()
+            );
+            Ok(None)
+        }
+    }
+}
+
+/// The id of the block with a window of the head: the same one whenever the same is imported, and only then.
+fn block_id(labels: &BTreeMap<String, String>, window: Timestamp, series: &[(Labels, Vec<Chunk>)]) -> Ulid {
+    let mut hasher = Sha256::new();
+    let mut add = |bytes: &[u8]| {
+        hasher.update((bytes.len() as u64).to_le_bytes());
+        hasher.update(bytes);
+    };
+    add(&window.to_le_bytes());
+    let external = labels.iter().flat_map(|(name, value)| [name, value]);
+    external.for_each(|text| add(text.as_bytes()));
+    for (labels, chunks) in series {
+        add(labels.to_string().as_bytes());
+        for chunk in chunks {
+            add(&[chunk.encoding]);
+            add(&chunk.data);
+        }
+    }
+    let hash: [u8; 32] = hasher.finalize().into();
+    let random = hash.iter().fold(0u128, |number, byte| number << 8 | u128::from(*byte));
+    Ulid::from_parts(window.max(0) as u64, random)
+}

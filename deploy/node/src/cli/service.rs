@@ -1,0 +1,40 @@
+//! Repeats a bucket tool, as Thanos does with `replicate` and `downsample`.
+
+use super::{listen, stop_on_signal, thanos::Service};
+use crate::{
+    server::{self, Front, auth::Web},
+    tools::maintenance::Maintenance,
+};
+use axum::{Router, routing::get};
+use clap::ArgMatches;
+use model::env::Env;
+use std::process::ExitCode;
+use tokio_util::sync::CancellationToken;
+
+/// Runs the tool that `matches` name until SIGTERM or SIGINT. An error of the first run ends the process.
+pub(super) async fn run(matches: &ArgMatches, service: &Service, env: &Env) -> anyhow::Result<ExitCode> {
+    let (listener, stop) = (
+        listen(service.address, "--http-address").await?,
+        CancellationToken::new(),
+    );
+    stop_on_signal(stop.clone(), None)?;
+    let router = Router::new()
+        .route("/-/healthy", get("Narthex is healthy.\n"))
+        .route("/-/ready", get("Narthex is ready.\n"));
+    let repeat = async {
+        let mut is_first = true;
+        while let Some(tool) = Maintenance::chosen(matches) {
+            match tool?.run(env).await {
+                Err(error) if is_first => return Err(error),
+                Err(error) => tracing::error!("{error:#}; retrying in {:?}", service.interval),
+                Ok(_) => is_first = false,
+            }
+            env.clock.sleep(service.interval).await;
+        }
+        Ok(ExitCode::SUCCESS)
+    };
+    tokio::select! {
+        () = server::serve(listener, Front { router, writes: None }, Web::open(), env.clone(), stop) => Ok(ExitCode::SUCCESS),
+        outcome = repeat => outcome,
+    }
+}

@@ -1,0 +1,281 @@
+//! Translates a command line of Thanos into a native one, by the [`table`]. Native flags pass through, so both can be
+//! mixed.
+
+mod line;
+mod values;
+mod table;
+mod tls;
+
+use anyhow::{Context as _, Result, bail};
+use clap::{Arg, Command};
+use line::{Flag, Line};
+use std::{ffi::OsString, net::SocketAddr, time::Duration};
+use table::{Action, ROWS};
+
+/// The commands of Thanos that have a translation.
+const COMMANDS: [&str; 7] = [
+    "receive",
+    "query",
+    "store",
+    "compact",
+    "rule",
+    "sidecar",
+    "query-frontend",
+];
+
+/// Flags that Thanos accepts before the last word of the command.
+const GLOBAL_FLAGS: [&str; 6] = [
+    "log.",
+    "tracing.config",
+    "objstore.config",
+    "debug.name",
+    "auto-gomemlimit",
+    "enable-auto-gomemlimit",
+];
+
+/// Thanos's short flags. Only the first is also native.
+const SHORT_FLAGS: [(&str, &str); 5] = [
+    ("-w", "--wait"),
+    ("-r", "--repair"),
+    ("-i", "--issues"),
+    ("-o", "--output"),
+    ("-l", "--selector"),
+];
+
+/// A native command line.
+#[derive(Default)]
+pub(super) struct Translated {
+    pub(super) arguments: Vec<OsString>,
+    /// To be logged once logging has started.
+    pub(super) notes: Vec<String>,
+    /// For a bucket tool that runs as a service in Thanos.
+    pub(super) service: Option<Service>,
+}
+
+/// How a bucket tool is repeated.
+#[derive(Debug, PartialEq)]
+pub(super) struct Service {
+    pub(super) interval: Duration,
+    /// Where probes are answered.
+    pub(super) address: SocketAddr,
+}
+
+/// A line that is not one of Thanos's commands comes back unchanged.
+pub(super) fn translate(root: &Command, arguments: Vec<OsString>) -> Result<Translated> {
+    let words: Option<Vec<&str>> = arguments.iter().skip(1).map(|word| word.to_str()).collect();
+    let Some((path, words)) = words.and_then(split_command) else {
+        return Ok(Translated {
+            arguments,
+            ..Translated::default()
+        });
+    };
+    let (name, is_tool) = (path[path.len() - 1], path.len() > 1);
+    let native_path = if name == "web" { vec!["store"] } else { path.clone() };
+    let Some(command) = native_path
+        .iter()
+        .try_fold(root, |command, word| command.find_subcommand(word))
+    else {
+        return Ok(Translated {
+            arguments,
+            ..Translated::default()
+        });
+    };
+    let mut line = Line {
+        command,
+        given: Vec::new(),
+        is_thanos: name == "web",
+        native: Vec::new(),
+        notes: Vec::new(),
+    };
+    let row = |flag: &str| {
+        let mut rows = ROWS.iter().filter(|row| row.applies_to(name, is_tool));
+        rows.find_map(|row| Some((row.2, row.flags().find(|(name, _)| name == flag)?.1)))
+    };
+    read_flags(&mut line, &words, |flag| row(flag).map(|(_, is_switch)| is_switch))?;
+    if !line.is_thanos && line.given.iter().all(|flag| row(&flag.name).is_none()) {
+        let words = path.iter().chain(&words).map(OsString::from);
+        return Ok(Translated {
+            arguments: arguments[..1].iter().cloned().chain(words).collect(),
+            ..Translated::default()
+        });
+    }
+    let service = service(name, &mut line)?;
+    let mut sections = tls::Sections::default();
+    for flag in line.given.clone() {
+        let action = row(&flag.name).map(|(action, _)| action);
+        apply(&mut line, &mut sections, &flag, action)
+            .with_context(|| format!("Thanos's --{} is refused", flag.name))?;
+    }
+    sections.finish(&mut line)?;
+    if line.is_thanos {
+        add_defaults(name, &mut line)?;
+    }
+    let words = native_path
+        .into_iter()
+        .map(str::to_owned)
+        .chain(line.native)
+        .map(OsString::from);
+    Ok(Translated {
+        arguments: arguments[..1].iter().cloned().chain(words).collect(),
+        notes: line.notes,
+        service,
+    })
+}
+
+/// The words of the command, and all others.
+fn split_command(words: Vec<&str>) -> Option<(Vec<&str>, Vec<&str>)> {
+    let (mut path, mut rest, mut words) = (Vec::new(), Vec::new(), words.into_iter());
+    while matches!(path[..], [] | ["tools"] | ["tools", "bucket"]) {
+        let word = words.next()?;
+        let Some(flag) = word.strip_prefix("--") else {
+            path.push(word);
+            continue;
+        };
+        GLOBAL_FLAGS.iter().find(|prefix| flag.starts_with(**prefix))?;
+        rest.push(word);
+        if !flag.contains('=') && flag != "enable-auto-gomemlimit" {
+            rest.push(words.next()?);
+        }
+    }
+    rest.extend(words);
+    (COMMANDS.contains(&path[0]) || path.len() == 3).then_some((path, rest))
+}
+
+/// Sorts the words into flags. Those that neither program knows go on to the native parser, which reports them.
+fn read_flags(line: &mut Line, words: &[&str], is_switch_in_table: impl Fn(&str) -> Option<bool>) -> Result<()> {
+    let mut words = words.iter().copied().peekable();
+    while let Some(word) = words.next() {
+        let long = SHORT_FLAGS
+            .iter()
+            .find(|(short, _)| *short == word)
+            .map_or(word, |(_, long)| long);
+        let text = long.strip_prefix("--").unwrap_or_default();
+        let (name, inline) = text
+            .split_once('=')
+            .map_or((text, None), |(name, value)| (name, Some(value)));
+        let is_optional = |arg: &Arg| arg.get_num_args().is_some_and(|count| count.min_values() == 0);
+        let is_switch = |name: &str| {
+            let native = line
+                .arg(name)
+                .map(|arg| !arg.get_action().takes_values() || is_optional(arg));
+            is_switch_in_table(name).or(native)
+        };
+        let negated = name
+            .strip_prefix("no-")
+            .filter(|name| inline.is_none() && is_switch(name) == Some(true));
+        let (name, value) = match (negated, inline, is_switch(name)) {
+            (Some(name), ..) => (name, "false"),
+            (_, _, None) => {
+                line.native.push(word.to_owned());
+                continue;
+            }
+            (_, Some(value), _) => (name, value),
+            (_, None, Some(true)) => (
+                name,
+                words.next_if(|next| ["true", "false"].contains(next)).unwrap_or("true"),
+            ),
+            (_, None, Some(false)) => match words.next_if(|next| !next.starts_with("--") || next.contains('\n')) {
+                Some(value) => (name, value),
+                None if line.arg(name).is_none() => bail!("--{name} needs a value"),
+                None => {
+                    line.native.push(word.to_owned());
+                    continue;
+                }
+            },
+        };
+        let is_native = line.arg(&text[..text.find('=').unwrap_or(text.len())]).is_some();
+        // The sidecar's flags are known to every server, but --tsdb.path is native only to the sidecar.
+        let is_borrowed = name == "tsdb.path" && line.command.get_name() == "receive";
+        line.is_thanos |=
+            !is_native || is_borrowed || (long != word && word != "-w") || (name, value) == ("log.format", "logfmt");
+        line.given.push(Flag {
+            name: name.to_owned(),
+            value: value.to_owned(),
+        });
+    }
+    Ok(())
+}
+
+fn apply(line: &mut Line, sections: &mut tls::Sections, flag: &Flag, action: Option<Action>) -> Result<()> {
+    match action {
+        None if line.arg(&flag.name).is_some_and(|arg| !arg.get_action().takes_values()) => {
+            line.native
+                .extend((flag.value != "false").then(|| format!("--{}", flag.name)));
+        }
+        Some(Action::Custom(_, translate)) => translate(line, flag)?,
+        _ if flag.value.is_empty() && line.is_thanos => {}
+        None => line.set(&flag.name, &flag.value),
+        Some(Action::Rename(native)) => line.set(native, &flag.value),
+        Some(Action::Inline(native)) => {
+            let twin = format!("{}-file", flag.name);
+            anyhow::ensure!(line.value(&twin).is_none(), "give either it or --{twin}");
+            line.set_content(native, &flag.value)?;
+        }
+        Some(Action::Tls(native, section, key)) => sections.set((native, section), key, &flag.value)?,
+        Some(Action::Unnecessary(reason)) => line.unnecessary(flag, reason),
+        Some(Action::Refuse(harmless, _)) if harmless.contains(&&*flag.value) => {}
+        Some(Action::Refuse(_, alternative)) => bail!("{alternative}"),
+    }
+    Ok(())
+}
+
+/// In Thanos, `replicate` and `downsample` keep running. Takes the flags of that from the line.
+fn service(name: &str, line: &mut Line) -> Result<Option<Service>> {
+    let default_interval = match name {
+        "replicate" => "1m",
+        "downsample" => "5m",
+        _ => return Ok(None),
+    };
+    let interval = crate::settings::duration(line.value("wait-interval").unwrap_or(default_interval));
+    let address = crate::settings::listening(line.value("http-address").unwrap_or("0.0.0.0:10902"));
+    let service = Service {
+        interval: interval.map_err(anyhow::Error::msg)?,
+        address: address.map_err(anyhow::Error::msg)?,
+    };
+    anyhow::ensure!(
+        line.value("http.config").is_none(),
+        "Thanos's --http.config is refused: this tool serves only probes"
+    );
+    line.given
+        .retain(|flag| !["wait-interval", "http-address"].contains(&&*flag.name));
+    Ok((line.is_thanos && line.value("single-run") != Some("true")).then_some(service))
+}
+
+/// Applies those defaults of Thanos that other machines rely on, unless the line sets addresses or
+/// the data directory natively.
+fn add_defaults(name: &str, line: &mut Line) -> Result<()> {
+    let native = ["http.address", "grpc.address", "data.dir", "cluster.join"];
+    if line.is_set("config.file") || native.iter().any(|flag| line.value(flag).is_some()) {
+        return Ok(());
+    }
+    let (http, grpc) = (("http.address", "0.0.0.0:10902"), ("grpc.address", "0.0.0.0:10901"));
+    let cache = std::env::temp_dir().join(format!("narthex-bucket-web-{}", std::process::id()));
+    let defaults = match name {
+        "receive" => vec![
+            http,
+            grpc,
+            ("remote-write.address", "0.0.0.0:19291"),
+            ("store.show-tenant-label", "true"),
+        ],
+        "query" | "store" | "rule" | "sidecar" => vec![http, grpc],
+        "compact" => vec![http],
+        "query-frontend" => vec![http, ("query-frontend.downstream-url", "http://localhost:9090")],
+        "web" => vec![
+            http,
+            ("grpc.address", "127.0.0.1:0"),
+            ("store.manifest", "false"),
+            ("data.dir", cache.to_str().unwrap_or(".")),
+        ],
+        _ => Vec::new(),
+    };
+    for (flag, value) in defaults {
+        if !line.is_set(flag) {
+            line.set(flag, value);
+        }
+    }
+    if name == "query" && line.value("query.enforce-tenancy").is_none() {
+        line.notes
+            .push("unlike in Thanos, a query reads one tenant: that of its header, or --tenant.default".to_owned());
+    }
+    Ok(())
+}

@@ -1,0 +1,70 @@
+//! A command line of Thanos while it is translated.
+
+use anyhow::Context as _;
+use clap::{Arg, Command};
+use rustix::fs::{MemfdFlags, memfd_create};
+use std::{io::Write as _, os::fd::IntoRawFd as _};
+
+/// A flag as it was given. A switch has the value `true` or `false`.
+#[derive(Clone)]
+pub(super) struct Flag {
+    pub(super) name: String,
+    pub(super) value: String,
+}
+
+/// The flags that were given, and the native ones so far.
+pub(super) struct Line<'a> {
+    /// The native command that will run.
+    pub(super) command: &'a Command,
+    pub(super) given: Vec<Flag>,
+    /// Whether it has a flag or value that only Thanos knows, and so expects Thanos's defaults.
+    pub(super) is_thanos: bool,
+    pub(super) native: Vec<String>,
+    /// To be logged.
+    pub(super) notes: Vec<String>,
+}
+
+impl Line<'_> {
+    pub(super) fn arg(&self, name: &str) -> Option<&Arg> {
+        self.command.get_arguments().find(|arg| arg.get_long() == Some(name))
+    }
+
+    /// The last value that was given to a flag, unless it is empty.
+    pub(super) fn value(&self, name: &str) -> Option<&str> {
+        let last = self.given.iter().rfind(|flag| flag.name == name);
+        last.map(|flag| &*flag.value).filter(|value| !value.is_empty())
+    }
+
+    /// Whether a native flag is set, by the command line or its variable.
+    pub(super) fn is_set(&self, name: &str) -> bool {
+        let names = |word: &String| word.split('=').next().and_then(|flag| flag.strip_prefix("--")) == Some(name);
+        let variable = self.arg(name).and_then(Arg::get_env);
+        self.value(name).is_some()
+            || self.native.iter().any(names)
+            || variable.is_some_and(|name| std::env::var_os(name).is_some())
+    }
+
+    pub(super) fn has_bucket(&self) -> bool {
+        self.is_set("objstore.config") || self.is_set("objstore.config-file")
+    }
+
+    pub(super) fn set(&mut self, name: &str, value: &str) {
+        self.native.push(format!("--{name}={value}"));
+    }
+
+    /// Sets a flag to a file with this content. The file exists only in memory, since it may hold credentials.
+    pub(super) fn set_content(&mut self, name: &str, content: &str) -> anyhow::Result<()> {
+        let create = || {
+            let mut file = std::fs::File::from(memfd_create(name, MemfdFlags::CLOEXEC)?);
+            file.write_all(content.as_bytes())?;
+            std::io::Result::Ok(file.into_raw_fd())
+        };
+        let descriptor = create().with_context(|| format!("create an in-memory file for --{name}"))?;
+        self.set(name, &format!("/proc/self/fd/{descriptor}"));
+        Ok(())
+    }
+
+    pub(super) fn unnecessary(&mut self, flag: &Flag, reason: &str) {
+        self.notes.push(format!("--{} is unnecessary: {reason}", flag.name));
+    }
+}

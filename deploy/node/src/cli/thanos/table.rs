@@ -1,0 +1,244 @@
+//! What each flag of Thanos becomes. The first row that matches applies. A flag without a row goes to the native
+//! parser, which knows it under the same name or rejects it.
+
+use super::values;
+use Action::*;
+
+/// How a flag is translated.
+#[derive(Clone, Copy)]
+pub(super) enum Action {
+    /// The value goes to this native flag. An empty value means that the flag is not set.
+    Rename(&'static str),
+    /// The value is the content of the file that this native flag names.
+    Inline(&'static str),
+    /// The value is a key of a TLS section, given as native flag, section and key.
+    Tls(&'static str, &'static str, &'static str),
+    /// The function translates it, as the text explains.
+    Custom(
+        #[cfg_attr(not(test), expect(dead_code, reason = "only the docs show it"))] &'static str,
+        values::Translate,
+    ),
+    /// It affects neither data nor security, and is logged with this reason.
+    Unnecessary(&'static str),
+    /// It stops the start with this alternative, unless it has one of these harmless values.
+    Refuse(&'static [&'static str], &'static str),
+}
+
+/// Commands, flags and their action. `*` is every command, and `tools` every bucket tool. A flag that ends in `?` is a
+/// switch, and one that ends in `[-file]` stands for both forms.
+pub(super) struct Row(pub(super) &'static str, pub(super) &'static str, pub(super) Action);
+
+const TUNING: Action = Unnecessary("tunes a mechanism that Narthex does not have, or sizes by itself");
+const RELOADS: Action = Unnecessary("Narthex checks every few seconds");
+const UI: Action = Unnecessary("only changes Thanos's own pages");
+const OFF: &[&str] = &["false"];
+const ZERO: &[&str] = &["0", "0s", "0d", "0B"];
+const UNBOUNDED_TIME: &[&str] = &["0000-01-01T00:00:00Z", "9999-12-31T23:59:59Z"];
+
+pub(super) const GRPC_TLS: &str = "grpc.config.file";
+pub(super) const WRITE_TLS: &str = "remote-write.web-config-file";
+pub(super) const SERVER: &str = "tls_server_config";
+pub(super) const CLIENT: &str = "tls_config";
+
+const SERVERS: &str = "receive query store rule sidecar";
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Row] = &[
+    Row("*", "log.format", Custom("`logfmt` is `text`; `journald` is refused", values::log_format)),
+    Row("tools", "log.level", Custom("The same where the tool has it; the others print only warnings", values::if_supported)),
+    Row("*", "http-address", Rename("http.address")),
+    Row("*", "http.config", Rename("web.config.file")),
+    Row("*", "http-grace-period grpc-grace-period", Unnecessary("requests get 5 s to finish, and a stop loses nothing")),
+    Row("*", "tracing.config[-file]", Unnecessary("this format is not read, so no traces are sent; Narthex exports them over OTLP")),
+    Row("*", "request.logging-config[-file]", Unnecessary("requests are counted in /metrics, and refusals go to the audit log")),
+    Row("*", "enable-auto-gomemlimit? auto-gomemlimit.ratio debug.name matcher-cache-size grpc-server-max-connection-age", TUNING),
+    Row("*", "hash-func shipper.upload-concurrency", Unnecessary("uploads are verified by size, and blocks by their checksums")),
+    Row("*", "web.disable? web.prefix-header bucket-web-label", UI),
+    Row("*", "web.disable-cors?", Unnecessary("CORS is off unless --web.cors.origin is set")),
+    Row("*", "disable-admin-operations?", Unnecessary("they are off unless --web.enable-admin-api is set")),
+    Row("*", "web.external-prefix", Custom("`--web.external-url`", values::external_prefix)),
+    Row("*", "enable-feature", Custom("The same, without Thanos's performance features", values::features)),
+    Row("*", "query.enable-x-functions? query-frontend.enable-x-functions?", Refuse(OFF, "use rate, increase and delta, with --enable-feature=promql-extended-range-selectors if needed")),
+    Row(SERVERS, "grpc-address", Rename("grpc.address")),
+    Row(SERVERS, "grpc-server-tls-cert", Tls(GRPC_TLS, SERVER, "cert_file")),
+    Row(SERVERS, "grpc-server-tls-key", Tls(GRPC_TLS, SERVER, "key_file")),
+    Row(SERVERS, "grpc-server-tls-client-ca", Tls(GRPC_TLS, SERVER, "client_ca_file")),
+    Row(SERVERS, "grpc-server-tls-min-version", Tls(GRPC_TLS, SERVER, "min_version")),
+    Row(SERVERS, "grpc-server-tls-ciphers grpc-server-tls-curves remote-write.server-tls-ciphers remote-write.server-tls-curves", Refuse(&[], "the set is fixed to AEAD suites with forward secrecy; remove the flag")),
+
+    Row("receive", "tsdb.path", Custom("`--import.thanos-dir`, with `--data.dir` below it", values::tsdb_dir)),
+    Row("receive", "remote-write.server-tls-cert", Tls(WRITE_TLS, SERVER, "cert_file")),
+    Row("receive", "remote-write.server-tls-key", Tls(WRITE_TLS, SERVER, "key_file")),
+    Row("receive", "remote-write.server-tls-client-ca", Tls(WRITE_TLS, SERVER, "client_ca_file")),
+    Row("receive", "remote-write.server-tls-min-version", Tls(WRITE_TLS, SERVER, "min_version")),
+    Row("receive", "remote-write.client-tls-secure?", Custom("Turns on `tls_config` of `--grpc.config.file`", values::read_elsewhere)),
+    Row("receive", "remote-write.client-tls-cert", Tls(GRPC_TLS, CLIENT, "cert_file")),
+    Row("receive", "remote-write.client-tls-key", Tls(GRPC_TLS, CLIENT, "key_file")),
+    Row("receive", "remote-write.client-tls-ca", Tls(GRPC_TLS, CLIENT, "ca_file")),
+    Row("receive", "remote-write.client-server-name", Tls(GRPC_TLS, CLIENT, "server_name")),
+    Row("receive", "remote-write.client-tls-min-version", Tls(GRPC_TLS, CLIENT, "min_version")),
+    Row("receive", "remote-write.client-tls-skip-verify?", Refuse(OFF, "certificates are always verified; give --remote-write.client-tls-ca")),
+    Row("receive", "receive.hashrings-file", Rename("ring.file")),
+    Row("receive", "receive.hashrings", Custom("`--ring.file`, inline; the file wins if both are given", values::hashrings)),
+    Row("receive", "receive.hashrings-algorithm", Rename("ring.algorithm")),
+    Row("receive", "receive.local-endpoint", Rename("cluster.advertise")),
+    Row("receive", "receive.replication-factor", Custom("`--cluster.replication-factor`, if there is a hashring", values::replication_factor)),
+    Row("receive", "receive.tenant-header", Rename("tenant.header")),
+    Row("receive", "receive.tenant-certificate-field", Rename("tenant.certificate-field")),
+    Row("receive", "receive.default-tenant-id", Rename("tenant.default")),
+    Row("receive", "receive.split-tenant-label-name", Rename("tenant.series-label")),
+    Row("receive query", "receive.tenant-label-name query.tenant-label-name", Refuse(&["tenant_id"], "the label is always tenant_id; relabel the blocks with `tools bucket upload-blocks --label`")),
+    Row("receive", "receive.replica-header", Refuse(&["THANOS-REPLICA"], "replicas are forwarded over gRPC, without a header; remove the flag")),
+    Row("receive", "receive.replication-protocol", Refuse(&["protobuf"], "set it to protobuf on all nodes first")),
+    Row("receive", "receive.relabel-config-file", Rename("write.relabel-config-file")),
+    Row("receive", "receive.relabel-config", Inline("write.relabel-config-file")),
+    Row("receive", "receive.limits-config-file", Rename("limits.file")),
+    Row("receive", "receive.limits-config", Inline("limits.file")),
+    Row("receive", "receive.otlp-promote-resource-attributes", Rename("otlp.promote-resource-attributes")),
+    Row("receive", "receive.otlp-enable-target-info?", Refuse(&["true"], "drop target_info with --write.relabel-config-file")),
+    Row("receive", "tsdb.too-far-in-future.time-window", Custom("`--write.future-max`; 0s is refused", values::future_window)),
+    Row("receive", "tsdb.out-of-order.time-window", Rename("write.out-of-order-window")),
+    Row("receive", "tsdb.max-retention-bytes", Refuse(ZERO, "local blocks are deleted once they are uploaded; limit the bucket with --retention")),
+    Row("receive", "tsdb.max-exemplars", Unnecessary("recent exemplars are always kept, within a fixed bound")),
+    Row("receive", "receive.hashrings-file-refresh-interval receive.limits-config-reload-timer", RELOADS),
+    Row("receive", "receive.capnproto-address receive.forward.async-workers receive.grpc-compression receive.grpc-service-config \
+        receive-forward-timeout receive-forward-max-backoff receive.artificial-max-delay receive.lazy-retrieval-max-buffered-responses \
+        tsdb.allow-overlapping-blocks? tsdb.out-of-order.cap-max tsdb.write-queue-size tsdb.memory-snapshot-on-shutdown? \
+        tsdb.head.expanded-postings-cache-size tsdb.block.expanded-postings-cache-size", TUNING),
+    Row("receive rule", "tsdb.retention", Custom("`--retention` without a bucket; with one, the bucket is served", values::local_retention)),
+    Row("receive rule", "tsdb.block-duration tsdb.min-block-duration tsdb.max-block-duration", Unnecessary("blocks span two hours")),
+    Row("receive rule", "tsdb.wal-compression? tsdb.no-lockfile? tsdb.enable-native-histograms? shipper.allow-out-of-order-uploads?", TUNING),
+
+    Row("query", "grpc-client-tls-secure?", Rename("endpoint.tls")),
+    Row("query", "grpc-client-tls-cert", Rename("endpoint.tls-cert")),
+    Row("query", "grpc-client-tls-key", Rename("endpoint.tls-key")),
+    Row("query", "grpc-client-tls-ca", Rename("endpoint.tls-ca")),
+    Row("query", "grpc-client-server-name", Rename("endpoint.tls-server-name")),
+    Row("query", "grpc-client-tls-skip-verify?", Refuse(OFF, "certificates are always verified; give --grpc-client-tls-ca")),
+    Row("query", "grpc-client-tls-min-version", Refuse(&["1.0", "1.1", "1.2"], "the client offers TLS 1.2 and 1.3; require 1.3 on the endpoints")),
+    Row("query", "endpoint-strict endpoint-group endpoint-group-strict store store-strict", Rename("endpoint")),
+    Row("query", "endpoint.sd-config-file store.sd-files", Rename("endpoint.file")),
+    Row("query", "endpoint.sd-config", Inline("endpoint.file")),
+    Row("query", "store.response-timeout", Custom("`--endpoint.timeout`, unless it is 0", |line, flag| values::unless_zero(line, flag, "endpoint.timeout"))),
+    Row("query", "query.max-concurrent", Rename("query.concurrency")),
+    Row("query", "deduplication.func", Custom("`--query.dedup`; `chain` is refused", values::query_dedup)),
+    Row("query", "query.tenant-header", Rename("tenant.header")),
+    Row("query", "query.default-tenant-id", Rename("tenant.default")),
+    Row("query", "query.tenant-certificate-field", Rename("tenant.certificate-field")),
+    Row("query", "query.enforce-tenancy?", Refuse(&["true"], "a query always reads one tenant; add a data source for each")),
+    Row("query", "selector.relabel-config[-file]", Custom("Refused without a bucket; list only the wanted endpoints", values::endpoint_selector)),
+    Row("query", "rule.partial-response? target.partial-response? metric-metadata.partial-response? exemplar.partial-response? status.partial-response?", Refuse(&["true"], "--query.partial-response applies to all requests")),
+    Row("query", "query.instant.default.max_source_resolution", Refuse(ZERO, "pass max_source_resolution with the query")),
+    Row("query", "query.metadata.default-time-range", Unnecessary("a lookup without a range covers all data")),
+    Row("query", "selector-label", Unnecessary("a querier announces the labels of its endpoints")),
+    Row("query", "query.active-query-path", Unnecessary("running queries are listed by the API")),
+    Row("query", "alert.query-url query.default-step", UI),
+    Row("query", "endpoint.sd-config-reload-interval store.sd-interval store.sd-dns-interval", RELOADS),
+    Row("query", "query.promql-engine query.mode query.disable-fallback? query.partition-label query.distributed-with-overlapping-interval? \
+        query.dynamic-lookback-delta? query.max-concurrent-select query.conn-metric.label query.lazy-retrieval-max-buffered-responses \
+        query.telemetry.request-duration-seconds-quantiles query.telemetry.request-samples-quantiles \
+        query.telemetry.request-series-seconds-quantiles grpc-compression grpc.proxy-strategy store.sd-dns-resolver \
+        store.unhealthy-timeout endpoint.info-timeout", TUNING),
+
+    Row("store compact downsample", "data-dir", Rename("data.dir")),
+    Row("store sidecar web", "min-time", Custom("`--store.min-time`", |line, flag| values::time_bound(line, flag, "store.min-time"))),
+    Row("store web", "max-time", Custom("`--store.max-time`", |line, flag| values::time_bound(line, flag, "store.max-time"))),
+    Row("store", "sync-block-duration", Rename("store.sync-interval")),
+    Row("store", "consistency-delay", Rename("store.consistency-delay")),
+    Row("store", "ignore-deletion-marks-delay", Rename("store.ignore-deletion-marks-delay")),
+    Row("store", "index-cache-size", Rename("store.cache-memory-bytes")),
+    Row("store", "store.grpc.series-max-concurrency", Custom("`--store.concurrency`, unless it is 0", |line, flag| values::unless_zero(line, flag, "store.concurrency"))),
+    Row("store", "store.limits.request-series store.grpc.touched-series-limit", Custom("`--store.series-max`, unless it is 0", |line, flag| values::unless_zero(line, flag, "store.series-max"))),
+    Row("store", "store.limits.request-samples store.grpc.series-sample-limit", Custom("`--store.chunks-max`, at 120 samples per chunk, unless it is 0", values::sample_limit)),
+    Row("store", "store.grpc.downloaded-bytes-limit", Custom("`--store.query-bytes-max`, unless it is 0", |line, flag| values::unless_zero(line, flag, "store.query-bytes-max"))),
+    Row("receive query rule sidecar", "store.limits.request-series store.limits.request-samples", Refuse(ZERO, "limit queries with --query.max-samples on the querier")),
+    Row("store", "index-cache.config[-file] store.caching-bucket.config[-file]", Unnecessary("caches are local: --store.cache-memory-bytes and --store.cache-disk-bytes")),
+    Row("store", "cache-index-header? chunk-pool-size store.enable-index-header-lazy-reader? store.enable-lazy-expanded-postings? \
+        store.posting-group-max-key-series-ratio store.index-header-lazy-download-strategy store.index-header-lazy-reader-idle-timeout \
+        store.index-header-posting-offsets-in-mem-sampling debug.series-batch-size debug.estimated-max-series-size \
+        debug.estimated-max-chunk-size", TUNING),
+    Row("store compact tools", "block-discovery-strategy block-sync-concurrency block-meta-fetch-concurrency block-files-concurrency downsample.concurrency", TUNING),
+
+    Row("compact", "deduplication.func", Unnecessary("replicas are merged by filling the gaps of one from the others, which suits scrapers and receivers")),
+    Row("compact", "compact.enable-vertical-compaction?", Refuse(&["true"], "overlapping blocks are always merged; remove the flag")),
+    Row("compact", "debug.halt-on-error? debug.accept-malformed-index? compact.skip-block-with-out-of-order-chunks?", Unnecessary("a damaged block is quarantined and kept, and the compactor goes on")),
+    Row("compact", "debug.max-compaction-level", Refuse(&["4"], "exclude blocks with `tools bucket mark --marker no-compact`")),
+    Row("compact ls replicate", "min-time max-time", Refuse(UNBOUNDED_TIME, "select blocks by their labels or ids instead")),
+    Row("compact", "compact.concurrency compact.blocks-fetch-concurrency compact.cleanup-interval compact.progress-interval \
+        block-viewer.global.sync-block-interval block-viewer.global.sync-block-timeout", TUNING),
+
+    Row("rule", "data-dir", Custom("`--import.thanos-dir`, with `--data.dir` below it", values::tsdb_dir)),
+    Row("rule", "query.config", Inline("query.config-file")),
+    Row("rule", "query.sd-files", Custom("`--query.config-file` with `file_sd_configs`", values::query_files)),
+    Row("rule", "alertmanagers.config", Inline("alertmanagers.config-file")),
+    Row("rule", "alert.relabel-config", Inline("alert.relabel-config-file")),
+    Row("rule", "remote-write.config", Inline("remote-write.config-file")),
+    Row("rule", "grpc-query-endpoint", Refuse(&[], "give the HTTP address of the querier to --query")),
+    Row("rule", "restore-ignored-label", Refuse(&[], "the labels of --label are ignored when alerts are restored; give it there")),
+    Row("rule", "query.http-method", Refuse(&["POST"], "queries are always sent with POST")),
+    Row("rule", "shipper.meta-file-name", Refuse(&["thanos.shipper.json"], "rename the file to thanos.shipper.json and remove the flag")),
+    Row("rule upload-blocks", "shipper.upload-compacted?", Unnecessary("all blocks are uploaded")),
+    Row("rule", "alert.query-template", Unnecessary("alerts link to the graph page below --alert.query-url")),
+    Row("rule", "query.sd-interval query.sd-dns-interval alertmanagers.sd-dns-interval", RELOADS),
+    Row("rule", "rule-concurrent-evaluation query.default-step query.sd-dns-resolver query.only-prometheus-params?", TUNING),
+
+    Row("sidecar", "prometheus.http-client", Inline("prometheus.http-client-file")),
+    Row("sidecar", "prometheus.ready_timeout prometheus.get_config_timeout", Unnecessary("the sidecar waits until Prometheus responds")),
+    Row("sidecar", "prometheus.get_config_interval reloader.watch-interval reloader.retry-interval", RELOADS),
+    Row("sidecar", "reloader.method reloader.process-name", Refuse(&["http", "prometheus"], "reloads use HTTP; start Prometheus with --web.enable-lifecycle")),
+    Row("sidecar", "shipper.allow-out-of-order-uploads?", Unnecessary("a damaged block never holds up newer ones")),
+
+    Row("query-frontend", "query-frontend.tenant-header query-frontend.org-id-header", Rename("tenant.header")),
+    Row("query-frontend", "query-frontend.default-tenant-id", Rename("tenant.default")),
+    Row("query-frontend", "query-frontend.tenant-certificate-field", Rename("tenant.certificate-field")),
+    Row("query-frontend", "query-frontend.log-queries-longer-than", Custom("`--query.log-queries-longer-than`, unless it is 0", |line, flag| values::unless_zero(line, flag, "query.log-queries-longer-than"))),
+    Row("query-frontend", "query-frontend.downstream-tripper-config[-file]", Custom("Its `tls_config` becomes `--query-frontend.downstream-tls-file`", values::downstream_tls)),
+    Row("query-frontend", "query-range.partial-response? labels.partial-response?", Refuse(&["true"], "set --query.partial-response=false on the querier")),
+    Row("query-frontend", "query-range.max-query-length", Refuse(ZERO, "limit queries with --query.max-samples on the querier")),
+    Row("query-frontend", "query-range.response-cache-config[-file]", Unnecessary("results are cached in memory; see --query-range.cache-bytes and --query-range.redis-url")),
+    Row("query-frontend", "labels.split-interval labels.max-retries-per-request labels.max-query-parallelism labels.default-time-range \
+        labels.response-cache-max-freshness labels.response-cache-config[-file]", Unnecessary("lookups are passed on as they are")),
+    Row("query-frontend", "query-range.request-downsampled? query-range.min-split-interval query-range.max-split-interval \
+        query-range.horizontal-shards query.max-retries-per-request cache-compression-type query-frontend.compress-responses? \
+        query-frontend.force-query-stats? query-frontend.vertical-shards query-frontend.slow-query-logs-user-header", TUNING),
+
+    Row("tools", "timeout tmp.dir", TUNING),
+    Row("ls inspect", "output", Custom("`wide` is `table`; `csv`, `tsv` and templates are refused", values::output)),
+    Row("ls inspect", "selector selector.relabel-config[-file] exclude-delete?", Refuse(OFF, "filter the result of `tools bucket ls --output json`")),
+    Row("inspect", "sort-by", Unnecessary("rows are sorted by labels")),
+    Row("verify", "issues", Unnecessary("all checks run")),
+    Row("verify", "objstore-backup.config[-file] delete-delay", Refuse(ZERO, "a repair marks the old block for deletion; copy it first with `tools bucket replicate --id`")),
+    Row("mark", "marker", Custom("`deletion-mark.json` is `deletion`, and so on", values::marker)),
+    Row("rewrite", "dry-run?", Custom("The same", values::dry_run)),
+    Row("rewrite", "delete-blocks?", Refuse(&["true"], "the original blocks are always marked for deletion; copy them first with `tools bucket replicate --id`")),
+    Row("rewrite", "prom-blocks?", Refuse(OFF, "upload the blocks with `tools bucket upload-blocks --label` first")),
+    Row("rewrite", "rewrite.add-change-log?", Unnecessary("a dry run prints the changes")),
+    Row("retention", "delete-delay", Unnecessary("this tool only marks blocks; `tools bucket cleanup` deletes them")),
+    Row("cleanup", "consistency-delay", Unnecessary("an incomplete upload is deleted after 48 hours")),
+    Row("replicate", "single-run?", Custom("The same: without it, the tool repeats every minute", values::read_elsewhere)),
+    Row("replicate", "compaction-min compaction-max", Custom("`--compaction` for each level", values::compaction_levels)),
+    Row("replicate", "ignore-marked-for-deletion?", Refuse(&["true"], "blocks that are marked for deletion are never copied; remove the mark first")),
+    Row("web", "refresh", Rename("store.sync-interval")),
+    Row("web", "label", UI),
+];
+
+impl Row {
+    /// Whether it concerns a command, given as its last word.
+    pub(super) fn applies_to(&self, command: &str, is_tool: bool) -> bool {
+        self.0
+            .split(' ')
+            .any(|name| name == "*" || name == command || (is_tool && name == "tools"))
+    }
+
+    /// Its flags, and whether each is a switch.
+    pub(super) fn flags(&self) -> impl Iterator<Item = (String, bool)> {
+        self.1.split_whitespace().flat_map(|word| {
+            let name = word.trim_end_matches('?').trim_end_matches("[-file]");
+            let file = word.ends_with("[-file]").then(|| format!("{name}-file"));
+            [name.to_owned()]
+                .into_iter()
+                .chain(file)
+                .map(|name| (name, word.ends_with('?')))
+        })
+    }
+}

@@ -1,0 +1,244 @@
+//! The flags of Thanos whose translation depends on their value or on other flags.
+
+use super::line::{Flag, Line};
+use crate::settings::duration;
+use anyhow::{Context as _, Result, bail, ensure};
+use config::Node;
+use std::path::Path;
+
+/// Adds the native form of a flag to the line. An error says why it is refused.
+pub(super) type Translate = fn(&mut Line, &Flag) -> Result<()>;
+
+/// Narthex's own data inside a directory of Thanos. It is two levels down because Thanos, after a rollback, opens every
+/// directory of the first level as a tenant.
+const OWN_DIR: &str = "_narthex/data";
+
+/// Thanos counts each chunk as this many samples.
+const CHUNK_SAMPLES: u64 = 120;
+
+fn is_zero(value: &str) -> bool {
+    duration(value).is_ok_and(|time| time.is_zero()) || config::parse_bytes(value) == Ok(0)
+}
+
+pub(super) fn read_elsewhere(_: &mut Line, _: &Flag) -> Result<()> {
+    Ok(())
+}
+
+pub(super) fn if_supported(line: &mut Line, flag: &Flag) -> Result<()> {
+    if line.arg(&flag.name).is_some_and(|arg| !arg.is_hide_set()) {
+        line.set(&flag.name, &flag.value);
+    }
+    Ok(())
+}
+
+pub(super) fn log_format(line: &mut Line, flag: &Flag) -> Result<()> {
+    ensure!(
+        flag.value != "journald",
+        "use logfmt; systemd passes standard error to the journal"
+    );
+    if_supported(
+        line,
+        &Flag {
+            value: flag.value.replace("logfmt", "text"),
+            ..flag.clone()
+        },
+    )
+}
+
+pub(super) fn unless_zero(line: &mut Line, flag: &Flag, native: &str) -> Result<()> {
+    match is_zero(&flag.value) {
+        true => line
+            .notes
+            .push(format!("--{}=0 leaves --{native} at its default", flag.name)),
+        false => line.set(native, &flag.value),
+    }
+    Ok(())
+}
+
+pub(super) fn sample_limit(line: &mut Line, flag: &Flag) -> Result<()> {
+    let samples: u64 = flag.value.parse().context("expected a number")?;
+    unless_zero(
+        line,
+        &Flag {
+            value: samples.div_ceil(CHUNK_SAMPLES).to_string(),
+            ..flag.clone()
+        },
+        "store.chunks-max",
+    )
+}
+
+/// Thanos writes "no bound" as the year 0 or 9999.
+pub(super) fn time_bound(line: &mut Line, flag: &Flag, native: &str) -> Result<()> {
+    if !flag.value.starts_with("0000-") && !flag.value.starts_with("9999-") {
+        line.set(native, &flag.value);
+    }
+    Ok(())
+}
+
+/// In Thanos, only a querier and `tools bucket web` serve their routes below the external prefix by default.
+pub(super) fn external_prefix(line: &mut Line, flag: &Flag) -> Result<()> {
+    if flag.value.is_empty() {
+        return Ok(());
+    }
+    let path = format!("/{}", flag.value.trim_matches('/'));
+    line.set(
+        "web.external-url",
+        if flag.value.contains("://") { &flag.value } else { &path },
+    );
+    let is_inherited = matches!(line.command.get_name(), "query" | "rule") || line.value("refresh").is_some();
+    if !is_inherited && !line.is_set("web.route-prefix") {
+        line.set("web.route-prefix", "/");
+    }
+    Ok(())
+}
+
+pub(super) fn features(line: &mut Line, flag: &Flag) -> Result<()> {
+    for name in flag.value.split(',').filter(|name| !name.is_empty()) {
+        match name {
+            "metric-names-filter" | "query-pushdown" => line.notes.push(format!("the feature {name} is unnecessary")),
+            _ => line.set(&flag.name, name),
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn tsdb_dir(line: &mut Line, flag: &Flag) -> Result<()> {
+    ensure!(!flag.value.is_empty(), "expected a directory");
+    line.set("import.thanos-dir", &flag.value);
+    // It wins over the variable, which the container image sets to a directory that may not be persistent.
+    if line.value("data.dir").is_none() {
+        line.set("data.dir", &Path::new(&flag.value).join(OWN_DIR).to_string_lossy());
+    }
+    Ok(())
+}
+
+pub(super) fn hashrings(line: &mut Line, flag: &Flag) -> Result<()> {
+    match line.value("receive.hashrings-file") {
+        Some(_) => line.unnecessary(flag, "--receive.hashrings-file takes precedence"),
+        None if flag.value.is_empty() => {}
+        None => line.set_content("ring.file", &flag.value)?,
+    }
+    Ok(())
+}
+
+pub(super) fn replication_factor(line: &mut Line, flag: &Flag) -> Result<()> {
+    let rings = [
+        "receive.hashrings-file",
+        "receive.hashrings",
+        "ring.file",
+        "cluster.join",
+    ];
+    match rings.iter().any(|name| line.is_set(name)) {
+        true => line.set("cluster.replication-factor", &flag.value),
+        false => line.unnecessary(flag, "without a hashring, the router replicates"),
+    }
+    Ok(())
+}
+
+pub(super) fn future_window(line: &mut Line, flag: &Flag) -> Result<()> {
+    ensure!(
+        !is_zero(&flag.value),
+        "samples from the future are always limited; give a window such as 1h"
+    );
+    line.set("write.future-max", &flag.value);
+    Ok(())
+}
+
+pub(super) fn local_retention(line: &mut Line, flag: &Flag) -> Result<()> {
+    // A settings file may name a bucket, whose retention this must not become.
+    ensure!(
+        !line.is_set("config.file"),
+        "set `retention` in --config.file instead, or give it to the compactor"
+    );
+    match line.has_bucket() {
+        true => line.unnecessary(
+            flag,
+            "local blocks are deleted once they are uploaded, and served from the bucket",
+        ),
+        false => line.set("retention", &flag.value),
+    }
+    Ok(())
+}
+
+pub(super) fn query_dedup(line: &mut Line, flag: &Flag) -> Result<()> {
+    ensure!(
+        flag.value == "penalty",
+        "remove the flag: copies from receivers are always merged exactly"
+    );
+    line.set("query.dedup", "penalty");
+    Ok(())
+}
+
+pub(super) fn endpoint_selector(line: &mut Line, flag: &Flag) -> Result<()> {
+    ensure!(
+        !line.is_thanos || line.has_bucket(),
+        "it selects only blocks of a bucket; list just the wanted endpoints"
+    );
+    line.set(&flag.name, &flag.value);
+    Ok(())
+}
+
+pub(super) fn query_files(line: &mut Line, flag: &Flag) -> Result<()> {
+    ensure!(
+        line.value("query.config").or(line.value("query.config-file")).is_none(),
+        "add the files to file_sd_configs in the query configuration"
+    );
+    let files: Vec<_> = line
+        .given
+        .iter()
+        .filter(|other| other.name == flag.name)
+        .map(|other| &other.value)
+        .collect();
+    let config = serde_json::json!([{"file_sd_configs": [{"files": files}]}]).to_string();
+    line.set_content("query.config-file", &config)
+}
+
+pub(super) fn downstream_tls(line: &mut Line, flag: &Flag) -> Result<()> {
+    let text = match flag.name.ends_with("-file") {
+        true => config::read_stream(flag.value.as_ref())?,
+        false => flag.value.clone(),
+    };
+    let root = Node::parse(&text)?;
+    line.notes.push(format!(
+        "of --{}, only tls_config is used; the other keys tune connections",
+        flag.name
+    ));
+    match root.get("tls_config") {
+        tls if tls.is_blank() => Ok(()),
+        tls => line.set_content("query-frontend.downstream-tls-file", &tls.to_yaml()),
+    }
+}
+
+pub(super) fn output(line: &mut Line, flag: &Flag) -> Result<()> {
+    match &*flag.value {
+        "" | "wide" => line.set("output", "table"),
+        value if value == "csv" || value == "tsv" || value.contains("{{") => bail!("use table or json"),
+        value => line.set("output", value),
+    }
+    Ok(())
+}
+
+pub(super) fn marker(line: &mut Line, flag: &Flag) -> Result<()> {
+    line.set("marker", flag.value.trim_end_matches("-mark.json"));
+    Ok(())
+}
+
+pub(super) fn dry_run(line: &mut Line, flag: &Flag) -> Result<()> {
+    line.native
+        .extend((flag.value == "false").then(|| "--no-dry-run".to_owned()));
+    Ok(())
+}
+
+pub(super) fn compaction_levels(line: &mut Line, _: &Flag) -> Result<()> {
+    let level = |name, default| {
+        line.value(name)
+            .map_or(Ok(default), str::parse::<u8>)
+            .context("expected a level")
+    };
+    let levels = level("compaction-min", 1)?..=level("compaction-max", 4)?;
+    ensure!(!levels.is_empty(), "--compaction-min exceeds --compaction-max");
+    if !line.is_set("compaction") {
+        levels.for_each(|level| line.set("compaction", &level.to_string()));
+    }
+    Ok(())
+}

@@ -1,0 +1,56 @@
+//! Serves all routes below `--web.route-prefix`.
+
+use super::Front;
+use crate::settings::ListenerSettings;
+use axum::{
+    Router,
+    extract::{ConnectInfo, Request},
+    http::StatusCode,
+    response::{IntoResponse as _, Redirect},
+};
+use std::net::SocketAddr;
+
+/// These stay at the root too, as in Thanos, so that probes and scrape configurations need no change.
+const ROOT_PATHS: [&str; 3] = ["/-/healthy", "/-/ready", "/metrics"];
+
+impl Front {
+    /// Removes the route prefix from each request before the routes see it.
+    pub(crate) fn below_prefix(self, settings: &ListenerSettings) -> Self {
+        let prefix = settings.route_prefix().to_owned();
+        if prefix.is_empty() {
+            return self;
+        }
+        let home = format!("{}/", settings.external_path().unwrap_or(&prefix));
+        let serve = async move |ConnectInfo(peer): ConnectInfo<SocketAddr>, mut request: Request| {
+            let (path, whole) = (request.uri().path(), request.uri().path_and_query());
+            let below = whole.and_then(|whole| whole.as_str().strip_prefix(&prefix));
+            match below
+                .filter(|rest| rest.starts_with('/'))
+                .and_then(|rest| rest.parse().ok())
+            {
+                Some(uri) => *request.uri_mut() = with_path(request.uri(), uri),
+                None if path == "/" || path == prefix => return Redirect::temporary(&home).into_response(),
+                None if ROOT_PATHS.contains(&path) => {}
+                None => {
+                    return (
+                        StatusCode::NOT_FOUND,
+                        format!("Not found. All routes are below {prefix}/.\n"),
+                    )
+                        .into_response();
+                }
+            }
+            self.answer(request, peer).await
+        };
+        Self {
+            router: Router::new().fallback(serve),
+            writes: None,
+        }
+    }
+}
+
+/// Keeps the authority, by which HTTP/2 names the host.
+fn with_path(uri: &http::Uri, path: http::uri::PathAndQuery) -> http::Uri {
+    let mut parts = uri.clone().into_parts();
+    parts.path_and_query = Some(path);
+    http::Uri::from_parts(parts).unwrap_or_else(|_| uri.clone())
+}

@@ -1,0 +1,140 @@
+//! Replaces the nodes of a real Thanos Receive ring one by one, under load, by changing only the program.
+
+use crate::{
+    cluster::balancer::Balancer,
+    interop::fleet::{Node, TIMEOUT, bucket, eventually},
+};
+use anyhow::{Result, ensure};
+use loadtest::{
+    api::Api,
+    clock::{now_ms, run_name},
+    http::Url,
+    ledger::{Ledger, LedgerWorkload, Run},
+    process::{Launch, Server, narthex_binary},
+    verify::verify,
+    write::{Plan, last_scrapes_start, write},
+};
+use serde_json::json;
+use std::{
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
+
+const SCRAPES: u64 = 3000;
+const STEP_MS: i64 = 1000;
+
+/// Samples that must be acknowledged between two steps.
+const SAMPLES: u64 = 10_000;
+
+fn replace_ring(copies: usize, stop_node: fn(Server) -> Result<()>) -> Result<()> {
+    let (_bucket_dir, bucket) = bucket()?;
+    let nodes = [
+        Node::thanos("receive")?,
+        Node::thanos("receive")?,
+        Node::thanos("receive")?,
+    ];
+    let addresses = nodes.each_ref().map(|node| &node.grpc);
+    let ring = nodes[0].file("ring.json", json!([{"algorithm": "ketama", "endpoints": addresses}]))?;
+    let launch = |(number, node): (usize, &Node)| {
+        let mut launch = node.launch.clone();
+        launch.arguments.retain(|flag| !flag.starts_with("--label"));
+        launch.arguments.extend([
+            bucket.clone(),
+            format!("--label=replica=\"{number}\""),
+            "--label=receive=\"true\"".to_owned(),
+            format!("--receive.hashrings-file={ring}"),
+            format!("--receive.local-endpoint={}", node.grpc),
+            format!("--receive.replication-factor={copies}"),
+        ]);
+        launch
+    };
+    let launches: Vec<Launch> = nodes.iter().enumerate().map(launch).collect();
+    let mut servers = launches.iter().map(Launch::start).collect::<Result<Vec<_>>>()?;
+    let balancer = Balancer::start(nodes.iter().map(|node| node.write.authority.parse().unwrap()).collect())?;
+    let run = Run {
+        name: run_name(),
+        series: 300,
+        start: last_scrapes_start(now_ms(), SCRAPES, STEP_MS),
+        step: STEP_MS,
+    };
+    let plan = Plan {
+        scrapes: SCRAPES,
+        start: run.start,
+        step: run.step,
+        batch: 50,
+        connections: 6,
+        rate: Some(4000.0),
+        retries: 1000,
+        backoff_max: Duration::from_millis(200),
+        ..Plan::new(
+            Url::parse(&format!("http://{}/api/v1/receive", balancer.address))?,
+            now_ms(),
+        )
+    };
+    let (ledger, stop, ended) = (
+        Ledger::new(run.clone(), None)?,
+        AtomicBool::new(false),
+        AtomicU64::new(0),
+    );
+    let progress = || {
+        let before = ended.load(Relaxed);
+        eventually(|| {
+            ensure!(ended.load(Relaxed) >= before + SAMPLES, "writes do not progress");
+            Ok(())
+        })
+    };
+    let outcome = std::thread::scope(|scope| {
+        let count = |samples| {
+            ended.fetch_add(samples, Relaxed);
+        };
+        let (plan, ledger, stop) = (&plan, &ledger, &stop);
+        let writer = scope.spawn(move || write(plan, &LedgerWorkload(run), ledger, stop, &count));
+        let replaced = launches.iter().try_for_each(|launch| {
+            progress()?;
+            stop_node(servers.remove(0))?;
+            servers.push(
+                Launch {
+                    binary: narthex_binary()?,
+                    ..launch.clone()
+                }
+                .start()?,
+            );
+            anyhow::Ok(())
+        });
+        let replaced = replaced.and_then(|()| progress());
+        stop.store(true, Relaxed);
+        replaced.and(writer.join().expect("the writer does not panic"))
+    })?;
+    ensure!(
+        outcome.refused == 0 && outcome.samples >= 4 * SAMPLES,
+        "{:?}",
+        outcome.first_refusal
+    );
+
+    let mut flags: Vec<_> = nodes.iter().map(Node::endpoint).collect();
+    flags.push("--query.replica-label=replica".to_owned());
+    let flags: Vec<_> = flags.iter().map(String::as_str).collect();
+    for querier in [Node::narthex(Some("query"))?, Node::thanos("query")?] {
+        let querier = querier.start(&flags)?;
+        eventually(|| {
+            let findings = verify(&mut Api::new(&querier.launch.url, &[], TIMEOUT), &ledger, &|_| ())?;
+            ensure!(findings.is_clean(), "{}: {findings}", querier.launch.name);
+            println!("{}: {findings}", querier.launch.name);
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs Thanos: make interop"]
+fn a_replicated_ring_is_replaced_node_by_node() -> Result<()> {
+    replace_ring(3, |server| server.terminate(TIMEOUT).map(drop))
+}
+
+/// The only copy of each sample is in the WAL of Thanos.
+#[test]
+#[ignore = "needs Thanos: make interop"]
+fn killed_nodes_without_replicas_are_replaced_from_their_wal() -> Result<()> {
+    replace_ring(1, Server::kill)
+}
