@@ -1,9 +1,9 @@
 //! Wiring of the write path: ring membership and the receiver.
 
 use super::{Build, local::Local, translate};
-use crate::server::auth::Web;
-use crate::server::{Front, tenancy};
+use crate::server::{Front, auth::Web, tenancy};
 use axum::{
+    Router,
     extract::{MatchedPath, Request},
     routing::post,
 };
