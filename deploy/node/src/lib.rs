@@ -4,6 +4,7 @@
 //! A module imports only from those above it.
 
 pub mod env;
+mod data_format;
 pub mod settings;
 pub mod server;
 pub mod ops;

@@ -10,6 +10,7 @@ mod kill;
 mod stop;
 mod change;
 mod roll;
+mod upgrade;
 mod placement;
 mod file;
 mod tenants;

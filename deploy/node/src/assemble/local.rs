@@ -1,7 +1,7 @@
 //! Wiring of the process's own data: the bucket, the store gateway and the ingester.
 
 use super::{Build, labels, translate};
-use crate::settings::bucket;
+use crate::{data_format, settings::bucket};
 use anyhow::{Context, anyhow};
 use ingest::{Ingester, Labelled};
 use membership::ToRingSettings;
@@ -42,6 +42,7 @@ impl Build<'_> {
     /// Opens what the role keeps or reads by itself.
     pub(super) fn open_local(&mut self) -> anyhow::Result<Local> {
         let (settings, env, registry) = (self.settings, &self.env, &mut self.registry);
+        data_format::check(&*env.fs, &settings.data_dir)?;
         let mut local = Local {
             ingester: None,
             gateway: None,
@@ -72,6 +73,7 @@ impl Build<'_> {
                 membership::member::tenant_labels(&settings.base.to_ring_settings(), env),
             );
             let ingester = Ingester::open_with_labels(env.clone(), ingest, labels, store, registry)?;
+            data_format::record(&*env.fs, &settings.data_dir)?;
             registry.register_collector(Box::new(SeriesMetrics {
                 book: self.book.clone(),
                 ingester: ingester.clone(),

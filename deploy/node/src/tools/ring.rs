@@ -164,6 +164,7 @@ async fn wait_until_gone(
 /// Works on the files of a member that does not run.
 async fn recover(data_dir: &Path) -> anyhow::Result<ExitCode> {
     let env = crate::env::real(tokio::runtime::Handle::current());
+    crate::data_format::check(&*env.fs, data_dir)?;
     let dir = data_dir.join("ring");
     // What is not there must not be made: it would be a member of nothing.
     env.fs

@@ -14,6 +14,7 @@ use loadtest::{
 };
 use std::{
     net::SocketAddr,
+    path::PathBuf,
     process::Command,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     thread,
@@ -104,6 +105,11 @@ impl Cluster {
 
     /// Starts one more node, which joins.
     pub(crate) fn join(&mut self, copies: usize) -> anyhow::Result<()> {
+        self.join_with(narthex_binary()?, copies)
+    }
+
+    /// The same with another version of the program.
+    pub(crate) fn join_with(&mut self, binary: PathBuf, copies: usize) -> anyhow::Result<()> {
         let number = self.nodes.len();
         let home = self.dir.path().join(format!("node{number}"));
         std::fs::create_dir(&home)?;
@@ -116,6 +122,7 @@ impl Cluster {
             .with(&format!("--objstore.config={objstore}"))
             .with("--store.sync-interval=1s")
             .with("--web.enable-admin-api");
+        launch.binary = binary;
         let mut grpc = grpc_of(&launch)?;
         if let Some(wires) = &self.wires {
             grpc = wires.before(number, grpc.parse()?)?.to_string();

@@ -1,0 +1,77 @@
+//! The format version of a data directory.
+//!
+//! Without it, an older binary would take the records of a newer one for damage and discard them.
+
+use anyhow::{Context, ensure};
+use model::env::Fs;
+use std::{io::ErrorKind, path::Path};
+
+/// Raise it with any change to the WAL, the head checkpoint or the ring's state that the previous release would misread.
+const VERSION: u32 = 1;
+
+const FILE: &str = "format-version";
+
+/// The version of `dir`, if it has one. Directories of 0.1.0 have none, and are in format 1.
+fn read(fs: &dyn Fs, dir: &Path) -> anyhow::Result<Option<u32>> {
+    let path = dir.join(FILE);
+    let bytes = match fs.read(&path) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return Ok(None),
+        bytes => bytes.with_context(|| format!("read {}", path.display()))?,
+    };
+    let version = String::from_utf8_lossy(&bytes).trim().parse().ok();
+    let damaged = || {
+        let path = path.display();
+        format!(
+            "{path} is damaged: it must hold a number. If no newer Narthex has used this directory, delete the file"
+        )
+    };
+    version.map(Some).with_context(damaged)
+}
+
+/// Fails if a newer binary has written `dir`. Call it before anything there is opened.
+pub(crate) fn check(fs: &dyn Fs, dir: &Path) -> anyhow::Result<()> {
+    let version = read(fs, dir)?.unwrap_or(1);
+    ensure!(
+        version <= VERSION,
+        "the data directory {} has format version {version}, but this Narthex reads up to version {VERSION}; run the \
+         newer Narthex that wrote it. Nothing was changed",
+        dir.display()
+    );
+    Ok(())
+}
+
+/// Records this binary's version. Call it with the directory locked.
+pub(crate) fn record(fs: &dyn Fs, dir: &Path) -> anyhow::Result<()> {
+    if read(fs, dir)? == Some(VERSION) {
+        return Ok(());
+    }
+    match storage::file::replace(fs, &dir.join(FILE), format!("{VERSION}\n").as_bytes()) {
+        // No file means version 1, so a node with a full disk can still start.
+        Err(error) if VERSION == 1 && matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+            Ok(())
+        }
+        result => result.with_context(|| format!("write {}", dir.join(FILE).display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::env::memory::MemoryFs;
+
+    #[test]
+    fn a_power_loss_while_recording_leaves_a_directory_that_opens() {
+        let dir = Path::new("/data");
+        for stop in 0..10 {
+            let fs = MemoryFs::new();
+            fs.create_dir(dir).unwrap();
+            fs.sync_dir(Path::new("/")).unwrap();
+            fs.stop_at(fs.steps() + stop);
+            let _interrupted = record(&fs, dir);
+            let fs = fs.power_loss(stop);
+            check(&fs, dir).unwrap();
+            record(&fs, dir).unwrap();
+            assert_eq!(read(&fs, dir).unwrap(), Some(VERSION));
+        }
+    }
+}
