@@ -9,10 +9,13 @@ S3 := $(abspath $(TARGET)/s3)
 export PATH := $(PATH):$(S3)/bin
 export NARTHEX_BIN ?= $(abspath $(TARGET)/release/narthex)
 
+# The commit of the latest release.
+RELEASED := 35140cd
+
 # Tests compile in a quarter of the time so. Cargo keeps our crates apart from those of other verbs, which compile them once more.
 QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 
-.PHONY: help test peers verify fix build e2e cluster compose differential interop docs dist bench compaction graphs speed gate model crash s3s buckets fuzz
+.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs protocols speed gate model crash s3s buckets fuzz
 
 help: ## list the verbs
 	@grep -hE '^[a-z0-9]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9]+):.*## /\1\t/' | expand -t 10
@@ -21,7 +24,7 @@ help: ## list the verbs
 test: peers verify ## everything that must pass: style, unit, format, language and end-to-end tests on real peers, and the gate
 	$(QUICKLY) CARGO=$(CARGO) ./loadtest/run-tests
 
-peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, Alertmanager, VictoriaMetrics; Python: moto; micromamba: SeaweedFS)
+peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, Alertmanager, VictoriaMetrics; Python: moto, OpenTelemetry and InfluxDB clients; micromamba: SeaweedFS, kubectl)
 	./loadtest/install-peers $(S3)
 
 verify: ## formatting and lints, changes nothing (in the profile of the tests, which share its build scripts)
@@ -38,11 +41,20 @@ docs: ## regenerate docs/flags.md and docs/metrics.md
 build: ## the binary, as users build it
 	$(CARGO) build --release --locked -p node
 
+package: build ## a tarball and a Debian package in target/package
+	./deploy/package $(TARGET)/release/narthex $(TARGET)/package
+
 e2e: peers build ## only the tests that start the binary
 	$(CARGO) test --release -p loadtest -- --nocapture
 
 cluster: build ## the long forms of the ring's tests: fifty kills, long stops, under full load (about an hour)
-	$(CARGO) test --release -p loadtest --test suite cluster:: -- --include-ignored --nocapture --test-threads 1
+	$(CARGO) test --release -p loadtest --test suite cluster:: -- --include-ignored --skip upgrade:: --nocapture --test-threads 1
+
+upgrade: build ## a rolling upgrade under load from the released version, which is built from the git history
+	mkdir -p $(TARGET)/released && git archive $(RELEASED) | tar -x -C $(TARGET)/released
+	cd $(TARGET)/released && $(CARGO) build --release --locked -p node --target-dir target
+	NARTHEX_RELEASED_BIN=$(abspath $(TARGET)/released/target/release/narthex) \
+		$(CARGO) test --release -p loadtest --test suite cluster::upgrade:: -- --include-ignored --nocapture
 
 compose: ## both stacks of deploy/compose in a docker daemon, with a receiver killed under load (root; builds images where no registry is reachable)
 	./deploy/compose/try
@@ -58,6 +70,9 @@ compaction: build ## CPU and memory of `narthex compact` beside Thanos's compact
 
 graphs: build ## CPU of 30-day and one-year graphs beside VictoriaMetrics (a newer one below NARTHEX_PEERS, or Debian's; minutes)
 	$(CARGO) run --release -p loadtest --example graphs
+
+protocols: build ## CPU and memory of OTLP and text ingestion beside VictoriaMetrics (a newer one below NARTHEX_PEERS; minutes)
+	$(CARGO) run --release -p loadtest --example protocols
 
 gate: ## instructions per sample in each stage of the hot paths; fails at +2 % over loadtest/gate.txt
 	./loadtest/gate

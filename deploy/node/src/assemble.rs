@@ -28,6 +28,7 @@ use crate::{
         admin::{self, Admin},
         blocks,
         metrics::{self, Shown},
+        traces::trace_requests,
     },
     server::{Front, auth::Web, grpc_tls, tenancy},
     settings::{ServerSettings, Settings},
@@ -246,11 +247,13 @@ impl Build<'_> {
                 let near = receiver.beside(membership.near());
                 (membership, WriteableStore::new(receiver::thanos::taker(receiver, near)))
             });
+        let tracing = &self.settings.tracing;
         let front = Front {
-            router: tenancy::guard(router, tenancy, &web, &self.env)?,
-            writes: receiver.filter(|_| has_data_api && tenancy::is_open(tenancy)),
+            router: tenancy::guard(trace_requests(router, tracing), tenancy, &web, &self.env)?,
+            writes: receiver.filter(|_| has_data_api && tenancy::is_open(tenancy) && !tracing.is_on()),
         };
-        let services = receive::with_otlp(services_of(service, thanos, self.env)?, &front);
+        let services = trace_requests(services_of(service, thanos, self.env)?.into_axum_router(), tracing);
+        let services = receive::with_otlp(services.into(), &front);
         Ok(Assembly {
             front,
             web,

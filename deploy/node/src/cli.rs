@@ -9,7 +9,7 @@ mod service;
 
 use crate::{
     assemble, env,
-    ops::banner,
+    ops::{banner, traces},
     server,
     settings::{self, ServerSettings},
     tools::{self, compact::Compact, maintenance::Maintenance},
@@ -72,6 +72,8 @@ enum Tool {
     /// Test rules
     #[command(subcommand)]
     Rules(tools::rules::RulesTool),
+    #[command(flatten)]
+    Manual(tools::manual::Manual),
 }
 
 #[derive(Debug, Subcommand)]
@@ -133,6 +135,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
         }
         Some(Command::Tools(Tool::Released(tool))) => return tool.run(&start_tool()?),
         Some(Command::Tools(Tool::Rules(tool))) => return Ok(start_tool()?.block_on(tool.run())),
+        Some(Command::Tools(Tool::Manual(tool))) => return tool.print(arguments::prepared(CommandLine::command())),
         Some(Command::Check(Check::Rules(files))) => return Ok(start_tool()?.block_on(files.check())),
         Some(Command::Healthcheck(healthcheck)) => return start_tool()?.block_on(healthcheck.run()),
         Some(Command::Check(Check::Config { file, role })) => {
@@ -140,7 +143,8 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
             return start_tool()?.block_on(async { check_config(role, &file) });
         }
     };
-    banner::start_logging(&settings)?;
+    let traces = traces::Export::start(&settings.tracing)?;
+    banner::start_logging_with(&settings, traces.as_ref())?;
     serve(role, effective(role, settings, &arguments))
 }
 
@@ -156,9 +160,11 @@ fn effective(role: Role, mut settings: ServerSettings, arguments: &Arguments) ->
     warn(&settings::unknown_variables(&CommandLine::command()));
     for flag in &arguments.given {
         let is_idle = !settings.rules.has_rules() && settings::rules::is_rule_flag(flag);
+        let is_untraced = flag.starts_with("tracing.") && !settings.tracing.is_on();
         if let Some(reason) = settings
             .why_unused(role, flag)
             .or(is_idle.then_some("no rules are configured"))
+            .or(is_untraced.then_some("there is no --tracing.endpoint"))
         {
             tracing::warn!("--{flag} has no effect: {reason}");
         }

@@ -3,6 +3,7 @@
 pub mod metrics;
 mod openapi;
 pub mod status;
+pub(crate) mod traces;
 pub mod banner;
 pub mod admin;
 pub(crate) mod blocks;

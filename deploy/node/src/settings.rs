@@ -7,6 +7,7 @@ mod tenancy;
 mod values;
 mod compact;
 mod otlp;
+mod traces;
 mod unused;
 pub(crate) mod rules;
 pub(crate) mod sidecar;
@@ -29,6 +30,7 @@ pub use server::ServerSettings;
 pub use sidecar::SidecarSettings;
 pub use store::StoreSettings;
 pub use tenancy::TenancySettings;
+pub use traces::TracingSettings;
 pub(crate) use unused::{unknown_variables, unused_by_role};
 pub use values::listening;
 

@@ -9,6 +9,7 @@ pub mod import;
 pub mod ring;
 pub(crate) mod rules;
 pub(crate) mod compact;
+pub(crate) mod manual;
 mod rewrite;
 mod transfer;
 pub(crate) mod maintenance;

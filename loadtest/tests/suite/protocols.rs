@@ -1,5 +1,4 @@
 //! OTLP, Prometheus text and Influx line protocol against a real process, sent by hand and by the official clients.
-#![expect(clippy::disallowed_methods, reason = "tests use real time, files and processes")]
 
 mod interop;
 

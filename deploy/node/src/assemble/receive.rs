@@ -1,7 +1,10 @@
 //! Wiring of the write path: ring membership and the receiver.
 
 use super::{Build, local::Local, translate};
-use crate::server::{Front, auth::Web, tenancy};
+use crate::{
+    ops::traces::trace_requests,
+    server::{Front, auth::Web, tenancy},
+};
 use axum::{
     Router,
     extract::{MatchedPath, Request},
@@ -28,7 +31,7 @@ pub(super) fn with_otlp(services: Routes, front: &Front) -> Routes {
 pub(super) fn routes(receiver: &Arc<Receiver>) -> Router {
     receiver::http::routes(receiver.clone())
         .merge(receiver::api::text::routes(receiver.clone()))
-        .merge(receiver::api::otlp::routes(receiver.clone()))
+        .merge(otlp::routes(receiver.clone()))
 }
 
 impl Build<'_> {
@@ -60,8 +63,13 @@ impl Build<'_> {
             "add credentials to its web configuration",
         );
         let front = Front {
-            router: tenancy::guard(routes(receiver), &settings, &web, &self.env)?,
-            writes: tenancy::is_open(&settings).then(|| receiver.clone()),
+            router: tenancy::guard(
+                trace_requests(routes(receiver), &self.settings.tracing),
+                &settings,
+                &web,
+                &self.env,
+            )?,
+            writes: (tenancy::is_open(&settings) && !self.settings.tracing.is_on()).then(|| receiver.clone()),
         };
         Ok(Some((front, web)))
     }

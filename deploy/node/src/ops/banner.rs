@@ -1,5 +1,6 @@
 //! The start-up banner and the logging set-up.
 
+use super::traces::Export;
 use crate::{server::auth::Web, settings::Settings};
 use anyhow::{Context, bail};
 use config::role::Role;
@@ -8,11 +9,11 @@ use std::{
     io::{IsTerminal, Write as _},
     net::SocketAddr,
 };
-use tracing_subscriber::{EnvFilter, filter::LevelFilter};
+use tracing_subscriber::{EnvFilter, filter::LevelFilter, prelude::*};
 
 /// Libraries that tell what only their authors read; of openraft that is every failed call to a member that is away, several times a second.
 /// What matters of it is told by the cluster itself. The clients of object stores tell each attempt of a request that they repeat. A directive of the settings for one of them wins.
-const QUIET: &str = "openraft=off,sled=warn,object_store=warn";
+const QUIET: &str = "openraft=off,sled=warn,object_store=warn,spans=off";
 
 /// Prints a line for people. Who reads may have read enough (`| head`) or have no room for more: that is no reason to end, as `println!`
 /// would.
@@ -36,18 +37,23 @@ pub(crate) fn filter(text: &str) -> anyhow::Result<EnvFilter> {
 
 /// Sends log lines to standard error, as the settings say.
 pub fn start_logging(settings: &Settings) -> anyhow::Result<()> {
-    let filter = filter(&settings.log_level)?;
-    let lines = tracing_subscriber::fmt()
-        .with_env_filter(filter)
+    start_logging_with(settings, None)
+}
+
+/// The same, with spans going to `traces`.
+pub(crate) fn start_logging_with(settings: &Settings, traces: Option<&Export>) -> anyhow::Result<()> {
+    let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         // A line that cannot be written is lost. To say so on the same closed pipe or full disk would be a panic in whatever logs.
         .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal());
-    if settings.log_format == "json" {
-        lines.json().init()
-    } else {
-        lines.with_target(false).init()
-    }
+    let lines = match &*settings.log_format {
+        "json" => lines.json().boxed(),
+        _ => lines.with_target(false).boxed(),
+    };
+    let mut layers = vec![lines.with_filter(filter(&settings.log_level)?).boxed()];
+    layers.extend(traces.map(Export::layer));
+    tracing_subscriber::registry().with(layers).init();
     Ok(())
 }
 

@@ -44,6 +44,10 @@ pub struct ServerSettings {
     #[command(flatten)]
     pub listeners: super::ListenerSettings,
 
+    /// The export of traces.
+    #[command(flatten)]
+    pub tracing: super::TracingSettings,
+
     /// Compaction and retention.
     #[command(flatten)]
     pub compact: CompactSettings,

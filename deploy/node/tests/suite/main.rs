@@ -6,5 +6,7 @@ mod commands;
 mod identity;
 mod import;
 mod kubernetes;
+mod packages;
 mod roles;
 mod tenants;
+mod traces;

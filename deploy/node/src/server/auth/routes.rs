@@ -33,7 +33,7 @@ impl Permission {
     }
 
     /// The permission of the route that a request was matched to.
-    pub(super) fn of(request: &Request) -> Option<Self> {
+    pub(crate) fn of(request: &Request) -> Option<Self> {
         let route = request.extensions().get::<MatchedPath>()?.as_str();
         let route = route.strip_prefix("/prometheus").unwrap_or(route);
         let row = ROUTES.iter().find(|(_, routes)| routes.contains(&route));
