@@ -156,7 +156,10 @@ fn main() -> Result<()> {
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     write_hourly(&YEAR, &year)?;
     let start = |name, bucket: &str| {
-        let mut launch = Launch::narthex(&dir(name)?)?.with(bucket);
+        let mut launch = Launch::narthex(&dir(name)?)?
+            .with(bucket)
+            .with("--query-range.cache-bytes=0")
+            .with("--query-range.split-interval=0s");
         launch.arguments.insert(0, "query".to_owned());
         let server = launch.start()?;
         wait_until_idle(&server).map(|()| server)

@@ -9,8 +9,10 @@ mod translate;
 mod local;
 mod receive;
 mod query;
+mod views;
 mod store;
 mod compact;
+mod frontend;
 mod rules;
 pub(crate) mod tsdb;
 mod thanos_data;
@@ -20,6 +22,7 @@ mod check;
 
 pub(crate) use check::check;
 pub(crate) use compact::assemble_compactor;
+pub(crate) use frontend::assemble_frontend;
 pub(crate) use sidecar::assemble_sidecar;
 
 use crate::ops::status::RuleSlot;
@@ -153,6 +156,7 @@ pub async fn assemble_server(
     let parts = build.follow_others(&local, &reading, membership.as_ref())?;
     let is_ready = background::readiness(local.ingester.clone(), membership.clone(), parts);
     let ready = background::follow_readiness(is_ready.clone(), &build.env, build.stop.clone());
+    build.serve_views(&local, &reading);
     let service = build.store_service(&local, &reading, membership.as_ref(), is_ready);
     build.start_compactor(&local)?;
     let mut router = blocks::routes(local.bucket.clone(), &build.env);
@@ -175,7 +179,9 @@ pub async fn assemble_server(
         }
     }
     let service = service.with_inventory(build.served_inventory(&local, &reading, ruler.as_ref()));
-    let assembly = build.finish(router, service, local, membership, receiver, ready)?;
+    let mut assembly = build.finish(router, service, local, membership, receiver, ready)?;
+    let views = reading.cluster.clone().routes(role == Role::Query);
+    assembly.services = assembly.services.into_axum_router().merge(views).into();
     Ok(Assembly { ruler, ..assembly })
 }
 

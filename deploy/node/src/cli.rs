@@ -48,6 +48,8 @@ enum Command {
     Store(Box<ServerSettings>),
     /// Run a querier: serve PromQL over other processes and, optionally, a bucket
     Query(Box<ServerSettings>),
+    /// Run a query frontend: split, cache and queue the queries for any Prometheus API
+    QueryFrontend(Box<ServerSettings>),
     /// Compact, downsample and expire the blocks of a bucket
     Compact(Box<Compact>),
     /// Run a ruler: evaluate rules on other processes (--query), and store or remote-write the results
@@ -117,6 +119,12 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
         Some(Command::Receive(settings)) => (Role::Receive, *settings),
         Some(Command::Store(settings)) => (Role::Store, *settings),
         Some(Command::Query(settings)) => (Role::Query, *settings),
+        Some(Command::QueryFrontend(settings)) => {
+            banner::start_logging(&settings)?;
+            warn(&arguments.warnings);
+            warn(&settings::unknown_variables(&CommandLine::command()));
+            return runtime()?.block_on(run_frontend(*settings));
+        }
         Some(Command::Compact(compact)) => {
             banner::start_logging(&compact.pass.settings)?;
             warn(&arguments.warnings);
@@ -299,6 +307,17 @@ async fn run_compactor(compact: Compact) -> anyhow::Result<ExitCode> {
     let address = listener.local_addr().context("read the listening address")?;
     let (front, web) = assemble::assemble_compactor(settings, bucket.store, address, &env, &stop)?;
     tracing::info!(bucket = bucket.shown, %address, "compactor started");
+    stop_on_signal(stop.clone(), None)?;
+    server::serve(listener, front.below_prefix(&settings.listeners), web, env, stop).await;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Serves until SIGTERM or SIGINT.
+async fn run_frontend(settings: ServerSettings) -> anyhow::Result<ExitCode> {
+    let (env, stop) = (env::real(tokio::runtime::Handle::current()), CancellationToken::new());
+    let listener = listen(settings.http_address, "--http.address").await?;
+    let address = listener.local_addr().context("read the listening address")?;
+    let (front, web) = assemble::assemble_frontend(&settings, address, &env, &stop)?;
     stop_on_signal(stop.clone(), None)?;
     server::serve(listener, front.below_prefix(&settings.listeners), web, env, stop).await;
     Ok(ExitCode::SUCCESS)

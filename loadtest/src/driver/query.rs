@@ -60,7 +60,9 @@ pub struct Cost {
 
 impl QueryClient {
     fn client(&self) -> Client {
-        Client::new(&self.url, &self.headers, self.timeout)
+        // Queries are repeated to measure them, which a result cache would defeat.
+        let no_store = [("Cache-Control".to_owned(), "no-store".to_owned())];
+        Client::new(&self.url, &[&self.headers[..], &no_store].concat(), self.timeout)
     }
 
     fn path(&self, question: &Question) -> String {

@@ -92,6 +92,11 @@ fn head_local_block_bucket_and_store_agree() -> anyhow::Result<()> {
     let store = deployment.process("store", 0)?.start()?;
     let querier = deployment.querier(1, &[&store])?;
     reference.check("store and querier", &querier, Exemplars::Absent)?;
+    let frontend = deployment.frontend(0, &querier)?.start()?;
+    reference.check("frontend", &frontend, Exemplars::Absent)?;
+    reference.check("frontend with a warm cache", &frontend, Exemplars::Absent)?;
+    let metrics = frontend.api().get("/metrics")?.text();
+    ensure!(metrics.contains("frontend_cache_hits_total") && !metrics.contains("frontend_cache_hits_total 0\n"));
     reference.check(
         "stacked queriers",
         &deployment.querier(2, &[&querier, &node])?,
@@ -108,6 +113,8 @@ fn a_ring_with_a_node_down_agrees_with_one_head() -> anyhow::Result<()> {
     ring.remove(2).kill()?;
     reference.data.write(&ring[1], true)?;
     reference.check("ring member", &ring[0], Exemplars::Present)?;
+    let frontend = deployment.frontend(0, &ring[1])?.start()?;
+    reference.check("frontend over a ring with holes", &frontend, Exemplars::Present)?;
     cut(&ring[0])?;
     let querier = deployment
         .process("query", 0)?

@@ -10,6 +10,7 @@ mod differential;
 mod end_to_end;
 mod equivalence;
 mod features;
+mod frontend;
 mod first_minutes;
 mod full_disk;
 mod history;

@@ -61,6 +61,8 @@ pub struct StoreService {
     default_tenant: Tenant,
     /// Serves callers other than Narthex, if they get different labels.
     thanos_view: Option<Arc<dyn SelectTenants>>,
+    /// Whether that view shows the default tenant the series of all tenants.
+    shows_all_tenants: bool,
     sessions: Option<session::OpenSession>,
     inventory: Option<Arc<dyn super::inventory::Inventory>>,
 }
@@ -80,6 +82,7 @@ impl StoreService {
             encode: None,
             default_tenant: Tenant::default(),
             thanos_view: None,
+            shows_all_tenants: false,
             sessions: None,
             inventory: None,
         }
@@ -103,13 +106,20 @@ impl StoreService {
         self
     }
 
+    /// Declares that the Thanos view shows the default tenant all tenants, so that matchers on the tenant label apply.
+    pub fn with_all_tenants_in_thanos_view(mut self, shows_all_tenants: bool) -> Self {
+        self.shows_all_tenants = shows_all_tenants;
+        self
+    }
+
     /// The caller of a request and the series that it may read.
     fn resolve<Q>(&self, request: &Request<Q>) -> Result<(Caller, Arc<dyn Select>), Status> {
         self.resolve_at(request, Resolution::RAW)
     }
 
     fn resolve_at<Q>(&self, request: &Request<Q>, resolution: Resolution) -> Result<(Caller, Arc<dyn Select>), Status> {
-        let caller = Caller::of(request.metadata(), &self.default_tenant)?;
+        let mut caller = Caller::of(request.metadata(), &self.default_tenant)?;
+        caller.sees_all_tenants = self.shows_all_tenants && caller.tenant == self.default_tenant;
         let view = self.thanos_view.as_ref().filter(|_| !caller.is_native);
         let select = view.unwrap_or(&self.select).tenant_at(&caller.tenant, resolution);
         Ok((caller, select))

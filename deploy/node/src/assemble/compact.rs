@@ -10,7 +10,7 @@ use crate::{
     settings::{ServerSettings, is_compactor_flag},
 };
 use anyhow::ensure;
-use axum::{http::StatusCode, routing::get};
+use axum::{Router, http::StatusCode, routing::get};
 use config::{reload::SettingsFiles, role::Role};
 use model::env::Env;
 use object_store::ObjectStore;
@@ -94,21 +94,8 @@ pub(crate) fn assemble_compactor(
     web.register_metrics(&mut registry);
     let store: Arc<dyn ObjectStore> = MeteredBucket::wrap(store, env.clock.clone(), &mut registry);
     let compactor = Compactor::new(env.clone(), Arc::clone(&store), settings.compactor(env)?, &mut registry);
-    let shown = Shown::default();
-    shown.complete(registry);
-    let metrics = async move || {
-        let text = shown.text().map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
-        Ok::<_, StatusCode>([("content-type", "text/plain; version=0.0.4; charset=utf-8")])
-            .map(|kind| (kind, classic(&text)))
-    };
-    let router = blocks::routes(Some(store), env)
-        .route(
-            "/",
-            get("Narthex compacts a bucket.\n\nSee: /metrics, /api/v1/blocks\n"),
-        )
-        .route("/-/healthy", get("Narthex is healthy.\n"))
-        .route("/-/ready", get("Narthex is ready.\n"))
-        .route("/metrics", get(metrics));
+    let about = "Narthex compacts a bucket.\n\nSee: /metrics, /api/v1/blocks\n";
+    let router = blocks::routes(Some(store), env).merge(process_routes(about, registry));
     let front = Front {
         router: tenancy::guard(router, &settings.tenancy, &web, env)?,
         writes: None,
@@ -121,6 +108,22 @@ pub(crate) fn assemble_compactor(
         stop.clone(),
     );
     Ok((front, web))
+}
+
+/// The first page, the probes and the metrics of a process that is ready as soon as it listens.
+pub(super) fn process_routes(about: &'static str, registry: Registry) -> Router {
+    let shown = Shown::default();
+    shown.complete(registry);
+    let metrics = async move || {
+        let text = shown.text().map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
+        Ok::<_, StatusCode>([("content-type", "text/plain; version=0.0.4; charset=utf-8")])
+            .map(|kind| (kind, classic(&text)))
+    };
+    Router::new()
+        .route("/", get(about))
+        .route("/-/healthy", get("Narthex is healthy.\n"))
+        .route("/-/ready", get("Narthex is ready.\n"))
+        .route("/metrics", get(metrics))
 }
 
 fn keep_compacting(mut compactor: Compactor, delay: Duration, interval: Duration, env: &Env, stop: CancellationToken) {

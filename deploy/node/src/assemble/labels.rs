@@ -10,7 +10,11 @@ use model::{
     select::{Resolution, Select, SelectTenants},
     tenant::Tenant,
 };
-use querier::{EndpointSet, endpoint::EndpointStatus};
+use querier::{
+    EndpointSet,
+    cluster::{Cluster, all_tenants::AllTenants},
+    endpoint::EndpointStatus,
+};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use storage::external::WithExternalLabels;
 use tokio_util::sync::CancellationToken;
@@ -32,6 +36,10 @@ pub(super) struct ThanosView {
     /// `None` shows the label while one of `members` is a Thanos receiver.
     pub(super) show_tenant: Option<bool>,
     pub(super) members: Arc<EndpointSet>,
+    /// Callers that ask as this tenant see all tenants.
+    pub(super) sees_all: Option<Tenant>,
+    /// Lists the tenants if `inner` reads from other processes.
+    pub(super) cluster: Option<Arc<Cluster>>,
 }
 
 impl SelectTenants for ThanosView {
@@ -40,6 +48,14 @@ impl SelectTenants for ThanosView {
     }
 
     fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
+        if self.sees_all.as_ref() == Some(tenant) {
+            return Arc::new(AllTenants {
+                source: self.inner.clone(),
+                cluster: self.cluster.clone(),
+                default_tenant: tenant.clone(),
+                resolution,
+            });
+        }
         let select = self.inner.tenant_at(tenant, resolution);
         match self.show_tenant.unwrap_or_else(|| self.members.has_thanos()) {
             true => Arc::new(WithExternalLabels::new(

@@ -19,7 +19,7 @@ use membership::{
 };
 use model::admin::Administer;
 use proto::grpc::unary::UnaryClient;
-use querier::{EndpointSet, EndpointSettings, Fanout, Policy, Querier, Scans};
+use querier::{EndpointSet, EndpointSettings, Fanout, Policy, Querier, Scans, cluster::Cluster, frontend::Frontend};
 use receiver::replicate::transport::GrpcPeers;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -33,6 +33,8 @@ pub(super) struct Reading {
     pub(super) endpoints: Arc<EndpointSet>,
     /// The members of a ring.
     pub(super) members: Arc<EndpointSet>,
+    /// This process and both sets, for cluster-wide views.
+    pub(super) cluster: Arc<Cluster>,
 }
 
 impl Build<'_> {
@@ -42,7 +44,7 @@ impl Build<'_> {
             false => Policy::Strict,
         };
         // Scans only save work, so they get less memory than the queries that need it.
-        let samples_max = translate::querier(self.settings, &self.env).samples_together_max / 2;
+        let samples_max = translate::server_querier(self.settings, &self.env).samples_together_max / 2;
         let scans = Scans::new(self.env.clone(), samples_max, &mut self.registry);
         let mut fanout = Fanout::new(Vec::new())
             .with_policy(policy)
@@ -62,10 +64,16 @@ impl Build<'_> {
             let set = EndpointSet::new(self.env.clone(), settings, group, replicated, fanout.clone());
             Arc::new(set)
         };
+        let (endpoints, members) = (
+            set(endpoint_settings, "endpoints", false),
+            set(member_settings, "ring", true),
+        );
+        let sets = vec![members.clone(), endpoints.clone()];
         Ok(Reading {
             policy,
-            endpoints: set(endpoint_settings, "endpoints", false),
-            members: set(member_settings, "ring", true),
+            cluster: Cluster::new(self.env.clone(), self.addresses.grpc.to_string(), sets),
+            endpoints,
+            members,
             fanout,
             scans,
         })
@@ -169,6 +177,9 @@ impl Build<'_> {
         let (env, fanout) = (self.env.clone(), reading.fanout.clone());
         let querier = Querier::new(env.clone(), settings, fanout, status, &mut self.registry);
         querier.set_auto_downsampling(self.settings.query_auto_downsampling);
+        querier.set_cluster(reading.cluster.clone());
+        let frontend = self.settings.frontend.embedded(&env);
+        querier.set_frontend(Frontend::new(env.clone(), frontend, &mut self.registry));
         let routes = querier::http::routes(querier.clone());
         (
             querier,

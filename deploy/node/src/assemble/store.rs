@@ -48,11 +48,14 @@ impl Build<'_> {
             inner: shared.clone(),
             show_tenant: self.settings.store_show_tenant_label,
             members: reading.members.clone(),
+            sees_all: self.settings.store_all_tenants.then(|| self.default_tenant.clone()),
+            cluster: (self.role == Role::Query).then(|| reading.cluster.clone()),
         };
         let scans = reading.scans.clone();
         StoreService::new(shared, describe, querier::endpoint::selectors_of)
             .with_sessions(move |data, tenant| scans.session(data, tenant))
             .with_thanos_view(Arc::new(view))
+            .with_all_tenants_in_thanos_view(self.settings.store_all_tenants)
             .with_default_tenant(self.default_tenant.clone())
             .with_concurrency(self.settings.store.store_concurrency)
             .with_chunk_encoder(storage::chunk::encode_samples)

@@ -85,6 +85,7 @@ fn ignores(tool: &str, flag: &str) -> bool {
         _ if settings::sidecar::is_sidecar_flag(flag) => true,
         "import" => !import::uses(flag),
         "compact" | "retention" | "cleanup" | "downsample" => !compact::uses(tool, flag),
+        "query-frontend" => !settings::frontend::proxy_uses(flag),
         "mark" => flag == "output",
         "recover" => flag == "server",
         _ => false,

@@ -18,6 +18,10 @@ pub struct ServerSettings {
     #[arg(long = "store.show-tenant-label", env = "NARTHEX_STORE_SHOW_TENANT_LABEL", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Bucket")]
     pub store_show_tenant_label: Option<bool>,
 
+    /// Show a Thanos querier that asks as the default tenant the series of all tenants, each with the label tenant_id
+    #[arg(long = "store.all-tenants", env = "NARTHEX_STORE_ALL_TENANTS", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Bucket")]
+    pub store_all_tenants: bool,
+
     /// Treat range queries without max_source_resolution as `auto`: prefer data downsampled to a fifth of the step
     #[arg(long = "query.auto-downsampling", env = "NARTHEX_QUERY_AUTO_DOWNSAMPLING", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Querying")]
     pub query_auto_downsampling: bool,
@@ -51,6 +55,10 @@ pub struct ServerSettings {
     /// Compaction and retention.
     #[command(flatten)]
     pub compact: CompactSettings,
+
+    /// The query frontend.
+    #[command(flatten)]
+    pub frontend: super::FrontendFlags,
 
     /// The ruler.
     #[command(flatten)]

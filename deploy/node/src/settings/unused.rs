@@ -20,10 +20,18 @@ pub(crate) fn unused_by_role(role: Role, name: &str) -> Option<&'static str> {
         "tenant.series-label",
         "web.enable-admin-api",
     ]);
-    let for_queriers = under(&["query.", "endpoint", "enable-feature", "web.cors.", "cluster.join"]);
+    let for_queriers = under(&[
+        "query.",
+        "query-range.",
+        "endpoint",
+        "enable-feature",
+        "web.cors.",
+        "cluster.join",
+    ]);
     match name {
         // Every role serves the StoreAPI.
         "query.partial-response" | "query.replica-label" => None,
+        _ if super::frontend::is_proxy_flag(name) => Some("only `narthex query-frontend` has a downstream"),
         _ if is_compactor_flag(name) && !role.ingests() => Some("this role runs no compactor"),
         _ if super::rules::is_rule_flag(name) => (!role.ingests()).then_some("this role does not evaluate rules"),
         _ if for_queriers && !role.queries() => Some("this role does not evaluate queries"),
@@ -41,7 +49,7 @@ impl Settings {
         let under = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix));
         let has_bucket = self.objstore_config.is_some() || self.objstore_config_file.is_some();
         Some(match name {
-            "store.concurrency" | "store.show-tenant-label" => return None,
+            "store.all-tenants" | "store.concurrency" | "store.show-tenant-label" => return None,
             _ if under(&["store.", "selector."]) && !role.reads_bucket(has_bucket) => "no bucket is configured",
             _ if under(&["endpoint.tls-"]) && !self.endpoint_tls => "--endpoint.tls is off",
             "ring.algorithm" if self.ring_file.is_none() => "there is no --ring.file",

@@ -81,6 +81,21 @@ impl Deployment {
         Ok(ring)
     }
 
+    /// A query frontend that splits the short ranges of the tests.
+    pub(crate) fn frontend(&self, number: usize, downstream: &Server) -> anyhow::Result<Launch> {
+        let mut launch = Launch::narthex(&self.dir(&format!("frontend{number}"))?)?;
+        launch.arguments = vec![
+            "query-frontend".to_owned(),
+            format!("--http.address={}", launch.url.authority),
+            format!(
+                "--query-frontend.downstream-url=http://{}",
+                downstream.launch().url.authority
+            ),
+            "--query-range.split-interval=3m".to_owned(),
+        ];
+        Ok(launch)
+    }
+
     pub(crate) fn querier(&self, number: usize, endpoints: &[&Server]) -> anyhow::Result<Server> {
         let add = |launch: Launch, server: &&Server| launch.with(&format!("--endpoint={}", grpc(server.launch())));
         endpoints.iter().fold(self.process("query", number)?, add).start()

@@ -86,6 +86,33 @@ fn querier_reads_head_late_samples_and_bucket() -> Result<()> {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
+fn querier_sees_all_tenants_on_request() -> Result<()> {
+    let data = Data::recent();
+    let team = Data {
+        tenant: Some("team"),
+        ..data
+    };
+    let node = Node::narthex(None)?.start(&["--store.all-tenants"])?;
+    data.write(&node)?;
+    team.write(&node)?;
+    let relay = Node::narthex(Some("query"))?.start(&[&node.endpoint(), "--store.all-tenants"])?;
+    for store in [&node, &relay] {
+        let querier = Node::thanos("query")?.start(&[&store.endpoint()])?;
+        let tenants = |data: Data, matcher: &str| {
+            data.values(
+                &querier,
+                &format!("count(count by (tenant_id) ({{__name__=~'.+',{matcher}}}))"),
+            )
+        };
+        eventually(|| Ok(ensure!(tenants(data, "")? == [2.0])))?;
+        ensure!(tenants(data, "tenant_id='default-tenant'")? == [1.0] && tenants(data, "tenant_id='team'")? == [1.0]);
+        ensure!(tenants(team, "tenant_id='default-tenant'")?.is_empty());
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs Thanos: make interop"]
 fn querier_reads_imported_xor2_chunks() -> Result<()> {
     let (data, (_dir, bucket)) = (Data::recent(), bucket()?);
     let prometheus = Node::prometheus("storage: {tsdb: {chunk_encoding: {floats: xor2}}}")?

@@ -12,6 +12,8 @@ pub(super) struct Caller {
     pub(super) tenant: Tenant,
     /// Whether it is a Narthex process, whose matchers refer to visible labels only.
     pub(super) is_native: bool,
+    /// Whether its series are those of all tenants, told apart by the tenant label.
+    pub(super) sees_all_tenants: bool,
 }
 
 impl Caller {
@@ -25,7 +27,11 @@ impl Caller {
         // The first release sends no marker, but the default user agent of its gRPC library.
         let is_native =
             metadata.contains_key(NATIVE_KEY) || header("user-agent").is_some_and(|agent| agent.starts_with("tonic/"));
-        Ok(Self { tenant, is_native })
+        Ok(Self {
+            tenant,
+            is_native,
+            sees_all_tenants: false,
+        })
     }
 
     /// Removes the matchers by which Thanos selects a store or enforces tenancy. The call is already scoped to its
@@ -37,6 +43,7 @@ impl Caller {
         };
         if !self.is_native {
             let scope = [(TENANT_LABEL, self.tenant.as_str()), PLACEHOLDER_LABEL];
+            let scope = &scope[usize::from(self.sees_all_tenants)..];
             matchers.retain(|matcher| !scope.iter().any(|label| selects(matcher, *label)));
         }
         matchers

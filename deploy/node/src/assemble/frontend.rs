@@ -1,0 +1,93 @@
+//! Wiring of `narthex query-frontend`.
+
+use super::{compact::process_routes, translate, warn_if_exposed};
+use crate::{
+    ops::metrics,
+    server::{Front, auth::Web, tenancy},
+    settings::ServerSettings,
+};
+use anyhow::{Context as _, ensure};
+use axum::{body::Body, response::Response};
+use config::reload::SettingsFiles;
+use model::env::Env;
+use objstore::TlsConfig;
+use prometheus_client::registry::Registry;
+use querier::{
+    frontend::Frontend,
+    http::proxy::{self, Downstream, Transport},
+};
+use reqwest::{Url, redirect::Policy};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+use tokio_util::sync::CancellationToken;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Builds a query frontend, and returns what its HTTP listener serves.
+pub(crate) fn assemble_frontend(
+    settings: &ServerSettings,
+    address: SocketAddr,
+    env: &Env,
+    stop: &CancellationToken,
+) -> anyhow::Result<(Front, Arc<Web>)> {
+    let mut registry = Registry::default();
+    metrics::register(&mut registry, env.clock.now() as f64 / 1000.0);
+    let files = SettingsFiles::new(env.clone(), stop.clone(), &mut registry);
+    let web = tenancy::open_web(&settings.tenancy, &files)?;
+    let authenticates = web.access().protections.authenticates();
+    warn_if_exposed("HTTP", address, authenticates, "add credentials to --web.config.file");
+    web.register_metrics(&mut registry);
+    let downstream = downstream(settings, env)?;
+    tracing::info!(downstream = downstream.url, %address, "query frontend started");
+    let frontend = Frontend::new(env.clone(), settings.frontend.separate(env), &mut registry);
+    let querier = translate::server_querier(settings, env);
+    let api = proxy::routes(env.clone(), querier, frontend, downstream, &mut registry);
+    let about = "Narthex splits and caches queries for another server.\n\nSee: /api/v1/query_range, /metrics\n";
+    let front = Front {
+        router: tenancy::guard(api.merge(process_routes(about, registry)), &settings.tenancy, &web, env)?,
+        writes: None,
+    };
+    Ok((front, web))
+}
+
+fn downstream(settings: &ServerSettings, env: &Env) -> anyhow::Result<Downstream> {
+    let flags = &settings.frontend;
+    let url = flags.downstream_url.as_ref();
+    let url = url.context("--query-frontend.downstream-url is required, such as http://localhost:9090")?;
+    let url = Url::parse(url.expose()).ok();
+    let url = url.filter(|url| matches!(url.scheme(), "http" | "https") && url.query().or(url.fragment()).is_none());
+    let url = url.context("--query-frontend.downstream-url must be http[s]://HOST[:PORT][/PREFIX]")?;
+    ensure!(
+        url.username().is_empty() && url.password().is_none(),
+        "--query-frontend.downstream-url must not contain credentials: each client's Authorization header is passed on"
+    );
+    let tls = match &flags.downstream_tls_file {
+        Some(path) => config::parse(&config::read(&*env.fs, path)?).with_context(|| path.display().to_string())?,
+        None => TlsConfig::default(),
+    };
+    let client = reqwest::Client::builder()
+        .tls_backend_preconfigured(
+            tls.load(false, true, env)
+                .context("--query-frontend.downstream-tls-file")?,
+        )
+        .connect_timeout(CONNECT_TIMEOUT)
+        .redirect(Policy::none())
+        .no_proxy()
+        .build()?;
+    let base = url.as_str().trim_end_matches('/').to_owned();
+    let url = base.clone();
+    let transport: Transport = Arc::new(move |request| {
+        let (parts, body) = request.into_parts();
+        let request = client.request(parts.method, format!("{base}{}", parts.uri));
+        let response = request.headers(parts.headers).body(body).send();
+        Box::pin(async move {
+            let describe = |error: reqwest::Error| format!("{:#}", anyhow::Error::new(error.without_url()));
+            Ok(Response::from(response.await.map_err(describe)?).map(Body::new))
+        })
+    });
+    Ok(Downstream {
+        url,
+        transport,
+        retries: flags.downstream_retries,
+        forward_headers: flags.forward_headers.clone(),
+    })
+}

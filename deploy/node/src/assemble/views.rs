@@ -1,0 +1,74 @@
+//! What this process reports about its own data to queriers: data versions, head totals and tenants.
+
+use super::{Build, local::Local, query::Reading};
+use model::{tenant::Tenant, time::TimeRange};
+use querier::cluster::topics::{DataVersions, Head, HeadTotals, Tenants};
+use std::{
+    future::ready,
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+};
+use tokio::sync::oneshot;
+
+/// Tenants times ranges in one request.
+const VERSIONS_MAX: usize = 100_000;
+
+impl Build<'_> {
+    pub(super) fn serve_views(&self, local: &Local, reading: &Reading) {
+        let cluster = &reading.cluster;
+        let (ingester, gateway, fanout) = (local.ingester.clone(), local.gateway.clone(), reading.fanout.clone());
+        let versions = move |request: DataVersions| {
+            if request.tenants.len().saturating_mul(request.ranges.len()) > VERSIONS_MAX {
+                return Err(format!("a request may ask for at most {VERSIONS_MAX} versions"));
+            }
+            if fanout.has_gaps() {
+                return Ok(None);
+            }
+            let ranges = Vec::from_iter(request.ranges.iter().map(|(min, max)| TimeRange::new(*min, *max)));
+            let mut sums = vec![0u64; ranges.len()];
+            for id in &request.tenants {
+                let tenant = tenant(id)?;
+                let head = ingester.iter().map(|ingester| ingester.data_versions(&tenant, &ranges));
+                let bucket = gateway.iter().map(|gateway| gateway.data_versions(&tenant, &ranges));
+                for versions in head.chain(bucket) {
+                    let Some(versions) = versions else { return Ok(None) };
+                    for (sum, version) in sums.iter_mut().zip(versions) {
+                        let mut hasher = DefaultHasher::new();
+                        (id, version).hash(&mut hasher);
+                        *sum = sum.wrapping_add(hasher.finish());
+                    }
+                }
+            }
+            Ok(Some(sums))
+        };
+        cluster.serve(move |request| ready(versions(request)));
+        let sources = local.sources();
+        cluster.serve(move |Tenants| {
+            let tenants = sources.iter().flat_map(|source| source.select.tenants());
+            ready(Ok(tenants.map(|tenant| tenant.to_string()).collect()))
+        });
+        if let Some(ingester) = local.ingester.clone() {
+            let spawn = self.env.spawn.clone();
+            cluster.serve(move |request: Head| {
+                let (ingester, spawn) = (ingester.clone(), spawn.clone());
+                async move {
+                    if !ingester.is_ready() {
+                        return Err("it is replaying its write-ahead log".to_owned());
+                    }
+                    let (tenant, (sender, receiver)) = (tenant(&request.tenant)?, oneshot::channel());
+                    let count = move || drop(sender.send(ingester.stats(&tenant, 0)));
+                    spawn.blocking("head-stats", Box::new(count)).await;
+                    let stats = receiver.await.map_err(|_| "cannot compute head statistics")?;
+                    Ok(HeadTotals {
+                        series: stats.series,
+                        chunks: stats.chunks,
+                        time: stats.time,
+                    })
+                }
+            });
+        }
+    }
+}
+
+fn tenant(id: &str) -> Result<Tenant, String> {
+    Tenant::new(id).map_err(|error| error.to_string())
+}

@@ -1,0 +1,144 @@
+//! The flags of the query frontend, with Thanos's names where it has the same setting.
+
+use super::{
+    memory::Shares,
+    values::{duration, positive, some_time},
+};
+use clap::Args;
+use config::{Secret, parse_bytes};
+use model::env::Env;
+use querier::frontend::FrontendSettings;
+use std::{path::PathBuf, time::Duration};
+
+/// The most parts of one query in `narthex query-frontend`, whose downstream may evaluate each on a single core.
+const PROXY_PARTS_MAX: usize = 64;
+
+/// How long `narthex query-frontend` reuses results of a server that cannot report changes.
+const PROXY_FOREIGN_TTL: Duration = Duration::from_secs(300);
+
+/// Whether the flag `name` concerns only `narthex query-frontend`.
+pub(crate) fn is_proxy_flag(name: &str) -> bool {
+    name.starts_with("query-frontend.") || name == "query-range.max-retries-per-request"
+}
+
+/// Whether the flag `name` has an effect on `narthex query-frontend`.
+pub(crate) fn proxy_uses(name: &str) -> bool {
+    let names = [
+        "config.file",
+        "help",
+        "http.address",
+        "query.concurrency",
+        "query.log-queries-longer-than",
+        "query.lookback-delta",
+        "query.tenant-concurrency",
+        "query.timeout",
+        "web.config.file",
+        "web.cors.origin",
+        "web.external-url",
+        "web.route-prefix",
+    ];
+    let prefixes = ["query-frontend.", "query-range.", "log.", "tenant."];
+    names.contains(&name) || (prefixes.iter().any(|prefix| name.starts_with(prefix)) && name != "tenant.series-label")
+}
+
+/// Settings of the query frontend, inside a querier or as a process of its own.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Query frontend")]
+#[non_exhaustive]
+pub struct FrontendFlags {
+    /// The Prometheus API that `narthex query-frontend` passes queries to
+    #[arg(
+        long = "query-frontend.downstream-url",
+        env = "NARTHEX_QUERY_FRONTEND_DOWNSTREAM_URL",
+        value_name = "URL"
+    )]
+    pub downstream_url: Option<Secret>,
+
+    /// YAML file with the keys of Prometheus's tls_config, for an https downstream
+    #[arg(
+        long = "query-frontend.downstream-tls-file",
+        env = "NARTHEX_QUERY_FRONTEND_DOWNSTREAM_TLS_FILE",
+        value_name = "FILE"
+    )]
+    pub downstream_tls_file: Option<PathBuf>,
+
+    /// A request header to pass downstream besides Authorization and the tenant (repeatable); part of the cache key
+    #[arg(
+        long = "query-frontend.forward-header",
+        env = "NARTHEX_QUERY_FRONTEND_FORWARD_HEADER",
+        value_name = "NAME",
+        value_delimiter = ','
+    )]
+    pub forward_headers: Vec<http::HeaderName>,
+
+    /// How often a read is repeated after a connection error or a 5xx status other than a query timeout
+    #[arg(
+        long = "query-range.max-retries-per-request",
+        env = "NARTHEX_QUERY_RANGE_MAX_RETRIES_PER_REQUEST",
+        value_name = "N",
+        default_value_t = 3
+    )]
+    pub downstream_retries: usize,
+
+    /// Evaluate longer range queries in parts; 0s disables this
+    #[arg(long = "query-range.split-interval", env = "NARTHEX_QUERY_RANGE_SPLIT_INTERVAL", value_name = "DURATION", default_value = "24h", value_parser = duration)]
+    pub split_interval: Duration,
+
+    /// Parts of one query that run at the same time
+    #[arg(long = "query-range.max-query-parallelism", env = "NARTHEX_QUERY_RANGE_MAX_QUERY_PARALLELISM", value_name = "N", default_value_t = 4, value_parser = positive)]
+    pub query_parallelism: usize,
+
+    /// Round start and end of range queries down to a multiple of the step. This changes results, and lets clients that
+    /// do not align their steps use the cache
+    #[arg(long = "query-range.align-range-with-step", env = "NARTHEX_QUERY_RANGE_ALIGN_RANGE_WITH_STEP", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
+    pub align_range_with_step: bool,
+
+    /// Size of the in-memory result cache, such as 1GB; 0 disables it. Default: 1/32 of memory, at most 256MiB
+    #[arg(long = "query-range.cache-bytes", env = "NARTHEX_QUERY_RANGE_CACHE_BYTES", value_name = "BYTES", value_parser = parse_bytes)]
+    pub result_cache_bytes: Option<u64>,
+
+    /// Share the result cache through Redis: `redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]`
+    #[arg(
+        long = "query-range.redis-url",
+        env = "NARTHEX_QUERY_RANGE_REDIS_URL",
+        value_name = "URL"
+    )]
+    pub redis_url: Option<querier::frontend::RedisUrl>,
+
+    /// How long results are reused if a source, such as Prometheus or Thanos, cannot report changes; 0s does not cache
+    /// them. Default: 5m in `narthex query-frontend`, otherwise 0s
+    #[arg(long = "query-range.foreign-ttl", env = "NARTHEX_QUERY_RANGE_FOREIGN_TTL", value_name = "DURATION", value_parser = duration)]
+    pub foreign_ttl: Option<Duration>,
+
+    /// Of such sources, results that read newer data than this are never cached
+    #[arg(long = "query-range.response-cache-max-freshness", env = "NARTHEX_QUERY_RANGE_RESPONSE_CACHE_MAX_FRESHNESS", value_name = "DURATION", default_value = "10m", value_parser = duration)]
+    pub foreign_freshness: Duration,
+
+    /// Log queries that take longer, and list them at /api/v1/status/queries
+    #[arg(long = "query.log-queries-longer-than", env = "NARTHEX_QUERY_LOG_QUERIES_LONGER_THAN", value_name = "DURATION", default_value = "10s", value_parser = some_time, help_heading = "Querying")]
+    pub slow_query: Duration,
+}
+
+impl FrontendFlags {
+    /// The settings of the frontend inside a querier.
+    pub(crate) fn embedded(&self, env: &Env) -> FrontendSettings {
+        let mut settings = FrontendSettings::default();
+        settings.split_interval = self.split_interval;
+        (settings.parallelism, settings.parts_max) = (self.query_parallelism, self.query_parallelism);
+        settings.align_with_step = self.align_range_with_step;
+        let automatic = || (Shares::of_process(env).queries / 8).min(256 << 20);
+        settings.cache_bytes = self.result_cache_bytes.map_or_else(automatic, |bytes| bytes as usize);
+        settings.redis.clone_from(&self.redis_url);
+        settings.foreign_ttl = self.foreign_ttl.unwrap_or_default();
+        settings.foreign_freshness = self.foreign_freshness;
+        settings
+    }
+
+    /// The settings of `narthex query-frontend`.
+    pub(crate) fn separate(&self, env: &Env) -> FrontendSettings {
+        let mut settings = self.embedded(env);
+        settings.parts_max = PROXY_PARTS_MAX;
+        settings.foreign_ttl = self.foreign_ttl.unwrap_or(PROXY_FOREIGN_TTL);
+        settings
+    }
+}

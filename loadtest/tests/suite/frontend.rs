@@ -1,0 +1,281 @@
+//! The query frontend and the cluster-wide views on real processes, with real Redis and Prometheus.
+#![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
+
+use crate::equivalence::deployment::{Deployment, client, cut, eventually, grpc};
+use anyhow::{Result, ensure};
+use loadtest::{
+    api::seconds,
+    clock::now_ms,
+    http::{Response, form},
+    process::{Launch, PROMETHEUS, Server, free_port, installed},
+    wire::AnySeries,
+};
+use model::{matcher::Matcher, select::SelectRequest, tenant::Tenant, time::TimeRange};
+use serde_json::Value;
+use std::cell::Cell;
+
+const REDIS: &str = "/usr/bin/redis-server";
+const MINUTE: i64 = 60_000;
+
+/// A graph of fifty minutes that ended five minutes ago.
+struct Graph {
+    start: i64,
+}
+
+impl Graph {
+    fn new() -> Self {
+        let start = (now_ms() / MINUTE - 55) * MINUTE;
+        Self { start }
+    }
+
+    fn write(&self, server: &Server, id: &str, minutes: impl Iterator<Item = i64>) -> Result<()> {
+        let samples = Vec::from_iter(minutes.map(|minute| (self.start + minute * MINUTE, minute as f64)));
+        let series = AnySeries::new(&[("__name__", "m_total"), ("id", id)], &samples);
+        let response = server.probe().push(&[series])?;
+        ensure!(response.status == 204, "{}", response.text());
+        Ok(())
+    }
+
+    fn get(&self, server: &Server, headers: &str) -> Result<Response> {
+        let (start, end) = (seconds(self.start), seconds(self.start + 50 * MINUTE));
+        let query = "count_over_time(m_total[3m])";
+        let parameters = form(&[("query", query), ("start", &start), ("end", &end), ("step", "30")]);
+        Ok(client(server, "main").send("GET", &format!("/api/v1/query_range?{parameters}"), headers, &[])?)
+    }
+
+    /// The first response of `server`, which must equal the uncached one.
+    fn checked(&self, server: &Server) -> Result<String> {
+        let (cached, fresh) = (self.get(server, "")?, self.get(server, "Cache-Control: no-store\r\n")?);
+        ensure!(
+            cached.status == 200 && cached.text() == fresh.text(),
+            "{}\n{}",
+            cached.text(),
+            fresh.text()
+        );
+        Ok(cached.text())
+    }
+
+    /// Repeats the query until `server` serves all of it from its cache.
+    fn cached(&self, server: &Server) -> Result<String> {
+        eventually(|| {
+            let parts = counter(server, "parts")?;
+            let hits = counter(server, "cache_hits")?;
+            self.get(server, "")?;
+            ensure!(counter(server, "parts")? == parts && counter(server, "cache_hits")? > hits);
+            Ok(())
+        })?;
+        self.checked(server)
+    }
+}
+
+fn counter(server: &Server, name: &str) -> Result<u64> {
+    let (metrics, prefix) = (
+        server.api().get("/metrics")?.text(),
+        format!("narthex_frontend_{name}_total "),
+    );
+    Ok(metrics
+        .lines()
+        .find_map(|line| line.strip_prefix(&prefix))
+        .unwrap()
+        .parse()?)
+}
+
+fn data(server: &Server, path: &str) -> Result<Value> {
+    let response = server.api().get(&format!("/api/v1/{path}"))?;
+    let mut body: Value = serde_json::from_slice(&response.body)?;
+    ensure!(response.status == 200 && body["warnings"].is_null(), "{body}");
+    Ok(body["data"].take())
+}
+
+#[test]
+fn changes_on_any_node_invalidate_the_cache_at_once() -> Result<()> {
+    let (deployment, graph) = (Deployment::new()?, Graph::new());
+    let mut ring = deployment.ring(|_| vec!["--store.sync-interval=1s".into()])?;
+    let join = format!("--cluster.join={}", grpc(ring[0].launch()));
+    let querier = deployment
+        .process("query", 0)?
+        .with(&join)
+        .with("--query.log-queries-longer-than=1ms")
+        .start()?;
+    let frontend = deployment.frontend(0, &querier)?.start()?;
+    graph.write(&ring[0], "a", (0..54).filter(|minute| minute % 20 != 10))?;
+    graph.write(&ring[0], "b", 0..54)?;
+    let delete = |id: &str| {
+        let selector = format!("m_total{{id='{id}'}}");
+        let path = format!("/api/v1/admin/tsdb/delete_series?{}", form(&[("match[]", &selector)]));
+        ensure!(client(&ring[2], "main").post(&path, "", &[])?.status == 204);
+        Ok(())
+    };
+    let late = || graph.write(&ring[1], "a", 10..11);
+    let new_series = || graph.write(&ring[2], "c", 20..25);
+    let after_a_cut = || {
+        ring.iter()
+            .try_for_each(cut)
+            .and_then(|()| graph.write(&ring[1], "a", 30..31))
+    };
+    let changes: [&dyn Fn() -> Result<()>; 4] = [&late, &new_series, &|| delete("b"), &after_a_cut];
+    let readers = [&frontend, &querier, &ring[0]];
+    for (number, change) in changes.into_iter().enumerate() {
+        let before = readers
+            .iter()
+            .map(|server| graph.cached(server))
+            .collect::<Result<Vec<_>>>()?;
+        change()?;
+        for (server, before) in readers.iter().zip(before) {
+            ensure!(graph.checked(server)? != before, "change {number} has no effect");
+        }
+    }
+
+    // Deletions in the bucket reach each node with its next sync.
+    graph.cached(&frontend)?;
+    delete("c")?;
+    eventually(|| {
+        graph
+            .checked(&frontend)
+            .and_then(|text| Ok(ensure!(!text.contains("\"c\""))))
+    })?;
+
+    // Live samples leave older cells valid.
+    let (newest, misses) = (Cell::new(0), || counter(&querier, "cache_misses"));
+    eventually(|| {
+        graph.cached(&querier)?;
+        let before = misses()?;
+        newest.set(now_ms().max(newest.get() + 1));
+        ensure!(ring[1].probe().push_one("live", newest.get(), 1.0)?.status == 204);
+        graph.checked(&querier)?;
+        Ok(ensure!(misses()? == before))
+    })?;
+
+    let stores = data(&frontend, "stores")?;
+    ensure!(stores["receive"].as_array().unwrap().len() == 3 && stores["receive"][0]["lastError"].is_null());
+    let slow = data(&querier, "cluster/queries")?;
+    ensure!(slow["slow"][0]["query"] == "count_over_time(m_total[3m])", "{slow}");
+
+    // Without a quorum a cached result must not hide the warning.
+    ring.drain(1..).try_for_each(Server::kill)?;
+    ensure!(graph.get(&frontend, "")?.text().contains("may be incomplete"));
+    Ok(())
+}
+
+#[test]
+fn the_head_statistics_of_a_ring_count_each_series_once() -> Result<()> {
+    let (deployment, graph) = (Deployment::new()?, Graph::new());
+    let mut ring = deployment.ring(|_| Vec::new())?;
+    (0..10).try_for_each(|id| graph.write(&ring[0], &id.to_string(), 50..51))?;
+    // Now totals divided by the replication factor would be wrong.
+    ring.remove(2).kill()?;
+    (10..30).try_for_each(|id| graph.write(&ring[0], &id.to_string(), 50..51))?;
+    for server in &ring {
+        eventually(|| {
+            let stats = data(server, "status/tsdb")?;
+            ensure!(
+                stats["headStats"]["numSeries"] == 30 && stats["headStats"]["chunkCount"] == 30,
+                "{stats}"
+            );
+            ensure!(stats["seriesCountByMetricName"][0]["value"] == 30, "{stats}");
+            Ok(ensure!(
+                stats["labelValueCountByLabelName"][0] == serde_json::json!({"name": "id", "value": 30})
+            ))
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn frontends_before_prometheus_share_redis_and_outlive_it() -> Result<()> {
+    if !installed("the frontend with Redis", &[REDIS, PROMETHEUS]) {
+        return Ok(());
+    }
+    let (deployment, graph) = (Deployment::new()?, Graph::new());
+    let prometheus = Launch::prometheus(&deployment.dir("prometheus")?, "")?.start()?;
+    graph.write(&prometheus, "a", 0..54)?;
+    graph.write(&prometheus, "b", 20..30)?;
+    let (port, dir) = (free_port()?, deployment.dir("redis")?);
+    let mut redis = Launch::narthex(&dir)?;
+    let arguments = format!(
+        "--bind 127.0.0.1 --port {port} --requirepass s3cret --dir {}",
+        dir.display()
+    );
+    (redis.binary, redis.arguments) = (REDIS.into(), arguments.split(' ').map(str::to_owned).collect());
+    let redis = redis.spawn()?;
+    eventually(|| Ok(std::net::TcpStream::connect(("127.0.0.1", port)).map(drop)?))?;
+    let start = |number| {
+        let launch = deployment
+            .frontend(number, &prometheus)?
+            .with("--query-range.cache-bytes=0");
+        let launch = launch.with(&format!("--query-range.redis-url=redis://:s3cret@127.0.0.1:{port}/2"));
+        launch
+            .with("--query-range.response-cache-max-freshness=0s")
+            .with("--query-range.foreign-ttl=10y")
+            .start()
+    };
+    let (first, second) = (start(0)?, start(1)?);
+    let expected = graph.get(&prometheus, "")?.text();
+    ensure!(graph.cached(&first)? == expected && counter(&first, "parts")? > 1);
+    ensure!(graph.cached(&second)? == expected);
+    ensure!(counter(&second, "parts")? == 0 || counter(&second, "redis_failures")? > 0);
+    ensure!(data(&second, "label/id/values")? == serde_json::json!(["a", "b"]));
+    redis.kill()?;
+    ensure!(graph.checked(&second)? == expected && counter(&second, "redis_failures")? > 0);
+    ensure!(!second.log().contains("s3cret"));
+    prometheus.kill()?;
+    let response = graph.get(&second, "")?;
+    ensure!(response.status == 503 && response.text().contains("downstream server failed"));
+    Ok(())
+}
+
+#[test]
+fn a_query_over_several_tenants_needs_access_to_each() -> Result<()> {
+    let deployment = Deployment::new()?;
+    let web = deployment.dir("web")?.join("web.yml");
+    let tokens = "bearer_tokens:
+  - {name: both, token: 0123456789abcdef-both, roles: [read, write, admin], tenants: [a, b]}
+  - {name: one, token: 0123456789abcdef-one, roles: [read], tenants: [a]}";
+    std::fs::write(&web, tokens)?;
+    let launch = deployment
+        .process("", 0)?
+        .with(&format!("--web.config.file={}", web.display()));
+    let node = launch.with("--store.all-tenants").start()?;
+    let frontend = deployment.frontend(0, &node)?.start()?;
+    let headers = |token: &str, tenants: &str| {
+        format!("Authorization: Bearer 0123456789abcdef-{token}\r\nX-Scope-OrgID: {tenants}\r\n")
+    };
+    let graph = Graph::new();
+    let series = [AnySeries::new(
+        &[("__name__", "m_total")],
+        &[(graph.start + 40 * MINUTE, 1.0)],
+    )];
+    let body = loadtest::probe::compress(&loadtest::wire::encode_v1(&series));
+    for (tenants, status) in [("a", 204), ("b", 204), ("a|b", 400)] {
+        let headers = headers("both", tenants) + loadtest::wire::Protocol::V1.headers();
+        ensure!(node.probe().send(&headers, &body)?.status == status);
+    }
+    for server in [&node, &frontend] {
+        for _ in 0..2 {
+            let text = graph.get(server, &headers("both", "a|b"))?.text();
+            ensure!(text.matches("__tenant_id__").count() == 2, "{text}");
+        }
+        for (token, tenants, status) in [("one", "a|b", 403), ("both", "a|b|c", 403), ("wrong", "a|b", 401)] {
+            ensure!(
+                graph.get(server, &headers(token, tenants))?.status == status,
+                "{token} {tenants}"
+            );
+        }
+        let delete = "/api/v1/admin/tsdb/delete_series?match[]=m_total";
+        ensure!(
+            client(server, "main")
+                .post(delete, &headers("both", "a|b"), &[])?
+                .status
+                == 400
+        );
+    }
+    // `--store.all-tenants` concerns Thanos only: another Narthex still sees one tenant.
+    tokio::runtime::Runtime::new()?.block_on(async {
+        let store = proto::thanos::StoreClient::new(grpc(node.launch()), None).unwrap();
+        let request = SelectRequest::new(vec![Matcher::equal("__name__", "m_total")], TimeRange::ALL);
+        let names = store
+            .label_names(&Tenant::new("main")?, &request.matchers, request.range, 0)
+            .await?;
+        Ok(ensure!(names.items.is_empty()))
+    })
+}
