@@ -15,7 +15,7 @@ RELEASED := 35140cd
 # Tests compile in a quarter of the time so. Cargo keeps our crates apart from those of other verbs, which compile them once more.
 QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 
-.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs protocols speed gate model crash s3s buckets fuzz
+.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs dashboard protocols speed gate model crash s3s buckets fuzz
 
 help: ## list the verbs
 	@grep -hE '^[a-z0-9]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9]+):.*## /\1\t/' | expand -t 10
@@ -73,6 +73,9 @@ graphs: build ## CPU of 30-day and one-year graphs beside VictoriaMetrics (a new
 
 protocols: build ## CPU and memory of OTLP and text ingestion beside VictoriaMetrics (a newer one below NARTHEX_PEERS; minutes)
 	$(CARGO) run --release -p loadtest --example protocols
+
+dashboard: build ## CPU of refreshing a 24-hour dashboard with the result cache, relative to its first load (two minutes)
+	$(CARGO) run --release -p loadtest --example dashboard
 
 gate: ## instructions per sample in each stage of the hot paths; fails at +2 % over loadtest/gate.txt
 	./loadtest/gate
