@@ -44,7 +44,7 @@ impl Build<'_> {
             false => Policy::Strict,
         };
         // Scans only save work, so they get less memory than the queries that need it.
-        let samples_max = translate::server_querier(self.settings, &self.env).samples_together_max / 2;
+        let samples_max = translate::querier(self.settings, &self.env).samples_together_max / 2;
         let scans = Scans::new(self.env.clone(), samples_max, &mut self.registry);
         let mut fanout = Fanout::new(Vec::new())
             .with_policy(policy)
@@ -173,7 +173,7 @@ impl Build<'_> {
                 .with_inventory(self.fleet(reading))
                 .with_flags(self.settings.shown()),
         );
-        let settings = translate::querier(self.settings, &self.env);
+        let settings = translate::server_querier(self.settings, &self.env);
         let (env, fanout) = (self.env.clone(), reading.fanout.clone());
         let querier = Querier::new(env.clone(), settings, fanout, status, &mut self.registry);
         querier.set_auto_downsampling(self.settings.query_auto_downsampling);

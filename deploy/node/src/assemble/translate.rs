@@ -120,7 +120,7 @@ pub(super) fn querier(settings: &Settings, env: &Env) -> QuerierSettings {
 }
 
 /// [`querier`] with the flags outside [`Settings`].
-pub(super) fn server_querier(settings: &crate::settings::ServerSettings, env: &Env) -> QuerierSettings {
+pub(super) fn server_querier(settings: &ServerSettings, env: &Env) -> QuerierSettings {
     QuerierSettings {
         slow_query: settings.frontend.slow_query,
         ..querier(settings, env)
