@@ -179,10 +179,11 @@ async fn trace_request(request: Request, next: Next) -> Response {
     let (method, path) = (request.method().as_str(), request.uri().path());
     let header = |name: &str| Some((name.to_owned(), request.headers().get(name)?.to_str().ok()?.to_owned()));
     let caller: HashMap<_, _> = ["traceparent", "tracestate"].into_iter().filter_map(header).collect();
+    let is_between_nodes = path.starts_with("/thanos.") || path.starts_with("/narthex.");
     let name = match (Permission::of(&request), request.extensions().get::<MatchedPath>()) {
         (Some(Permission::Read | Permission::Write), Some(route)) => format!("{method} {}", route.as_str()),
         // Between nodes, only calls that belong to a trace: the others are periodic checks.
-        _ if path.starts_with("/thanos.") && caller.contains_key("traceparent") => path[1..].to_owned(),
+        _ if is_between_nodes && caller.contains_key("traceparent") => path[1..].to_owned(),
         _ => return next.run(request).await,
     };
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());

@@ -105,7 +105,7 @@ fn a_write_and_a_query_over_two_processes_continue_the_trace_of_their_caller() -
     for (trace, expected) in [
         (1, "POST /api/v1/import/prometheus > write > commit"),
         (2, "GET /api/v1/query > query > queue"),
-        (2, "GET /api/v1/query > query > select > thanos.Store/Series"),
+        (2, "GET /api/v1/query > query > select > narthex.v1.Reads/Session"),
         (2, "GET /api/v1/query > query > evaluate"),
     ] {
         assert!(paths.contains(&(trace, expected.to_owned())), "{expected}: {paths:#?}");
