@@ -1,9 +1,16 @@
 # The image of narthex: the binary, the libraries it is linked to, certificates, and nothing else; no shell, not root.
 #   docker build -t narthex .
 # The build needs 2 GB of memory and some minutes.
+FROM node:20-bookworm-slim AS ui
+WORKDIR /ui
+COPY querier/ui .
+RUN npm ci --omit=dev && npm run build
+
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
+COPY --from=ui /ui/dist /ui
+ENV NARTHEX_UI_DIST=/ui
 RUN cargo build --profile dist --locked -p node \
     && mkdir -p /image/etc/ssl/certs /image/data /image/tmp \
     && cp target/dist/narthex /image/narthex \

@@ -264,6 +264,15 @@ impl Ingester {
             .collect()
     }
 
+    /// How many series each tenant has created since the start, those of the WAL included.
+    pub fn series_created(&self) -> Vec<(Tenant, u64)> {
+        let committer = self.core.committer.lock();
+        let tenants = committer.tenants.iter();
+        tenants
+            .map(|state| (state.tenant.clone(), state.series_created))
+            .collect()
+    }
+
     /// Cuts everything that the head holds into blocks, also windows that are not over, and answers when they are in the bucket.
     /// Blocks that had waited for their upload before are in the list as well.
     pub async fn cut_now(&self) -> Result<Vec<CutBlock>, CutError> {

@@ -116,6 +116,8 @@ pub(crate) struct TenantState {
     pub(crate) ends: Ends,
     /// The writes and deletions that may invalidate cached query results.
     pub(crate) changes: Changes,
+    /// Series created since the start, by replay too.
+    pub(crate) series_created: u64,
     /// How far behind our clock the tenant lives; see [`TenantState::hear`]. `None` until it was heard in this run.
     behind: Option<i64>,
     /// The highest [`Acceptable::min`] so far. See [`TenantState::advance`].
@@ -178,6 +180,7 @@ impl TenantState {
             oldest: i64::MAX,
             ends: Ends::default(),
             changes: Changes::default(),
+            series_created: 0,
             behind: None,
             backfill_before: i64::MIN,
         }
@@ -377,6 +380,9 @@ impl Core {
         committer.next_number = committer.next_number.max(number.saturating_add(1));
         self.metrics.series.inc();
         self.metrics.series_created.inc();
+        if let Some(state) = committer.tenants.get_mut(tenant as usize) {
+            state.series_created += 1;
+        }
     }
 
     /// Whether the ingester is to end.

@@ -1,5 +1,4 @@
 //! The CPU time of refreshing a 24-hour dashboard, relative to its first load (`make dashboard`).
-#![expect(clippy::disallowed_methods, reason = "a benchmark uses real time and files")]
 
 #[path = "../tests/suite/history.rs"]
 mod history;
@@ -65,7 +64,8 @@ fn write(node: &Server, history: &History, from: i64, to: i64) -> Result<()> {
         AnySeries::new(&Vec::from_iter(history.labels(number).iter()), &samples)
     };
     let response = node.probe().push(&Vec::from_iter((0..history.series).map(series)))?;
-    Ok(ensure!(response.status == 204, "{}", response.text()))
+    ensure!(response.status == 204, "{}", response.text());
+    Ok(())
 }
 
 /// The CPU seconds of a load without the frontend, of the first load, and of the average refresh.

@@ -5,6 +5,7 @@
 //! may be declared so; then as many of them may fail as a write quorum allows, and the answer is still complete. Who is silent while
 //! the others have everything is not waited for.
 
+pub(crate) mod timing;
 mod single;
 mod grace_period;
 mod unordered;
@@ -251,7 +252,9 @@ impl SelectTenants for Fanout {
             let groups = self.groups.read();
             (groups.all.clone(), groups.near())
         };
-        let selects = sources.iter().map(|source| source.select.tenant_at(tenant, resolution));
+        let selects = sources
+            .iter()
+            .map(|source| timing::timed(&source.name, source.select.tenant_at(tenant, resolution)));
         let fanout = TenantFanout {
             selects: selects.collect(),
             sources,

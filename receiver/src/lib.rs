@@ -11,6 +11,7 @@ pub mod settings;
 mod metrics;
 pub mod limits;
 mod rejections;
+pub mod senders;
 pub mod series;
 pub mod ring;
 mod decode;

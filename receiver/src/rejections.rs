@@ -81,6 +81,12 @@ impl Rejections {
             .chain((self.unreadable > 0).then_some((UNREADABLE, self.unreadable)))
     }
 
+    /// A description of the first offender for each of [`Self::counts`].
+    pub(crate) fn examples(&self) -> impl Iterator<Item = &str> {
+        let offences = self.by_reason.iter().flatten().map(|offence| &*offence.first);
+        offences.chain(self.unreadable_shown.first().map(String::as_str))
+    }
+
     /// The text of the answer: counts first, since some senders keep only 256 bytes, then a line for each reason.
     pub(crate) fn text(&self, total: u64) -> String {
         let refused: u64 = self.counts().map(|(_, count)| count).sum();

@@ -19,6 +19,7 @@ use crate::{
     limits::{Allowance, LimitMetrics, LimitSource, TenantLimits, TooMuch},
     metrics::{KindLabel, Metrics, ReasonLabel, RequestLabels},
     rejections::RejectionLog,
+    senders::{Failure, Observation, REFUSED, Senders, UNAVAILABLE},
     series::{
         cache::{Resolver, Routes},
         rewrite::Shaping,
@@ -40,7 +41,7 @@ use prometheus_client::registry::Registry;
 use proto::compression::{CompressionError, Decompressor, Encoding};
 use protocol::Protocol;
 use response::WriteAnswer;
-use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{net::IpAddr, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 use tracing::{Instrument as _, Span, field::Empty, trace_span};
 
 /// Scratch memory that is kept for requests to come, and how much of it each may keep.
@@ -75,6 +76,7 @@ pub struct Receiver {
     otlp: RwLock<Arc<otlp::Options>>,
     deltas: otlp::Accumulator,
     log: RejectionLog,
+    senders: Arc<Senders>,
     pool: Mutex<Vec<Scratch>>,
 }
 
@@ -166,6 +168,7 @@ impl Receiver {
             otlp: RwLock::default(),
             deltas: otlp::Accumulator::default(),
             log: RejectionLog::default(),
+            senders: Arc::default(),
             pool: Mutex::default(),
             env,
             settings,
@@ -187,6 +190,7 @@ impl Receiver {
             otlp: RwLock::default(),
             deltas: otlp::Accumulator::default(),
             log: RejectionLog::default(),
+            senders: Arc::clone(&self.senders),
             pool: Mutex::default(),
             settings,
         })
@@ -210,6 +214,11 @@ impl Receiver {
         self.resolver.forget();
     }
 
+    /// Who has sent to this receiver.
+    pub fn senders(&self) -> &Senders {
+        &self.senders
+    }
+
     /// Accepts one request of remote write.
     pub async fn write(&self, request: WriteRequest) -> WriteAnswer {
         self.ingest(Protocol::RemoteWrite, &request).await.answer
@@ -217,6 +226,15 @@ impl Receiver {
 
     /// Accepts one request of any protocol. Tenants, limits, relabelling and the durable acknowledgement apply here.
     pub async fn ingest(&self, protocol: Protocol<'_>, request: &WriteRequest) -> Ingested {
+        self.ingest_from(None, protocol, request).await
+    }
+
+    pub(crate) async fn ingest_from(
+        &self,
+        peer: Option<IpAddr>,
+        protocol: Protocol<'_>,
+        request: &WriteRequest,
+    ) -> Ingested {
         let begun = self.env.clock.monotonic();
         self.resolver.age(begun);
         let mut tally = Tally::default();
@@ -239,8 +257,11 @@ impl Receiver {
             .answer(result, &tally)
             .understood_by(&request.headers)
             .with_written(*version.as_ref().unwrap_or(&Version::V1), tally.told());
-        self.observe(
-            version.map_or("unknown", |version| protocol.name(version)),
+        let name = version.map_or("unknown", |version| protocol.name(version));
+        self.observe(name, &answer, &tally);
+        self.track(
+            (peer, &request.headers, request.tenant.as_deref()),
+            name,
             &answer,
             &tally,
         );
@@ -257,6 +278,7 @@ impl Receiver {
     /// The answer to a request that never came to its end: too large, too slow, or one too many.
     pub(crate) fn answer_unread(
         &self,
+        peer: Option<IpAddr>,
         protocol: Protocol<'_>,
         headers: &HeaderMap,
         answer: WriteAnswer,
@@ -264,6 +286,12 @@ impl Receiver {
         let version = protocol.version(headers).unwrap_or(Version::V1);
         let answer = answer.understood_by(headers).with_written(version, Written::default());
         self.observe(protocol.name(version), &answer, &Tally::default());
+        self.track(
+            (peer, headers, None),
+            protocol.name(version),
+            &answer,
+            &Tally::default(),
+        );
         answer
     }
 
@@ -346,6 +374,7 @@ impl Receiver {
         self.limits
             .sent(&tenant, &allowance, tally.counts.seen.saturating_sub(others));
         self.log.note(&tally.rejections, &tenant, self.env.clock.monotonic());
+        (tally.tenant, tally.received) = (Some(tenant), received);
         stored?;
         if tally.counts.own_fields == 0 && tally.counts.foreign_fields > 0 {
             return Err(other_version(version));
@@ -578,6 +607,40 @@ impl Receiver {
             Err(Stop::Refused(status, text)) => WriteAnswer::refused(status, text),
             Err(Stop::Unavailable(text, retry_after)) => WriteAnswer::unavailable(text, retry_after, &*self.env.rng),
         }
+    }
+
+    /// Records a request of the sender with this address, these headers and this tenant in the path.
+    fn track(
+        &self,
+        (peer, headers, path_tenant): (Option<IpAddr>, &HeaderMap, Option<&str>),
+        protocol: &'static str,
+        answer: &WriteAnswer,
+        tally: &Tally,
+    ) {
+        let parsed;
+        let (tenant, now) = match &tally.tenant {
+            Some(tenant) => (Some(tenant), tally.received),
+            None => {
+                parsed = headers::tenant(headers, path_tenant).ok();
+                (parsed.as_ref(), self.env.clock.now())
+            }
+        };
+        let failure = match answer.status {
+            StatusCode::NO_CONTENT => None,
+            StatusCode::SERVICE_UNAVAILABLE => Some(Failure::Request(UNAVAILABLE, &answer.body)),
+            _ if answer.is_partial => Some(Failure::Samples(&tally.rejections)),
+            _ => Some(Failure::Request(REFUSED, &answer.body)),
+        };
+        self.senders.observe(&Observation {
+            tenant,
+            peer,
+            headers,
+            protocol,
+            now,
+            stored: tally.written.floats + tally.written.histograms,
+            last_sample: tally.last_sample,
+            failure,
+        });
     }
 
     fn observe(&self, version: &'static str, answer: &WriteAnswer, tally: &Tally) {

@@ -32,6 +32,7 @@ use crate::{
         blocks,
         metrics::{self, Shown},
         traces::trace_requests,
+        ui::{self, Serves},
     },
     server::{Front, auth::Web, grpc_tls, tenancy},
     settings::{ServerSettings, Settings},
@@ -159,7 +160,7 @@ pub async fn assemble_server(
     build.serve_views(&local, &reading);
     let service = build.store_service(&local, &reading, membership.as_ref(), is_ready);
     build.start_compactor(&local)?;
-    let mut router = blocks::routes(local.bucket.clone(), &build.env);
+    let mut router = blocks::routes(local.bucket.clone(), settings.compactor(&build.env)?, &build.env);
     let mut receiver = None;
     if let Some(membership) = &membership {
         let taking = build.receiver(membership)?;
@@ -167,6 +168,7 @@ pub async fn assemble_server(
         router = router.merge(membership::member::http::routes(membership.clone()));
         receiver = Some(taking);
     }
+    router = router.merge(build.views(&local, &reading, membership.as_ref(), receiver.as_ref()));
     let mut ruler = None;
     if role.queries() {
         let (querier, routes) = build.querier(&local, &reading, membership.as_ref());
@@ -245,6 +247,16 @@ impl Build<'_> {
         });
         let has_data_api = self.settings.listeners.http_data_api;
         let router = if has_data_api { router } else { Router::new() }.merge(admin::routes(admin));
+        let serves = Serves {
+            queries: self.role.queries(),
+            views: self.role.queries(),
+            ring: membership.is_some(),
+            bucket: local.bucket.is_some(),
+        };
+        let router = match has_data_api {
+            true => ui::attach(router, serves, self.default_tenant),
+            false => router,
+        };
         // From Thanos samples come over gRPC, placed already or not.
         let thanos = membership
             .as_deref()

@@ -7,3 +7,5 @@ pub(crate) mod traces;
 pub mod banner;
 pub mod admin;
 pub(crate) mod blocks;
+pub(crate) mod ui;
+pub(crate) mod views;

@@ -74,7 +74,7 @@ impl Front {
             .as_ref()
             .filter(|_| receiver::http::is_write(&request) && !is_cross_site(&request))
         {
-            return Box::pin(receiver::http::take(Arc::clone(receiver), request));
+            return Box::pin(receiver::http::take_from(Arc::clone(receiver), peer.ip(), request));
         }
         request.extensions_mut().insert(ConnectInfo(peer));
         let answer = self.router.clone().oneshot(request);

@@ -130,9 +130,10 @@ fn changes_on_any_node_invalidate_the_cache_at_once() -> Result<()> {
     graph.cached(&frontend)?;
     delete("c")?;
     eventually(|| {
-        graph
-            .checked(&frontend)
-            .and_then(|text| Ok(ensure!(!text.contains("\"c\""))))
+        graph.checked(&frontend).and_then(|text| {
+            ensure!(!text.contains("\"c\""));
+            Ok(())
+        })
     })?;
 
     // Live samples leave older cells valid.
@@ -143,7 +144,8 @@ fn changes_on_any_node_invalidate_the_cache_at_once() -> Result<()> {
         newest.set(now_ms().max(newest.get() + 1));
         ensure!(ring[1].probe().push_one("live", newest.get(), 1.0)?.status == 204);
         graph.checked(&querier)?;
-        Ok(ensure!(misses()? == before))
+        ensure!(misses()? == before);
+        Ok(())
     })?;
 
     let stores = data(&frontend, "stores")?;
@@ -173,9 +175,8 @@ fn the_head_statistics_of_a_ring_count_each_series_once() -> Result<()> {
                 "{stats}"
             );
             ensure!(stats["seriesCountByMetricName"][0]["value"] == 30, "{stats}");
-            Ok(ensure!(
-                stats["labelValueCountByLabelName"][0] == serde_json::json!({"name": "id", "value": 30})
-            ))
+            ensure!(stats["labelValueCountByLabelName"][0] == serde_json::json!({"name": "id", "value": 30}));
+            Ok(())
         })?;
     }
     Ok(())
@@ -276,6 +277,7 @@ fn a_query_over_several_tenants_needs_access_to_each() -> Result<()> {
         let names = store
             .label_names(&Tenant::new("main")?, &request.matchers, request.range, 0)
             .await?;
-        Ok(ensure!(names.items.is_empty()))
+        ensure!(names.items.is_empty());
+        Ok(())
     })
 }

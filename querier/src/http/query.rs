@@ -12,6 +12,7 @@ use super::{
     time::NANOSECONDS,
 };
 use crate::{
+    fanout::timing::{SourceTimes, measure},
     frontend::{Backend as _, CELLS_MAX, Served, Versions},
     service::{
         Late, Querier,
@@ -102,6 +103,10 @@ async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) 
     let mut running = querier
         .activity
         .begin(&asked.tenants, asked.first("query"), times, &asked.headers);
+    let (by_source, mut sources) = (
+        asked.flag("source_stats", false)? && stats != Stats::None,
+        SourceTimes::new(),
+    );
     let serve = async {
         if let Times::Range { start, end, .. } = times
             && let Some(frontend) = querier.frontend.get()
@@ -113,6 +118,11 @@ async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) 
             return querier
                 .within(evaluation.timeout.saturating_add(TIMEOUT_MARGIN), served)
                 .await;
+        }
+        if by_source {
+            let evaluated;
+            (evaluated, sources) = Box::pin(measure(querier.env.clock.clone(), evaluation.run(times))).await;
+            return Some(Served::Whole(evaluated));
         }
         Some(Served::Whole(evaluation.run(times).await))
     };
@@ -137,7 +147,7 @@ async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) 
         result.warnings.push(text.to_owned());
     }
     if stats != Stats::None {
-        write_stats(&mut tail, &result.stats, &spent);
+        write_stats(&mut tail, &result.stats, &spent, &sources);
     }
     tail.raw("}");
     tail.out.extend(Answer::tail(&mut result.warnings, &mut result.infos));
@@ -200,7 +210,7 @@ fn truncate(value: &mut Value, limit: usize) -> bool {
     true
 }
 
-fn write_stats(json: &mut Json, stats: &QueryStats, spent: &Spent) {
+fn write_stats(json: &mut Json, stats: &QueryStats, spent: &Spent, sources: &SourceTimes) {
     let total = spent.queued + spent.prepared + spent.evaluated;
     let timings = [
         ("evalTotalTime", spent.prepared + spent.evaluated),
@@ -226,7 +236,17 @@ fn write_stats(json: &mut Json, stats: &QueryStats, spent: &Spent) {
         let read = by_step().map(|step| (step.at, step.samples_read));
         write_steps(json.key("samplesReadPerStep"), read);
     }
-    json.raw("}}");
+    json.raw("}");
+    if !sources.is_empty() {
+        json.key("sources").raw("[");
+        for (name, duration) in sources {
+            json.comma().raw("{").text_member("name", name).key("seconds");
+            write_value(&mut json.out, duration.as_secs_f64());
+            json.raw("}");
+        }
+        json.raw("]");
+    }
+    json.raw("}");
 }
 
 /// A small answer in one piece with its length, a large one as a stream. What the value takes of the memory for queries is given back when

@@ -5,7 +5,7 @@ use crate::write::{Receiver, WriteRequest, budget::Reservation, protocol::Protoc
 use axum::{
     Router,
     body::Body,
-    extract::{Path, Request, State},
+    extract::{ConnectInfo, Path, Request, State},
     response::{IntoResponse, Response},
     routing::{MethodRouter, get},
 };
@@ -13,6 +13,7 @@ use bytes::{Bytes, BytesMut};
 use futures::future::{Either, select};
 use http::{HeaderMap, Method, StatusCode, request::Parts};
 use http_body_util::BodyExt;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,12 +49,14 @@ pub struct BoundTenant;
 pub fn routes(receiver: Arc<Receiver>) -> Router {
     let mut router = Router::new();
     for path in PATHS {
-        let write = |State(receiver): State<Arc<Receiver>>, request: Request| answer(receiver, None, request);
+        let write = |State(receiver): State<Arc<Receiver>>, request: Request| {
+            answer(receiver, None, peer_of(&request), request)
+        };
         router = router.route(path, help().post(write));
     }
     for path in TENANT_PATHS {
         let write = |State(receiver): State<Arc<Receiver>>, Path(tenant): Path<String>, request: Request| {
-            answer(receiver, Some(tenant), request)
+            answer(receiver, Some(tenant), peer_of(&request), request)
         };
         router = router.route(path, help().post(write));
     }
@@ -68,22 +71,32 @@ pub fn is_write(request: &Request) -> bool {
 
 /// Answers a write.
 pub async fn take(receiver: Arc<Receiver>, request: Request) -> Response {
-    answer(receiver, None, request).await
+    answer(receiver, None, peer_of(&request), request).await
+}
+
+/// Like [`take`], for a request from `peer` that has no `ConnectInfo`.
+pub fn take_from(receiver: Arc<Receiver>, peer: IpAddr, request: Request) -> impl Future<Output = Response> {
+    answer(receiver, None, Some(peer), request)
+}
+
+pub(super) fn peer_of(request: &Request) -> Option<IpAddr> {
+    let peer = request.extensions().get::<ConnectInfo<SocketAddr>>();
+    peer.map(|peer| peer.0.ip())
 }
 
 fn help() -> MethodRouter<Arc<Receiver>> {
     get(|| async { HELP })
 }
 
-async fn answer(receiver: Arc<Receiver>, tenant: Option<String>, request: Request) -> Response {
+async fn answer(receiver: Arc<Receiver>, tenant: Option<String>, peer: Option<IpAddr>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     // Held until the answer: the body stays in memory so long.
     let mut reservation = Reservation::new(&receiver.budget);
     let protocol = Protocol::RemoteWrite;
-    let answer = match receive(&receiver, protocol, parts, body, &mut reservation).await {
+    let answer = match receive(&receiver, peer, protocol, parts, body, &mut reservation).await {
         Ok(request) => {
             receiver
-                .ingest(protocol, &WriteRequest { tenant, ..request })
+                .ingest_from(peer, protocol, &WriteRequest { tenant, ..request })
                 .await
                 .answer
         }
@@ -95,6 +108,7 @@ async fn answer(receiver: Arc<Receiver>, tenant: Option<String>, request: Reques
 /// Reads a request of any protocol. The body is charged to `reservation`.
 pub(super) async fn receive(
     receiver: &Receiver,
+    peer: Option<IpAddr>,
     protocol: Protocol<'_>,
     parts: Parts,
     body: Body,
@@ -107,7 +121,7 @@ pub(super) async fn receive(
             bound: parts.extensions.get::<BoundTenant>().is_some(),
             body,
         }),
-        Err(answer) => Err(receiver.answer_unread(protocol, &parts.headers, answer)),
+        Err(answer) => Err(receiver.answer_unread(peer, protocol, &parts.headers, answer)),
     }
 }
 

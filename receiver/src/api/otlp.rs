@@ -107,16 +107,17 @@ async fn export(
     request: Request,
     prepare: impl FnOnce(&mut WriteRequest) -> Result<(), (StatusCode, String)>,
 ) -> Result<(u64, String), WriteAnswer> {
+    let peer = super::http::peer_of(&request);
     let (parts, body) = request.into_parts();
     let mut reservation = Reservation::new(&receiver.budget);
-    let mut request = receive(receiver, protocol, parts, body, &mut reservation).await?;
+    let mut request = receive(receiver, peer, protocol, parts, body, &mut reservation).await?;
     if let Err((status, text)) = prepare(&mut request) {
-        return Err(receiver.answer_unread(protocol, &request.headers, WriteAnswer::refused(status, text)));
+        return Err(receiver.answer_unread(peer, protocol, &request.headers, WriteAnswer::refused(status, text)));
     }
     let Ingested {
         answer,
         rejected_points,
-    } = receiver.ingest(protocol, &request).await;
+    } = receiver.ingest_from(peer, protocol, &request).await;
     match answer.status.is_success() || answer.is_partial {
         true => Ok((rejected_points, answer.body.trim_end().to_owned())),
         false => Err(answer),

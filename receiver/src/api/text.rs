@@ -62,10 +62,11 @@ async fn influx(State(receiver): State<Arc<Receiver>>, request: Request) -> Resp
 }
 
 async fn ingest(receiver: &Receiver, protocol: Protocol<'_>, request: Request) -> WriteAnswer {
+    let peer = super::http::peer_of(&request);
     let (parts, body) = request.into_parts();
     let mut reservation = Reservation::new(&receiver.budget);
-    match receive(receiver, protocol, parts, body, &mut reservation).await {
-        Ok(request) => receiver.ingest(protocol, &request).await.answer,
+    match receive(receiver, peer, protocol, parts, body, &mut reservation).await {
+        Ok(request) => receiver.ingest_from(peer, protocol, &request).await.answer,
         Err(answer) => answer,
     }
 }

@@ -23,6 +23,12 @@ pub(crate) struct Tally {
     pub(crate) rejections: Rejections,
     pub(crate) counts: Counts,
     pub(crate) refused_routes: u64,
+    /// The tenant of the request, if it was processed to its end.
+    pub(crate) tenant: Option<model::tenant::Tenant>,
+    /// The timestamp of its last sample.
+    pub(crate) last_sample: Option<Timestamp>,
+    /// When it arrived.
+    pub(crate) received: Timestamp,
 }
 
 impl Tally {
@@ -57,6 +63,10 @@ impl Tally {
     /// Adds the verdicts on a slice. Series whose number was not known are left to the slice that repeats them.
     pub(crate) fn settle(&mut self, slice: &Slice, outcome: &WriteOutcome, request: &Request<'_>) {
         let batch = &slice.batch;
+        let last = batch.floats.last().map(|sample| sample.at);
+        self.last_sample = last
+            .or(batch.histograms.last().map(|sample| sample.at))
+            .or(self.last_sample);
         let mut written = Written {
             floats: batch.floats.len() as u64,
             histograms: batch.histograms.len() as u64,

@@ -123,6 +123,14 @@ impl DeletionRequest {
         &self.selectors
     }
 
+    /// The selectors in PromQL syntax.
+    pub fn selector_texts(&self) -> Vec<String> {
+        self.selectors()
+            .iter()
+            .map(|matchers| selector_text(matchers))
+            .collect()
+    }
+
     /// Whether the block may still hold samples that this request deletes.
     pub fn is_pending_for(&self, meta: &BlockMeta) -> bool {
         self.group_of(meta).is_some() && !applied_ids(meta).any(|id| id == self.id)
@@ -165,6 +173,16 @@ fn applied_ids(meta: &BlockMeta) -> impl Iterator<Item = Ulid> {
     applied
         .flatten()
         .filter_map(|deletion| Ulid::from_string(deletion.get("request_id")?.as_str()?).ok())
+}
+
+/// A selector in PromQL syntax.
+fn selector_text(matchers: &[(String, String, String)]) -> String {
+    let quote = |text: &str| Value::from(text).to_string();
+    let text = |(name, operator, value): &(String, String, String)| match model::label::is_legacy_name(name) {
+        true => format!("{name}{operator}{}", quote(value)),
+        false => format!("{}{operator}{}", quote(name), quote(value)),
+    };
+    format!("{{{}}}", matchers.iter().map(text).collect::<Vec<_>>().join(", "))
 }
 
 /// Records in `result` that it holds no sample deleted by any of `requests`. Its sources, time range and Thanos

@@ -26,7 +26,7 @@ pub use catalog::QUARANTINE_REASON;
 pub use error::CompactError;
 pub use job::Outcome;
 pub use manual::{BlockEditor, Repair, Rewrite, verify_local};
-pub use overview::{BlockOverview, Overview};
+pub use overview::{BlockOverview, Overview, Timeline};
 pub use pass::{Progress, Report};
 pub use retention::{Periods, Retention, SeriesRule};
 pub use settings::{CompactorSettings, Deduplication, ReplicaMerge, Scope};

@@ -1,12 +1,17 @@
 //! A read-only view of all blocks of a bucket, for the HTTP API.
 
-use super::catalog::Catalog;
+use super::{
+    catalog::{Catalog, Stored},
+    pass,
+    settings::CompactorSettings,
+};
 use crate::{
     block::BlockMeta,
-    bucket::{BucketError, ObjectStore},
+    bucket::{BucketError, DeletionRequest, ObjectStore},
 };
-use futures::lock::Mutex;
+use futures::lock::{Mutex, MutexGuard};
 use model::{env::Clock, time::Timestamp};
+use serde::Serialize;
 use std::{collections::BTreeMap, sync::Arc};
 use ulid::Ulid;
 
@@ -27,6 +32,78 @@ pub struct Overview {
     pub error: Option<String>,
 }
 
+const PLAN_STEPS_MAX: usize = 1000;
+
+/// The bucket as the web UI shows it.
+#[derive(Debug, Serialize)]
+pub struct Timeline {
+    blocks: Vec<TimelineBlock>,
+    plan: Vec<String>,
+    deletions: Vec<TimelineDeletion>,
+    /// The first thing that could not be read.
+    error: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct TimelineBlock {
+    id: Ulid,
+    min_time: Timestamp,
+    max_time: Timestamp,
+    resolution: i64,
+    level: u32,
+    labels: BTreeMap<String, String>,
+    series: u64,
+    samples: u64,
+    bytes: u64,
+    marks: Vec<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    quarantine: Option<String>,
+}
+
+impl TimelineBlock {
+    fn of(stored: &Stored) -> Option<Self> {
+        let (meta, listing) = (stored.valid_meta()?, &stored.listing);
+        let marks = [
+            ("deletion", listing.is_marked_for_deletion()),
+            ("no-compact", listing.is_marked_no_compact()),
+            ("no-downsample", listing.is_marked_no_downsample()),
+            ("no-query", listing.is_marked_no_query()),
+        ];
+        Some(Self {
+            id: meta.ulid,
+            min_time: meta.min_time,
+            max_time: meta.max_time,
+            resolution: meta.resolution(),
+            level: meta.compaction.level,
+            labels: meta
+                .thanos
+                .as_ref()
+                .map(|thanos| thanos.labels.clone())
+                .unwrap_or_default(),
+            series: meta.stats.num_series,
+            samples: meta.stats.num_samples,
+            bytes: listing.files.values().sum(),
+            marks: marks
+                .into_iter()
+                .filter_map(|(mark, is_set)| is_set.then_some(mark))
+                .collect(),
+            quarantine: stored.quarantine.clone(),
+        })
+    }
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct TimelineDeletion {
+    id: Ulid,
+    tenant: String,
+    selectors: Vec<String>,
+    min_time: Timestamp,
+    max_time: Timestamp,
+    pending_blocks: usize,
+}
+
 /// Lists a bucket on demand.
 pub struct BlockOverview {
     store: Arc<dyn ObjectStore>,
@@ -41,8 +118,7 @@ impl BlockOverview {
         Self { store, clock, catalog }
     }
 
-    /// The current blocks.
-    pub async fn get(&self) -> Result<Overview, BucketError> {
+    async fn refreshed(&self) -> Result<MutexGuard<'_, Catalog>, BucketError> {
         let mut shared = self.catalog.lock().await;
         let now = self.clock.now();
         if !(0..REFRESH_MS).contains(&now.saturating_sub(shared.scanned_at)) {
@@ -54,6 +130,44 @@ impl BlockOverview {
             catalog.scan(&*self.store, now).await?;
             *shared = catalog;
         }
+        Ok(shared)
+    }
+
+    /// Every complete block in brief, the deletion requests, and what a compactor with `settings` would do next.
+    pub async fn timeline(&self, settings: &CompactorSettings) -> Result<Timeline, BucketError> {
+        let catalog = self.refreshed().await?;
+        let live = || {
+            let unmarked = catalog.blocks.values().filter(|stored| stored.marked_at.is_none());
+            unmarked.filter_map(|stored| stored.valid_meta())
+        };
+        let deletion = |request: &Arc<DeletionRequest>| TimelineDeletion {
+            id: request.id(),
+            tenant: request.tenant().to_owned(),
+            selectors: request.selector_texts(),
+            min_time: request.range().min,
+            max_time: request.range().max,
+            pending_blocks: live().filter(|meta| request.is_pending_for(meta)).count(),
+        };
+        let mut plan = pass::preview(&catalog, settings, u64::MAX);
+        if plan.len() > PLAN_STEPS_MAX {
+            let more = plan.drain(PLAN_STEPS_MAX..).count();
+            plan.push(format!("and {more} more steps"));
+        }
+        Ok(Timeline {
+            blocks: catalog
+                .blocks
+                .values()
+                .filter_map(|stored| TimelineBlock::of(stored))
+                .collect(),
+            plan,
+            deletions: catalog.deletions.iter().flatten().map(deletion).collect(),
+            error: catalog.errors.first().map(ToString::to_string),
+        })
+    }
+
+    /// The current blocks.
+    pub async fn get(&self) -> Result<Overview, BucketError> {
+        let shared = self.refreshed().await?;
         let mut overview = Overview {
             refreshed_at: shared.scanned_at,
             error: shared.errors.first().map(ToString::to_string),

@@ -123,11 +123,7 @@ impl Shared {
         let status = |request: &Arc<DeletionRequest>| DeletionStatus {
             id: request.id().to_string(),
             created: request.id().timestamp_ms() as i64,
-            selectors: request
-                .selectors()
-                .iter()
-                .map(|matchers| selector_text(matchers))
-                .collect(),
+            selectors: request.selector_texts(),
             range: request.range(),
             pending_blocks: ledger
                 .known
@@ -141,16 +137,6 @@ impl Shared {
             .filter(|request| request.tenant() == tenant.as_str());
         own.map(status).collect()
     }
-}
-
-/// A selector in PromQL syntax.
-fn selector_text(matchers: &[(String, String, String)]) -> String {
-    let quote = |text: &str| serde_json::Value::from(text).to_string();
-    let text = |(name, operator, value): &(String, String, String)| match model::label::is_legacy_name(name) {
-        true => format!("{name}{operator}{}", quote(value)),
-        false => format!("{}{operator}{}", quote(name), quote(value)),
-    };
-    format!("{{{}}}", matchers.iter().map(text).collect::<Vec<_>>().join(", "))
 }
 
 struct BucketDeletion {

@@ -177,6 +177,19 @@ impl Gateway {
         metas
     }
 
+    /// When the newest block that a receiver or sidecar uploaded was made, also if it has been compacted since.
+    pub fn last_upload(&self) -> Option<model::time::Timestamp> {
+        let state = self.shared.state();
+        let newest = state.blocks().filter_map(|block| block.sources.last()).max()?;
+        Some(newest.timestamp_ms() as i64)
+    }
+
+    /// Descriptions of the blocks of one tenant, by time.
+    pub fn blocks_of(&self, tenant: &Tenant) -> Vec<BlockMeta> {
+        let blocks = self.shared.state().overlapping(tenant, TimeRange::ALL);
+        blocks.iter().map(|block| block.meta().clone()).collect()
+    }
+
     /// The external labels that series show, and the span of all blocks that are served, for queriers that choose whom to ask.
     pub fn holds(&self) -> (BTreeSet<Labels>, TimeRange) {
         let mut labels = BTreeSet::new();

@@ -5,6 +5,7 @@ use crate::{
     ops::{
         blocks,
         metrics::{self, Shown, classic},
+        ui::{self, Serves},
     },
     server::{Front, auth::Web, tenancy},
     settings::{ServerSettings, is_compactor_flag},
@@ -95,7 +96,12 @@ pub(crate) fn assemble_compactor(
     let store: Arc<dyn ObjectStore> = MeteredBucket::wrap(store, env.clock.clone(), &mut registry);
     let compactor = Compactor::new(env.clone(), Arc::clone(&store), settings.compactor(env)?, &mut registry);
     let about = "Narthex compacts a bucket.\n\nSee: /metrics, /api/v1/blocks\n";
-    let router = blocks::routes(Some(store), env).merge(process_routes(about, registry));
+    let router = blocks::routes(Some(store), settings.compactor(env)?, env).merge(process_routes(about, registry));
+    let serves = Serves {
+        bucket: true,
+        ..Serves::default()
+    };
+    let router = ui::attach(router, serves, settings.tenancy.default_tenant()?);
     let front = Front {
         router: tenancy::guard(router, &settings.tenancy, &web, env)?,
         writes: None,

@@ -2,7 +2,10 @@
 
 use super::{compact::process_routes, translate, warn_if_exposed};
 use crate::{
-    ops::metrics,
+    ops::{
+        metrics,
+        ui::{self, Serves},
+    },
     server::{Front, auth::Web, tenancy},
     settings::ServerSettings,
 };
@@ -42,8 +45,17 @@ pub(crate) fn assemble_frontend(
     let querier = translate::server_querier(settings, env);
     let api = proxy::routes(env.clone(), querier, frontend, downstream, &mut registry);
     let about = "Narthex splits and caches queries for another server.\n\nSee: /api/v1/query_range, /metrics\n";
+    let serves = Serves {
+        queries: true,
+        ..Serves::default()
+    };
+    let router = ui::attach(
+        api.merge(process_routes(about, registry)),
+        serves,
+        settings.tenancy.default_tenant()?,
+    );
     let front = Front {
-        router: tenancy::guard(api.merge(process_routes(about, registry)), &settings.tenancy, &web, env)?,
+        router: tenancy::guard(router, &settings.tenancy, &web, env)?,
         writes: None,
     };
     Ok((front, web))

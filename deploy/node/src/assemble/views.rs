@@ -1,8 +1,13 @@
 //! What this process reports about its own data to queriers: data versions, head totals and tenants.
 
 use super::{Build, local::Local, query::Reading};
+use crate::ops::views::Views;
+use axum::Router;
+use membership::Membership;
 use model::{tenant::Tenant, time::TimeRange};
 use querier::cluster::topics::{DataVersions, Head, HeadTotals, Tenants};
+use receiver::Receiver;
+use std::sync::Arc;
 use std::{
     future::ready,
     hash::{DefaultHasher, Hash as _, Hasher as _},
@@ -13,6 +18,28 @@ use tokio::sync::oneshot;
 const VERSIONS_MAX: usize = 100_000;
 
 impl Build<'_> {
+    /// The routes behind the pages of the web UI.
+    pub(super) fn views(
+        &self,
+        local: &Local,
+        reading: &Reading,
+        membership: Option<&Arc<Membership>>,
+        receiver: Option<&Arc<Receiver>>,
+    ) -> Router {
+        let views = Views {
+            env: self.env.clone(),
+            role: self.role,
+            cluster: reading.cluster.clone(),
+            metrics: self.metrics.clone(),
+            limits: self.book.clone(),
+            ingester: local.ingester.clone(),
+            gateway: local.gateway.clone(),
+            membership: membership.cloned(),
+            receiver: receiver.cloned(),
+        };
+        views.serve(&self.stop)
+    }
+
     pub(super) fn serve_views(&self, local: &Local, reading: &Reading) {
         let cluster = &reading.cluster;
         let (ingester, gateway, fanout) = (local.ingester.clone(), local.gateway.clone(), reading.fanout.clone());

@@ -12,12 +12,28 @@ use model::env::Env;
 use object_store::ObjectStore;
 use serde_json::json;
 use std::sync::Arc;
-use storage::compact::BlockOverview;
+use storage::compact::{BlockOverview, CompactorSettings};
+use tower_http::compression::CompressionLayer;
 
-/// The route. Without a bucket it responds with 404.
-pub(crate) fn routes(bucket: Option<Arc<dyn ObjectStore>>, env: &Env) -> Router {
+/// The routes; the timeline has the plan of `compactor`. Without a bucket they respond with 404.
+pub(crate) fn routes(bucket: Option<Arc<dyn ObjectStore>>, compactor: CompactorSettings, env: &Env) -> Router {
     let overview = bucket.map(|store| Arc::new(BlockOverview::new(store, Arc::clone(&env.clock))));
-    Router::new().route("/api/v1/blocks", get(blocks)).with_state(overview)
+    let compactor = Arc::new(compactor);
+    let timeline = move |State(overview)| timeline(overview, compactor.clone());
+    Router::new()
+        .route("/api/v1/blocks", get(blocks))
+        .route("/api/v1/blocks/timeline", get(timeline).layer(CompressionLayer::new()))
+        .with_state(overview)
+}
+
+async fn timeline(overview: Option<Arc<BlockOverview>>, compactor: Arc<CompactorSettings>) -> Response {
+    let Some(overview) = overview else {
+        return error(StatusCode::NOT_FOUND, "not_found", "this process has no bucket");
+    };
+    match overview.timeline(&compactor).await {
+        Ok(timeline) => Json(json!({"status": "success", "data": timeline})).into_response(),
+        Err(failure) => error(StatusCode::SERVICE_UNAVAILABLE, "unavailable", &failure.to_string()),
+    }
 }
 
 async fn blocks(State(overview): State<Option<Arc<BlockOverview>>>, RawQuery(query): RawQuery) -> Response {

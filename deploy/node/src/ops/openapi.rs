@@ -9,7 +9,7 @@ const ALWAYS: &[OtherCall] = &[
         path: "/",
         methods: &["get"],
         tag: "process",
-        about: "How to send samples and run queries.",
+        about: "How to send samples and run queries. Browsers get the web UI.",
         body: "",
         answers: &[("200", "A short introduction.", "text/plain")],
     },
@@ -73,6 +73,36 @@ const ALWAYS: &[OtherCall] = &[
             ),
         ],
     },
+];
+
+/// The routes behind the web UI, and what each returns.
+const VIEWS: [(&str, &str); 8] = [
+    (
+        "/api/v1/senders",
+        "The tenant's senders on all nodes, with rates, lag and recent rejections.",
+    ),
+    ("/api/v1/cluster/senders", "The senders of all tenants."),
+    (
+        "/api/v1/status/usage",
+        "The tenant's series, sample rate, churn and limits.",
+    ),
+    ("/api/v1/cluster/tenants", "The usage of all tenants."),
+    (
+        "/api/v1/cluster/nodes",
+        "The version, series, last upload and problems of each node.",
+    ),
+    (
+        "/api/v1/status/locate",
+        "The heads and blocks that hold the series of the selector in `match[]`.",
+    ),
+    (
+        "/api/v1/blocks/timeline",
+        "All blocks in brief with their marks, the compactor's plan, and deletion requests.",
+    ),
+    (
+        "/api/v1/status/session",
+        "The pages that this process serves, and what the caller may do.",
+    ),
 ];
 
 /// What a process with a ring answers.
@@ -220,6 +250,18 @@ const RELOAD: OtherCall = OtherCall {
 /// All of them, in a process that takes samples or does not.
 pub(crate) fn other_calls(takes_samples: bool) -> Vec<OtherCall> {
     let mut calls = ALWAYS.to_vec();
+    calls.extend(VIEWS.map(|(path, about)| OtherCall {
+        path,
+        methods: &["get"],
+        tag: "status",
+        about,
+        body: "",
+        answers: &[(
+            "200",
+            "The envelope of the query API, with warnings for nodes that did not respond.",
+            "application/json",
+        )],
+    }));
     if takes_samples {
         let paths = receiver::http::PATHS.into_iter().chain(receiver::http::TENANT_PATHS);
         calls.extend(paths.map(|path| OtherCall { path, ..WRITE }));

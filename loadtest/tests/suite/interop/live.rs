@@ -104,7 +104,10 @@ fn querier_sees_all_tenants_on_request() -> Result<()> {
                 &format!("count(count by (tenant_id) ({{__name__=~'.+',{matcher}}}))"),
             )
         };
-        eventually(|| Ok(ensure!(tenants(data, "")? == [2.0])))?;
+        eventually(|| {
+            ensure!(tenants(data, "")? == [2.0]);
+            Ok(())
+        })?;
         ensure!(tenants(data, "tenant_id='default-tenant'")? == [1.0] && tenants(data, "tenant_id='team'")? == [1.0]);
         ensure!(tenants(team, "tenant_id='default-tenant'")?.is_empty());
     }

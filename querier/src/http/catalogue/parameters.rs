@@ -64,6 +64,12 @@ pub(super) const STATS: Parameter = parameter(
     "`true` adds statistics to the response; `all` adds per-step statistics if the server collects them.",
     "all",
 );
+pub(super) const SOURCE_STATS: Parameter = parameter(
+    "source_stats",
+    Kind::Flag,
+    "With `stats`, adds how long the query waited for each source.",
+    "true",
+);
 pub(super) const MATCH: Parameter = repeated(parameter(
     "match[]",
     Kind::Text,

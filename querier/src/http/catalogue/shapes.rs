@@ -118,7 +118,16 @@ const SAMPLE_COUNTS: Shape = Shape::Object(&[
     sometimes("samplesReadPerStep", Shape::List(&STEP_COUNT)),
 ]);
 
-const STATS: Shape = Shape::Object(&[always("timings", TIMINGS), always("samples", SAMPLE_COUNTS)]);
+const SOURCE_TIMES: Shape = Shape::List(&Shape::Object(&[
+    always("name", Shape::Text),
+    always("seconds", Shape::Number),
+]));
+
+const STATS: Shape = Shape::Object(&[
+    always("timings", TIMINGS),
+    always("samples", SAMPLE_COUNTS),
+    sometimes("sources", SOURCE_TIMES),
+]);
 
 const fn result(kind: &'static [&'static str], shape: &'static Shape) -> [Member; 3] {
     [

@@ -89,3 +89,23 @@ impl Grant {
         roles.or((previous.is_tenant_bound() && self.tenants == Tenants::Unset).then_some("tenants"))
     }
 }
+
+/// The credentials of a request; none without authentication. An extension of routes that any credential may call.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Caller(pub(super) Vec<Grant>);
+
+impl Caller {
+    pub(crate) fn may(&self, permission: Permission) -> bool {
+        self.0.iter().all(|grant| grant.check_permission(permission).is_ok())
+    }
+
+    /// The tenants that it is limited to, if it is.
+    pub(crate) fn tenants(&self) -> Option<Vec<&str>> {
+        let listed = self.0.iter().find_map(|grant| match &grant.tenants {
+            Tenants::Only(tenants) => Some(tenants),
+            Tenants::All | Tenants::Unset => None,
+        })?;
+        let is_allowed = |tenant: &&Tenant| self.0.iter().all(|grant| grant.check_tenant(tenant).is_ok());
+        Some(listed.iter().filter(is_allowed).map(Tenant::as_str).collect())
+    }
+}

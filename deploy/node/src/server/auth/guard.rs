@@ -7,7 +7,7 @@ use super::{
     audit::Action,
     cross_site,
     denial::{Denial, Reason},
-    grant::{Grant, Tenants},
+    grant::{Caller, Grant, Tenants},
     routes::Permission,
     tenant::{self, PathTenant, Tenancy},
     users::Users,
@@ -55,7 +55,11 @@ impl Guard {
             (Ok(()), Some(action)) => action.run(request, next).await,
             (Err(denial), action) => {
                 guard.web.denied(denial.reason).inc();
-                let response = denial.into_response();
+                let mut response = denial.into_response();
+                // The web UI offers a token first, which a browser's password dialog would hide.
+                if request.headers().contains_key("x-narthex-no-challenge") {
+                    response.headers_mut().remove(header::WWW_AUTHENTICATE);
+                }
                 action.inspect(|action| action.log("denied", Some(response.status()), None));
                 response
             }
@@ -108,6 +112,9 @@ impl Guard {
         }
         if grants.iter().any(Grant::is_tenant_bound) {
             request.extensions_mut().insert(BoundTenant);
+        }
+        if permission == Some(Permission::Authenticated) {
+            request.extensions_mut().insert(Caller(grants.clone()));
         }
         // Without credentials in the file, a proxy has checked the password or nobody has.
         let unverified_user = match &credentials {

@@ -35,10 +35,20 @@ impl Permission {
     /// The permission of the route that a request was matched to.
     pub(crate) fn of(request: &Request) -> Option<Self> {
         let route = request.extensions().get::<MatchedPath>()?.as_str();
+        // The files of the UI hold no data, and a browser needs them to ask for a token.
+        if route == "/" && is_browser(request) {
+            return Some(Self::Public);
+        }
         let route = route.strip_prefix("/prometheus").unwrap_or(route);
         let row = ROUTES.iter().find(|(_, routes)| routes.contains(&route));
         row.map(|(permission, _)| *permission)
     }
+}
+
+/// Whether a request is a browser's for a page.
+pub(crate) fn is_browser(request: &Request) -> bool {
+    let accept = request.headers().get(http::header::ACCEPT);
+    request.method() == http::Method::GET && accept.is_some_and(|accept| accept.as_bytes().starts_with(b"text/html"))
 }
 
 /// Every route, as the router names it. The prefixes `/prometheus` and `/t/TENANT` do not change the permission.
@@ -53,7 +63,7 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
     ),
     (Permission::AdminTenant, &rules::api::PATHS),
     (Permission::AdminCluster, &[rules::api::RELOAD_PATH]),
-    (Permission::Public, &["/-/healthy", "/-/ready"]),
+    (Permission::Public, &["/graph", "/ui/{file}", "/-/healthy", "/-/ready"]),
     (
         Permission::Authenticated,
         &[
@@ -63,6 +73,7 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
             "/api/v1/features",
             "/api/v1/openapi.yaml",
             "/api/v1/status/buildinfo",
+            "/api/v1/status/session",
         ],
     ),
     (
@@ -91,7 +102,10 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
             "/api/v1/scrape_pools",
             "/api/v1/notifications",
             "/api/v1/notifications/live",
+            "/api/v1/senders",
+            "/api/v1/status/locate",
             "/api/v1/status/queries",
+            "/api/v1/status/usage",
             "/api/v1/status/runtimeinfo",
             "/api/v1/status/tsdb",
             "/api/v1/status/tsdb/blocks",
@@ -113,7 +127,11 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
         &[
             "/metrics",
             "/api/v1/blocks",
+            "/api/v1/blocks/timeline",
+            "/api/v1/cluster/nodes",
             "/api/v1/cluster/queries",
+            "/api/v1/cluster/senders",
+            "/api/v1/cluster/tenants",
             "/api/v1/stores",
             "/api/v1/status/self_metrics",
             "/api/v1/status/flags",

@@ -104,7 +104,11 @@ async fn check_all_routes(
             let case = format!("{path} for {tenant} with role {role:?} of [{tenants}]: {code} {text}");
             let is_denied = code == 403 || text.contains("names two tenants");
             assert_eq!(!is_denied, is_allowed(*permission, role, tenants, tenant), "{case}");
-            assert!(code != 401 && code != 404, "{case}");
+            // The names of the UI's files depend on the build.
+            assert!(
+                code != 401 && (code != 404 || text.contains("The web UI has no such file")),
+                "{case}"
+            );
             assert!(tenants == "'*'" || !text.contains("hidden-tenant"), "{case}");
         }
     }

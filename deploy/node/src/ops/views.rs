@@ -1,0 +1,93 @@
+//! The cluster-wide views that need more than a querier: senders, tenant usage, node health, and where a series is.
+//!
+//! Each submodule serves a [`querier::cluster::Topic`] for this node and has the route that gathers it from all.
+
+mod senders;
+mod tenants;
+mod nodes;
+mod locate;
+
+use super::{admin::error, metrics::Shown};
+use axum::{
+    Json, Router,
+    extract::FromRequestParts,
+    http::{StatusCode, request::Parts},
+    response::{IntoResponse as _, Response},
+    routing::get,
+};
+use config::role::Role;
+use ingest::Ingester;
+use membership::{Membership, limits::LimitBook};
+use model::{
+    env::Env,
+    tenant::{Tenant, tenant_of},
+};
+use querier::cluster::Cluster;
+use receiver::Receiver;
+use serde::Serialize;
+use serde_json::json;
+use std::sync::Arc;
+use storage::gateway::Gateway;
+use tokio_util::sync::CancellationToken;
+use tower_http::compression::CompressionLayer;
+
+/// The parts of a process that the views report on.
+pub(crate) struct Views {
+    pub(crate) env: Env,
+    pub(crate) role: Role,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) metrics: Shown,
+    pub(crate) limits: Arc<LimitBook>,
+    pub(crate) ingester: Option<Arc<Ingester>>,
+    pub(crate) gateway: Option<Arc<Gateway>>,
+    pub(crate) membership: Option<Arc<Membership>>,
+    pub(crate) receiver: Option<Arc<Receiver>>,
+}
+
+impl Views {
+    /// Starts replying to other nodes, and returns the routes of a process that serves queries.
+    pub(crate) fn serve(self, stop: &CancellationToken) -> Router {
+        senders::serve(&self);
+        tenants::serve(&self, stop);
+        nodes::serve(&self);
+        locate::serve(&self);
+        if !self.role.queries() {
+            return Router::new();
+        }
+        Router::new()
+            .route("/api/v1/senders", get(senders::of_tenant))
+            .route("/api/v1/cluster/senders", get(senders::of_all))
+            .route("/api/v1/status/usage", get(tenants::of_tenant))
+            .route("/api/v1/cluster/tenants", get(tenants::of_all))
+            .route("/api/v1/cluster/nodes", get(nodes::list))
+            .route("/api/v1/status/locate", get(locate::find))
+            .layer(CompressionLayer::new())
+            .with_state(Arc::new(self))
+    }
+}
+
+/// The tenant of a request, as access control has resolved it.
+struct RequestTenant(Tenant);
+
+impl<S: Sync> FromRequestParts<S> for RequestTenant {
+    type Rejection = Response;
+
+    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, Response> {
+        let header = |name: &str| {
+            parts
+                .headers
+                .get(name)
+                .map(|value| value.to_str().unwrap_or("\u{fffd}"))
+        };
+        let tenant = tenant_of(header).map(Self);
+        tenant.map_err(|reason| error(StatusCode::BAD_REQUEST, "bad_data", &reason.to_string()))
+    }
+}
+
+fn success(data: impl Serialize, warnings: Vec<String>) -> Response {
+    let mut body = json!({"status": "success", "data": data});
+    if !warnings.is_empty() {
+        body["warnings"] = warnings.into();
+    }
+    Json(body).into_response()
+}

@@ -1,0 +1,154 @@
+//! Each tenant's series, sample rate and churn, beside its limits. Cheap enough to poll, and approximate in a ring.
+
+use super::{RequestTenant, Views, success};
+use axum::{extract::State, response::Response};
+use cluster::limits::Limits;
+use ingest::Ingester;
+use model::{env::Clock, tenant::Tenant};
+use parking_lot::Mutex;
+use querier::cluster::Topic;
+use receiver::limits::LimitSource as _;
+use serde::{Deserialize, Serialize};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, HashMap, VecDeque},
+    future::ready,
+    sync::Arc,
+    time::Duration,
+};
+use tokio_util::sync::CancellationToken;
+
+/// Churn is measured against the oldest of these snapshots, about an hour back.
+const SNAPSHOTS: usize = 7;
+const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(600);
+
+/// When each was taken, and the series that each tenant had created by then.
+type Snapshots = Mutex<VecDeque<(Duration, HashMap<Tenant, u64>)>>;
+
+/// Requests the usage of one tenant, or of all.
+#[derive(Serialize, Deserialize)]
+struct ListUsage(Option<String>);
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Usage {
+    tenant: String,
+    series: u64,
+    samples_per_second: f64,
+    new_series: u64,
+    new_series_seconds: u64,
+    limits: Limits,
+}
+
+impl Topic for ListUsage {
+    const NAME: &'static str = "usage";
+    /// The copies that the ring keeps of a series, and this node's tenants.
+    type Reply = (usize, Vec<Usage>);
+}
+
+async fn take_snapshots(ingester: Arc<Ingester>, snapshots: Arc<Snapshots>, clock: Arc<dyn Clock>) {
+    // Series from the WAL are not new.
+    while !ingester.is_ready() {
+        clock.sleep(Duration::from_millis(100)).await;
+    }
+    loop {
+        let snapshot = (clock.monotonic(), ingester.series_created().into_iter().collect());
+        {
+            let mut snapshots = snapshots.lock();
+            snapshots.push_front(snapshot);
+            snapshots.truncate(SNAPSHOTS);
+        }
+        clock.sleep(SNAPSHOT_INTERVAL).await;
+    }
+}
+
+pub(super) fn serve(views: &Views, stop: &CancellationToken) {
+    let (Some(ingester), Some(receiver), Some(membership)) =
+        (views.ingester.clone(), views.receiver.clone(), views.membership.clone())
+    else {
+        return;
+    };
+    let (snapshots, clock, limits) = (
+        Arc::<Snapshots>::default(),
+        views.env.clock.clone(),
+        views.limits.clone(),
+    );
+    let task =
+        stop.clone()
+            .run_until_cancelled_owned(take_snapshots(ingester.clone(), snapshots.clone(), clock.clone()));
+    views.env.spawn.task("churn", Box::pin(async { _ = task.await }));
+    views.cluster.serve(move |ListUsage(only)| {
+        let mut rates: HashMap<String, f64> = HashMap::new();
+        receiver.senders().for_each(clock.now(), |sender| {
+            *rates.entry(sender.tenant.clone()).or_default() += sender.samples_per_second;
+        });
+        let created: HashMap<Tenant, u64> = ingester.series_created().into_iter().collect();
+        let mut series: HashMap<Tenant, u64> = ingester.series_by_tenant().into_iter().collect();
+        // A node may receive samples of a tenant whose series are all elsewhere.
+        for tenant in rates.keys().filter_map(|id| Tenant::new(id).ok()) {
+            series.entry(tenant).or_default();
+        }
+        let snapshots = snapshots.lock();
+        let usage = |(tenant, series): (Tenant, u64)| {
+            let count = |counts: &HashMap<Tenant, u64>| counts.get(&tenant).copied().unwrap_or(0);
+            let since =
+                |(at, before): &(Duration, _)| (clock.monotonic() - *at, count(&created).saturating_sub(count(before)));
+            let (elapsed, new_series) = snapshots.back().map(since).unwrap_or_default();
+            Usage {
+                tenant: tenant.to_string(),
+                series,
+                samples_per_second: rates.get(tenant.as_str()).copied().unwrap_or(0.0),
+                new_series,
+                new_series_seconds: elapsed.as_secs(),
+                limits: limits.limits(&tenant),
+            }
+        };
+        series.retain(|tenant, _| only.as_ref().is_none_or(|only| only == tenant.as_str()));
+        ready(Ok((
+            membership.copies_and_nodes().0,
+            series.into_iter().map(usage).collect(),
+        )))
+    });
+}
+
+pub(super) async fn of_tenant(State(views): State<Arc<Views>>, RequestTenant(tenant): RequestTenant) -> Response {
+    list(&views, Some(tenant.to_string())).await
+}
+
+pub(super) async fn of_all(State(views): State<Arc<Views>>) -> Response {
+    list(&views, None).await
+}
+
+async fn list(views: &Views, tenant: Option<String>) -> Response {
+    let (replies, warnings) = views.cluster.view(&ListUsage(tenant)).await;
+    let mut by_tenant: BTreeMap<String, Vec<(usize, Usage)>> = BTreeMap::new();
+    for (_, (copies, tenants)) in replies {
+        for usage in tenants {
+            by_tenant.entry(usage.tenant.clone()).or_default().push((copies, usage));
+        }
+    }
+    let total = |(tenant, nodes): (String, Vec<(usize, Usage)>)| {
+        let holders = nodes.iter().filter(|(_, usage)| usage.series > 0).count();
+        let once = |field: fn(&Usage) -> u64| {
+            let shares = nodes
+                .iter()
+                .map(|(copies, usage)| field(usage) as f64 / holders.min(*copies).max(1) as f64);
+            shares.sum::<f64>().round() as u64
+        };
+        Usage {
+            tenant,
+            series: once(|usage| usage.series),
+            samples_per_second: nodes.iter().map(|(_, usage)| usage.samples_per_second).sum(),
+            new_series: once(|usage| usage.new_series),
+            new_series_seconds: nodes
+                .iter()
+                .map(|(_, usage)| usage.new_series_seconds)
+                .max()
+                .unwrap_or(0),
+            limits: nodes[0].1.limits,
+        }
+    };
+    let mut tenants = Vec::from_iter(by_tenant.into_iter().map(total));
+    tenants.sort_by_key(|usage| Reverse(usage.series));
+    success(tenants, warnings)
+}

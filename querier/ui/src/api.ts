@@ -1,0 +1,113 @@
+// Calls to the JSON API, as the chosen tenant.
+
+import { useEffect, useState } from "preact/hooks";
+import { currentRoute } from "./route";
+
+export type Labels = Record<string, string>;
+
+/** What this process serves and what the caller may do. */
+export interface Session {
+  version: string;
+  pages: string[];
+  hasRing: boolean;
+  defaultTenant: string;
+  /** `null` if the caller is not limited to some. */
+  tenants: string[] | null;
+  mayReadCluster: boolean;
+  mayAdminister: boolean;
+}
+
+export interface Reply<T> {
+  data: T;
+  warnings: string[];
+  infos: string[];
+}
+
+export class ApiError extends Error {
+  constructor(
+    readonly status: number,
+    message: string,
+  ) {
+    super(message);
+  }
+}
+
+export const TOKEN_KEY = "narthex.token";
+
+/** The tenant of an address below `/t/TENANT/`. */
+export const pathTenant = /\/t\/([^/]+)\/$/.exec(location.pathname)?.[1];
+
+let fallbackTenant = "";
+
+/** A credential with several tenants must name one. */
+export function adopt(session: Session): void {
+  fallbackTenant = session.tenants?.[0] ?? "";
+}
+
+/** Empty if the server chooses. */
+export function chosenTenant(): string {
+  return pathTenant ? "" : currentRoute().params.get("tenant") || fallbackTenant;
+}
+
+export function authorizedFetch(address: RequestInfo, init: RequestInit = {}, tenant = chosenTenant()) {
+  const headers = new Headers(init.headers);
+  const token = sessionStorage.getItem(TOKEN_KEY);
+  if (token) headers.set("Authorization", `Bearer ${token}`);
+  // The first call must not open the browser's password dialog, which would hide the token form.
+  if (address === "api/v1/status/session") headers.set("X-Narthex-No-Challenge", "1");
+  if (tenant) headers.set("X-Scope-OrgID", tenant);
+  // An address with a user name in it is not a valid base.
+  const base = location.origin + location.pathname;
+  return fetch(typeof address === "string" ? new URL(address, base) : address, { ...init, headers });
+}
+
+export async function call<T>(path: string, init: RequestInit = {}, tenant?: string): Promise<Reply<T>> {
+  let response: Response;
+  try {
+    response = await authorizedFetch(`api/v1/${path}`, init, tenant);
+  } catch (error) {
+    throw new ApiError(0, `The server cannot be reached (${(error as Error).message}).`);
+  }
+  const text = await response.text();
+  const body = text.startsWith("{") ? JSON.parse(text) : undefined;
+  if (!response.ok || !body) {
+    throw new ApiError(response.status, body?.error ?? (text.trim().slice(0, 500) || `Status ${response.status}`));
+  }
+  return { data: body.data ?? body, warnings: body.warnings ?? [], infos: body.infos ?? [] };
+}
+
+export interface Loaded<T> {
+  data?: T;
+  warnings?: string[];
+  error?: ApiError;
+}
+
+/** Loads `path`, if given, and again every `seconds` while the tab is visible. An error keeps the last data. */
+export function useApi<T>(path: string | false, seconds = 0): Loaded<T> {
+  const tenant = chosenTenant();
+  const key = `${tenant} ${path}`;
+  const [state, setState] = useState<Loaded<T> & { key?: string }>({});
+  useEffect(() => {
+    if (!path) return;
+    const abort = new AbortController();
+    let timer = 0;
+    const load = async (first: boolean) => {
+      if (first || !document.hidden) {
+        try {
+          const reply = await call<T>(path, { signal: abort.signal }, tenant);
+          if (!abort.signal.aborted) setState({ ...reply, key });
+        } catch (error) {
+          if (!abort.signal.aborted)
+            setState((old) => ({ ...(old.key === key && old), key, error: error as ApiError }));
+        }
+      }
+      if (seconds && !abort.signal.aborted) timer = window.setTimeout(() => load(false), seconds * 1000);
+    };
+    void load(true);
+    return () => {
+      abort.abort();
+      clearTimeout(timer);
+    };
+  }, [path, seconds, tenant, key]);
+  return state.key === key ? state : {};
+}

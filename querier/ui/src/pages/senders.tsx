@@ -1,0 +1,83 @@
+import { chosenTenant, type Labels, type Session, useApi } from "../api";
+import { Async, Badge, Card, Table, useFilter } from "../components";
+import { agentName, ago, count, duration, rate } from "../format";
+import type { Sender, Senders } from "../types";
+
+/** After this long a rejection is history, and a sender is silent. */
+const RECENT_MS = 5 * 60_000;
+
+const PROTOCOLS: Labels = {
+  "1.0": "Remote write 1.0",
+  "2.0": "Remote write 2.0",
+  otlp: "OTLP",
+  text: "Prometheus text",
+  influx: "Influx",
+};
+
+export const recentRejections = (sender: Sender, now: number) =>
+  sender.rejections.filter((rejection) => now - rejection.lastAt < RECENT_MS);
+
+function State({ sender, now }: { sender: Sender; now: number }) {
+  if (recentRejections(sender, now).length) return <Badge tone="bad">rejected</Badge>;
+  if (now - sender.lastSeen > RECENT_MS) return <Badge tone="warn">silent</Badge>;
+  if ((sender.lagMs ?? 0) > RECENT_MS) return <Badge tone="warn">behind</Badge>;
+  return <Badge tone="good">sending</Badge>;
+}
+
+function Rejections({ sender, now }: { sender: Sender; now: number }) {
+  return (
+    <ul class="rejections">
+      {sender.rejections.map(({ reason, count: times, lastAt, example, fix }) => (
+        <li key={reason} class={now - lastAt < RECENT_MS ? "bad" : undefined}>
+          <span>
+            <strong>{reason}</strong>{" "}
+            <span class="muted">
+              {count(times)}×, last {ago(lastAt, now)}
+            </span>
+          </span>
+          <code>{example}</code>
+          <span>
+            <strong>Fix:</strong> {fix}
+          </span>
+        </li>
+      ))}
+    </ul>
+  );
+}
+
+export function SendersPage({ session }: { session: Session }) {
+  const all = session.mayReadCluster && !chosenTenant();
+  const loaded = useApi<Senders>(all ? "cluster/senders" : "senders", 5);
+  const [filter, matches] = useFilter("Filter senders");
+  return (
+    <Card title={all ? "Senders of all tenants" : "Senders"} actions={filter}>
+      <Async of={loaded}>
+        {({ senders, now }) => (
+          <Table
+            label="Senders"
+            rows={senders.filter((sender) => matches(JSON.stringify(sender)))}
+            empty={
+              senders.length
+                ? "No sender matches the filter."
+                : "No write has arrived since the nodes started. Requests with wrong credentials are not listed here."
+            }
+            columns={[
+              { title: "State", cell: (sender) => <State sender={sender} now={now} /> },
+              { title: "Agent", cell: agentName },
+              {
+                title: "Address",
+                cell: (sender) => <code title={`Received by ${sender.nodes.join(", ")}`}>{sender.address || "–"}</code>,
+              },
+              { title: "Tenant", cell: (sender) => sender.tenant || <span class="muted">invalid</span> },
+              { title: "Protocol", cell: (sender) => PROTOCOLS[sender.protocol] ?? sender.protocol },
+              { title: "Samples/s", numeric: true, cell: (sender) => rate(sender.samplesPerSecond) },
+              { title: "Lag", numeric: true, cell: (sender) => (sender.lagMs === null ? "–" : duration(sender.lagMs)) },
+              { title: "Last seen", numeric: true, cell: (sender) => ago(sender.lastSeen, now) },
+            ]}
+            detail={(sender) => sender.rejections.length > 0 && <Rejections sender={sender} now={now} />}
+          />
+        )}
+      </Async>
+    </Card>
+  );
+}

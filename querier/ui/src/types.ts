@@ -1,0 +1,62 @@
+// Responses that several pages use. Times are milliseconds since the epoch.
+
+export interface Rejection {
+  reason: string;
+  count: number;
+  lastAt: number;
+  example: string;
+  fix: string;
+}
+
+export interface Sender {
+  tenant: string;
+  address: string;
+  agent: string;
+  protocol: string;
+  nodes: string[];
+  samplesPerSecond: number;
+  lagMs: number | null;
+  lastSeen: number;
+  requests: number;
+  samples: number;
+  rejections: Rejection[];
+}
+
+export interface Senders {
+  now: number;
+  senders: Sender[];
+}
+
+export interface NodeStatus {
+  node: string;
+  error?: string;
+  role?: string;
+  version?: string;
+  series?: number | null;
+  lastUploadAt?: number | null;
+  problems?: { text: string; fix: string }[];
+}
+
+export interface Ring {
+  replication_factor: number;
+  incomplete: boolean;
+  this: number | string;
+  leader?: number | null;
+  members: {
+    id: number | string;
+    address: string;
+    zone?: string;
+    state: string;
+    weight?: number;
+    reachable: boolean;
+  }[];
+}
+
+export interface TenantUsage {
+  tenant: string;
+  series: number;
+  samplesPerSecond: number;
+  newSeries: number;
+  newSeriesSeconds: number;
+  limits: Record<string, number>;
+}

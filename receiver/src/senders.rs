@@ -1,0 +1,292 @@
+//! Who sends to this node, how much, and what was rejected. It costs one lookup per request.
+
+use crate::rejections::Rejections;
+use http::{HeaderMap, header};
+use model::{tenant::Tenant, time::Timestamp};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::{collections::HashMap, hash::BuildHasher as _, net::IpAddr};
+
+/// Senders that a node tracks, in all and of one tenant.
+const SENDERS_MAX: usize = 10_000;
+const TENANT_SENDERS_MAX: usize = 2_000;
+
+/// A sender that is silent this long makes room for a new one.
+const IDLE_MS: i64 = 15 * 60_000;
+
+/// The most recent reasons that are kept of each sender.
+const REASONS_MAX: usize = 4;
+
+const NAME_BYTES_MAX: usize = 120;
+const EXAMPLE_BYTES_MAX: usize = 700;
+
+/// Rates are taken over the current period and the one before.
+const PERIOD_MS: i64 = 60_000;
+
+/// The reason of a request that was refused as a whole.
+pub const REFUSED: &str = "request_refused";
+
+/// The reason of a request that may be sent again.
+pub const UNAVAILABLE: &str = "unavailable";
+
+/// The rejections of one sender for one reason.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct Rejection {
+    /// The id of a [`model::verdict::Reason`], `invalid_input`, [`REFUSED`] or [`UNAVAILABLE`].
+    pub reason: String,
+    /// Samples, or requests if they failed as a whole.
+    pub count: u64,
+    /// When it last happened.
+    pub last_at: Timestamp,
+    /// What the sender was told then.
+    pub example: String,
+}
+
+/// One agent: a tenant, an address, a user agent and a protocol.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct Sender {
+    /// Empty if the request named no valid tenant.
+    pub tenant: String,
+    /// The first address of `X-Forwarded-For`, or else the peer's. Empty for rules and Thanos's gRPC.
+    pub address: String,
+    /// Its `User-Agent`.
+    pub agent: String,
+    /// The label `version` of the request metrics.
+    pub protocol: String,
+    /// Samples stored per second, over the last one to two minutes.
+    pub samples_per_second: f64,
+    /// The age on arrival of the last sample of its last request.
+    pub lag_ms: Option<i64>,
+    /// When its last request ended.
+    pub last_seen: Timestamp,
+    /// Requests since the node started.
+    pub requests: u64,
+    /// Samples stored since then.
+    pub samples: u64,
+    /// Most recent first.
+    pub rejections: Vec<Rejection>,
+}
+
+struct Tracked {
+    sender: Sender,
+    first_seen: Timestamp,
+    /// The start of the current period.
+    period: Timestamp,
+    /// Samples of the period before, and of the current one.
+    counts: [u64; 2],
+}
+
+impl Tracked {
+    fn advance(&mut self, now: Timestamp) {
+        let elapsed = now - self.period;
+        if (PERIOD_MS..2 * PERIOD_MS).contains(&elapsed) {
+            (self.period, self.counts) = (self.period + PERIOD_MS, [self.counts[1], 0]);
+        } else if !(-PERIOD_MS..PERIOD_MS).contains(&elapsed) {
+            (self.period, self.counts) = (now, [0; 2]);
+        }
+    }
+
+    #[cold]
+    fn reject(&mut self, reason: &str, count: u64, example: &str, now: Timestamp) {
+        let rejections = &mut self.sender.rejections;
+        let known = rejections.iter().position(|known| known.reason == reason);
+        let rejection = Rejection {
+            count: count + known.map_or(0, |index| rejections.remove(index).count),
+            reason: reason.to_owned(),
+            last_at: now,
+            example: example[..example.floor_char_boundary(EXAMPLE_BYTES_MAX)].to_owned(),
+        };
+        rejections.truncate(REASONS_MAX - 1);
+        rejections.insert(0, rejection);
+    }
+}
+
+/// What became of one request.
+pub(crate) struct Observation<'a> {
+    pub(crate) tenant: Option<&'a Tenant>,
+    pub(crate) peer: Option<IpAddr>,
+    pub(crate) headers: &'a HeaderMap,
+    pub(crate) protocol: &'static str,
+    pub(crate) now: Timestamp,
+    pub(crate) stored: u64,
+    /// The timestamp of its last sample.
+    pub(crate) last_sample: Option<Timestamp>,
+    /// `None` if the request succeeded.
+    pub(crate) failure: Option<Failure<'a>>,
+}
+
+pub(crate) enum Failure<'a> {
+    Samples(&'a Rejections),
+    /// The reason and the response.
+    Request(&'static str, &'a str),
+}
+
+#[derive(Default)]
+struct Table {
+    by_hash: HashMap<u64, Tracked, foldhash::fast::RandomState>,
+    by_tenant: HashMap<String, usize>,
+    swept_at: Timestamp,
+    /// When a sender last found no room.
+    overflowed_at: Option<Timestamp>,
+}
+
+impl Table {
+    /// Whether a new sender of `tenant` has room, which is then taken.
+    #[cold]
+    fn admit(&mut self, tenant: &str, now: Timestamp) -> bool {
+        let is_full = |table: &Self| {
+            table.by_hash.len() >= SENDERS_MAX || table.by_tenant.get(tenant) >= Some(&TENANT_SENDERS_MAX)
+        };
+        if is_full(self) && now.abs_diff(self.swept_at) >= PERIOD_MS as u64 {
+            self.swept_at = now;
+            self.by_hash
+                .retain(|_, tracked| now - tracked.sender.last_seen < IDLE_MS);
+            self.by_tenant.clear();
+            for tracked in self.by_hash.values() {
+                *self.by_tenant.entry(tracked.sender.tenant.clone()).or_default() += 1;
+            }
+        }
+        if is_full(self) {
+            self.overflowed_at = Some(now);
+            return false;
+        }
+        *self.by_tenant.entry(tenant.to_owned()).or_default() += 1;
+        true
+    }
+}
+
+/// The senders of one node.
+#[derive(Default)]
+pub struct Senders {
+    hasher: foldhash::quality::RandomState,
+    table: Mutex<Table>,
+}
+
+impl Senders {
+    pub(crate) fn observe(&self, request: &Observation<'_>) {
+        let header = |name| request.headers.get(name).map_or(&[][..], |value| value.as_bytes());
+        let agent = header(header::USER_AGENT);
+        let forwarded = header(const { http::HeaderName::from_static("x-forwarded-for") });
+        let forwarded = forwarded.split(|byte| *byte == b',').next().unwrap_or_default();
+        let peer = request.peer.filter(|_| forwarded.is_empty());
+        let (tenant, now) = (request.tenant.map_or("", Tenant::as_str), request.now);
+        let key = self.hasher.hash_one((tenant, agent, forwarded, peer, request.protocol));
+        let mut table = self.table.lock();
+        let tracked = match table.by_hash.get_mut(&key) {
+            // The comparison keeps a hash collision from showing one tenant's series to another.
+            Some(tracked) if tracked.sender.tenant == tenant => tracked,
+            Some(_) => return,
+            None => {
+                if !table.admit(tenant, now) {
+                    return;
+                }
+                let text =
+                    |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(NAME_BYTES_MAX)]).into_owned();
+                let sender = Sender {
+                    tenant: tenant.to_owned(),
+                    address: peer.map_or_else(|| text(forwarded), |peer| peer.to_canonical().to_string()),
+                    agent: text(agent),
+                    protocol: request.protocol.to_owned(),
+                    ..Sender::default()
+                };
+                table.by_hash.entry(key).or_insert(Tracked {
+                    sender,
+                    first_seen: now,
+                    period: now,
+                    counts: [0; 2],
+                })
+            }
+        };
+        tracked.advance(now);
+        tracked.counts[1] += request.stored;
+        let sender = &mut tracked.sender;
+        sender.last_seen = now;
+        sender.requests += 1;
+        sender.samples += request.stored;
+        sender.lag_ms = request.last_sample.map(|at| now.saturating_sub(at)).or(sender.lag_ms);
+        match request.failure {
+            None => {}
+            Some(Failure::Request(reason, text)) => tracked.reject(reason, 1, text.trim_end(), now),
+            Some(Failure::Samples(rejections)) => {
+                for ((reason, count), example) in rejections.counts().zip(rejections.examples()) {
+                    tracked.reject(reason, count, example, now);
+                }
+            }
+        }
+    }
+
+    /// Calls `visit` for each sender. Returns whether some recent senders are not tracked for lack of room.
+    pub fn for_each(&self, now: Timestamp, mut visit: impl FnMut(&Sender)) -> bool {
+        let mut table = self.table.lock();
+        for tracked in table.by_hash.values_mut() {
+            tracked.advance(now);
+            // The floor keeps a first request from looking like a burst.
+            let millis = (now - tracked.first_seen.max(tracked.period - PERIOD_MS)).max(PERIOD_MS / 4);
+            tracked.sender.samples_per_second = (tracked.counts[0] + tracked.counts[1]) as f64 * 1000.0 / millis as f64;
+            visit(&tracked.sender);
+        }
+        table.overflowed_at.is_some_and(|at| now - at < IDLE_MS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn send(senders: &Senders, tenant: &str, agent: usize, now: Timestamp, failure: Option<Failure<'_>>) {
+        senders.observe(&Observation {
+            tenant: Some(&Tenant::new(tenant).unwrap()),
+            peer: None,
+            headers: &HeaderMap::from_iter([(header::USER_AGENT, agent.into())]),
+            protocol: "1.0",
+            now,
+            stored: 1000,
+            last_sample: Some(now - 7),
+            failure,
+        });
+    }
+
+    fn list(senders: &Senders, now: Timestamp) -> (Vec<Sender>, bool) {
+        let mut all = Vec::new();
+        let overflowed = senders.for_each(now, |sender| all.push(sender.clone()));
+        (all, overflowed)
+    }
+
+    #[test]
+    fn the_rate_follows_the_last_two_minutes_and_reasons_are_bounded() {
+        let senders = Senders::default();
+        (0..300).for_each(|second| send(&senders, "a", 0, second * 1000, None));
+        let sender = list(&senders, 300_000).0.remove(0);
+        assert_eq!((sender.samples_per_second, sender.lag_ms), (1000.0, Some(7)));
+        assert_eq!(list(&senders, 500_000).0[0].samples_per_second, 0.0);
+        for reason in ["a", "b", "c", "d", "b", "e"] {
+            send(
+                &senders,
+                "a",
+                0,
+                500_000,
+                Some(Failure::Request(reason, &"é".repeat(1000))),
+            );
+        }
+        let rejections = list(&senders, 500_000).0.remove(0).rejections;
+        let counts = Vec::from_iter(rejections.iter().map(|one| (&*one.reason, one.count)));
+        assert_eq!(counts, [("e", 1), ("b", 2), ("d", 1), ("c", 1)]);
+        assert_eq!(rejections[0].example.len(), EXAMPLE_BYTES_MAX);
+    }
+
+    #[test]
+    fn one_tenant_cannot_fill_the_table_and_idle_senders_make_room() {
+        let senders = Senders::default();
+        (0..3000).for_each(|agent| send(&senders, "a", agent, 0, None));
+        send(&senders, "b", 0, 0, None);
+        let (all, overflowed) = list(&senders, 0);
+        assert_eq!((all.len(), overflowed), (TENANT_SENDERS_MAX + 1, true));
+        send(&senders, "a", 5000, IDLE_MS, None);
+        let (all, overflowed) = list(&senders, IDLE_MS);
+        assert_eq!((all.len(), &*all[0].agent, overflowed), (1, "5000", false));
+    }
+}
