@@ -5,7 +5,7 @@
 
 use super::{
     Conflict, MergedSamples,
-    identified::{WithLabels, by_labels, select_identified},
+    identified::{WithLabels, by_labels},
 };
 use futures::future::BoxFuture;
 use model::{
@@ -69,20 +69,6 @@ impl WithExternalLabels {
         // Conflicts are resolved as in the bucket, so a cut changes no result.
         let merge = |parts| MergedSamples::of(parts, Conflict::Majority);
         Ok(change.joining(merge).apply(set, &request))
-    }
-
-    async fn identified(&self, request: SelectRequest, key: u64) -> Result<Box<dyn IdentifiedSet>, SelectError> {
-        if let Some(matchers) = rewrite_matchers(&request.matchers, &self.external) {
-            let own = SelectRequest {
-                matchers,
-                ..request.clone()
-            };
-            let set = select_identified(&*self.inner, &own, key).await?;
-            if !self.may_collide(&own).await? {
-                return Ok(Box::new(WithLabels::new(set, self.external.clone(), key)));
-            }
-        }
-        by_labels(self, &request, key).await
     }
 
     /// Whether a selected series may have its own label with the name of an external one.
@@ -167,7 +153,22 @@ impl Select for WithExternalLabels {
         request: &SelectRequest,
         key: u64,
     ) -> Option<BoxFuture<'_, Result<Box<dyn IdentifiedSet>, SelectError>>> {
-        Some(Box::pin(self.identified(request.clone(), key)))
+        let request = request.clone();
+        let Some(matchers) = rewrite_matchers(&request.matchers, &self.external) else {
+            return Some(Box::pin(async move { by_labels(self, &request, key).await }));
+        };
+        let own = SelectRequest {
+            matchers,
+            ..request.clone()
+        };
+        let set = self.inner.select_identified(&own, key)?;
+        Some(Box::pin(async move {
+            let set = set.await?;
+            match self.may_collide(&own).await? {
+                true => by_labels(self, &request, key).await,
+                false => Ok(Box::new(WithLabels::new(set, self.external.clone(), key)) as Box<dyn IdentifiedSet>),
+            }
+        }))
     }
 
     fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
