@@ -75,6 +75,7 @@ impl Replicator {
             spares: Spares::default(),
             near_samples: AtomicUsize::new(0),
             process,
+            has_missed: AtomicBool::new(false),
             told_twice: AtomicBool::new(false),
         };
         Arc::new(Self {
@@ -114,6 +115,11 @@ impl Replicator {
             view::Taker::Far(peer) => Some((node.address.clone(), peer.is_up())),
         });
         far.collect()
+    }
+
+    /// Whether a write may have reached fewer nodes than the replication factor since the last call.
+    pub fn take_missed_copies(&self) -> bool {
+        self.shared.has_missed.swap(false, std::sync::atomic::Ordering::Relaxed)
     }
 
     /// How many of the nodes that take series cannot be reached.

@@ -64,6 +64,18 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: warning}
             exp_annotations: {summary: bad cannot replicate to a ring member, runbook: "docs/runbook.md#narthexpeerunreachable"}
+  - name: NarthexUnderReplicated
+    interval: 1m
+    input_series:
+      - {series: 'narthex_ring_under_replicated{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_ring_under_replicated{job="narthex", instance="good"}', values: 1x32 0x57}
+    alert_rule_test:
+      - {alertname: NarthexUnderReplicated, eval_time: 44m}
+      - alertname: NarthexUnderReplicated
+        eval_time: 47m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad knows of samples with too few copies, runbook: "docs/runbook.md#narthexunderreplicated"}
   - name: NarthexRingHasNoLeader
     interval: 1m
     input_series:

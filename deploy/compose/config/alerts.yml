@@ -29,6 +29,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} cannot replicate to a ring member", runbook: "docs/runbook.md#narthexpeerunreachable"}
+      - alert: NarthexUnderReplicated
+        expr: narthex_ring_under_replicated == 1
+        for: 45m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} knows of samples with too few copies", runbook: "docs/runbook.md#narthexunderreplicated"}
       - alert: NarthexRingHasNoLeader
         expr: narthex_cluster_has_leader == 0
         for: 5m

@@ -18,5 +18,6 @@ mod partition;
 mod resend;
 mod recover;
 mod gaps;
+mod repair;
 mod backfill;
 mod cost;

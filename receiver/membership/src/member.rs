@@ -14,6 +14,7 @@ mod disks;
 mod gossip;
 mod file;
 mod custody;
+mod repair;
 pub mod http;
 mod lifecycle;
 mod usage;
@@ -105,6 +106,7 @@ pub struct Membership {
     /// The group's newest document.
     current: Option<Arc<Current>>,
     gossip: Arc<Gossip>,
+    repair: repair::Repair,
     /// Whether the first round of gossip has finished.
     has_gossiped: AtomicBool,
     /// Whether this data directory was in no ring before this start.
@@ -211,6 +213,7 @@ impl Membership {
             bucket: OwnBucket::new(group.as_ref(), &ingester, security, settings, env),
             current: current.transpose()?.map(Arc::new),
             gossip: Arc::new(gossip),
+            repair: repair::Repair::new(registry),
             has_gossiped: AtomicBool::new(false),
             is_new: match &group {
                 Some(group) => group.document().epoch == 0,
@@ -293,6 +296,7 @@ impl Membership {
     pub fn follow(self: &Arc<Self>, settings: &impl ToRingSettings, stop: CancellationToken) {
         if self.has_ring() {
             let settings = &settings.to_ring_settings();
+            repair::start(self, settings, stop.clone());
             custody::start(self, settings, stop.clone());
             lifecycle::start(self, settings, stop);
         }

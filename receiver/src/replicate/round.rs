@@ -173,6 +173,7 @@ impl<'a> Round<'a> {
         let mut place_of_node = vec![usize::MAX; self.view.takers.len()];
         let mut index = 0;
         let everyone = self.placement.everyone();
+        let mut copies_min = usize::MAX;
         let Self {
             ballot,
             hashes,
@@ -209,7 +210,9 @@ impl<'a> Round<'a> {
                         return;
                     }
                 }
+                let mut copies = 0;
                 for (owner, number) in owners.iter().zip(numbers).filter(|(owner, _)| asked(**owner)) {
+                    copies += 1;
                     let place = &mut place_of_node[*owner as usize];
                     if *place == usize::MAX {
                         *place = parts.len();
@@ -218,7 +221,11 @@ impl<'a> Round<'a> {
                     parts[*place].add(series, number);
                     ballot.ask(series);
                 }
+                copies_min = copies_min.min(copies);
             });
+        if copies_min < self.view.rule.copies() {
+            self.shared.has_missed.store(true, Ordering::Relaxed);
+        }
         parts
     }
 
@@ -246,6 +253,9 @@ impl<'a> Round<'a> {
             let process = before.or_else(|| process(&shared));
             if let Ok(outcome) = &result {
                 shared.remember(side, &part, &ours, outcome);
+            }
+            if !result.as_ref().is_ok_and(|outcome| outcome.unknown.is_empty()) {
+                shared.has_missed.store(true, Ordering::Relaxed);
             }
             Answer { part, process, result }
         }));

@@ -31,6 +31,8 @@ pub(super) struct Shared {
     pub(super) near_samples: AtomicUsize,
     /// The number of this process.
     pub(super) process: u64,
+    /// Whether a write went to fewer nodes than the replication factor, since this was last cleared.
+    pub(super) has_missed: AtomicBool,
     /// It was logged that two nodes of the ring are one process.
     pub(super) told_twice: AtomicBool,
 }

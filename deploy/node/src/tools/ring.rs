@@ -64,6 +64,12 @@ enum Verb {
         #[arg(long)]
         force: bool,
     },
+    /// Restore redundancy now, and return once it is whole, so that the next node may be taken out
+    Wait {
+        /// Exit with 1 if it is not whole by then
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = crate::settings::duration)]
+        timeout: Duration,
+    },
     /// Stop warning about samples that may have been lost with the disks that `show` lists as missing
     AcceptLoss,
     /// Change a member's relative share of the series; the default is 100
@@ -103,6 +109,7 @@ impl Ring {
                 return Ok(ExitCode::SUCCESS);
             }
             Verb::Recover { data_dir } => return recover(data_dir).await,
+            Verb::Wait { timeout } => return wait_until_whole(&client, &base, *timeout).await,
             Verb::Join { member } => ("join", json!({"member": member})),
             Verb::Drain { member, .. } => ("drain", json!({"member": member})),
             Verb::Remove { member, force } => ("remove", json!({"member": member, "force": force})),
@@ -122,6 +129,32 @@ impl Ring {
         }
         print!("{}", membership::member::http::text(&shown));
         Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// Requests a repair until none is needed. A failed connection is retried, since the member may be starting.
+async fn wait_until_whole(client: &reqwest::Client, base: &str, timeout: Duration) -> anyhow::Result<ExitCode> {
+    let clock = crate::env::real(tokio::runtime::Handle::current()).clock;
+    let (deadline, url) = (clock.monotonic().saturating_add(timeout), format!("{base}/repair"));
+    loop {
+        let reason = match answer(client.post(&url).json(&json!({})), &url).await {
+            Ok(response) => {
+                let reasons = response["data"]["under_replicated"].as_array();
+                let reasons = reasons.context("the response does not report redundancy")?;
+                if reasons.is_empty() {
+                    say("redundancy is whole");
+                    return Ok(ExitCode::SUCCESS);
+                }
+                Vec::from_iter(reasons.iter().filter_map(Value::as_str)).join("; ")
+            }
+            Err(error) if error.is::<reqwest::Error>() => format!("{error:#}"),
+            Err(error) => return Err(error),
+        };
+        ensure!(
+            clock.monotonic() < deadline,
+            "redundancy is not whole after {timeout:?}: {reason}"
+        );
+        clock.sleep(Duration::from_millis(200)).await;
     }
 }
 

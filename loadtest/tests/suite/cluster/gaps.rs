@@ -22,7 +22,7 @@ const SERIES: usize = 60;
 const LOST: &str = "no longer reads the disks";
 
 /// Retries until `attempt` succeeds.
-fn eventually<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
+pub(super) fn eventually<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
     let started = Instant::now();
     loop {
         match attempt() {
@@ -101,7 +101,7 @@ fn write_ring_file(cluster: &Cluster, addresses: &[&String]) -> Result<()> {
     Ok(std::fs::write(cluster.dir.path().join("ring.json"), ring.to_string())?)
 }
 
-fn file_ring(size: usize, copies: usize) -> Result<Cluster> {
+pub(super) fn file_ring(size: usize, copies: usize) -> Result<Cluster> {
     let (dir, mut nodes) = (tempfile::tempdir()?, Vec::new());
     for number in 0..size {
         let launch = launch(dir.path(), &format!("node{number}"), "receive")?
@@ -129,7 +129,7 @@ fn file_ring(size: usize, copies: usize) -> Result<Cluster> {
 }
 
 /// Waits until the ring survives the loss of any one of its three members.
-fn wait_for_voters(cluster: &Cluster) -> Result<()> {
+pub(super) fn wait_for_voters(cluster: &Cluster) -> Result<()> {
     cluster.wait("three active members vote", |ring| {
         let members = ring["members"].as_array().into_iter().flatten();
         members

@@ -69,6 +69,7 @@ impl Membership {
                     oldest: oldest.map_or(Timestamp::MIN, |at| at.saturating_sub(at.rem_euclid(HOUR_MS))),
                     quorum: Rule::new(self.copies_and_nodes().0).accept_at().into(),
                     sole_until: brought,
+                    repair: self.repair.progress.lock().clone(),
                     ..Disk::default()
                 };
                 self.gossip.publish(disk).await;
@@ -106,7 +107,7 @@ impl Membership {
     }
 
     /// Addresses of the other nodes that accept writes.
-    fn peer_addresses(&self) -> Vec<String> {
+    pub(super) fn peer_addresses(&self) -> Vec<String> {
         self.replicator
             .peers()
             .into_iter()
@@ -125,7 +126,7 @@ impl Membership {
         self.gossip.save().await
     }
 
-    fn is_out(&self) -> bool {
+    pub(super) fn is_out(&self) -> bool {
         match &self.current {
             Some(current) => current.is_removed(),
             None => file::own_name(self).is_none(),

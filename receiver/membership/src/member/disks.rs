@@ -2,12 +2,15 @@
 //!
 //! Each member describes its own disk. A disk is *missing* when its member left the ring without handing its samples
 //! over, or when another disk took its place. A sample may be lost once as many disks are missing as a write quorum has.
+//! A missing disk is *repaired*, and no longer counts, once all members have uploaded what they held when it went missing.
 
+use super::repair::Progress;
 use model::time::{TimeRange, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use xxhash_rust::xxh3::xxh3_64;
 
-/// Most disks remembered. Drained disks are forgotten first, then accepted losses, then the oldest records.
+/// Most disks remembered. Drained and repaired disks are forgotten first, then accepted losses, then the oldest records.
 const DISKS_MAX: usize = 2000;
 
 /// Most addresses named in one warning.
@@ -33,6 +36,20 @@ pub(super) struct Disk {
     pub(super) missing_since: Option<Timestamp>,
     /// An operator accepted the loss.
     pub(super) accepted: bool,
+    /// Its samples are in the bucket, from the other members. Set by observers.
+    #[serde(default)]
+    pub(super) repaired: bool,
+    #[serde(default)]
+    pub(super) repair: Progress,
+}
+
+/// What an upload of all of a member's samples makes up for.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Uploaded {
+    /// See [`Disks::damage`].
+    pub(super) damage: u64,
+    /// The missing disks, by id and version.
+    pub(super) lost: Vec<(u64, i64)>,
 }
 
 /// Disks by their random id.
@@ -87,6 +104,7 @@ impl Disks {
                 Some(known) if disk.version > known.version => *known = disk,
                 Some(known) if disk.version == known.version => {
                     known.accepted |= disk.accepted;
+                    known.repaired |= disk.repaired;
                     known.missing_since = known.missing_since.into_iter().chain(disk.missing_since).min();
                 }
                 None if is_ours => drop(self.records.insert(id, disk)),
@@ -100,7 +118,7 @@ impl Disks {
     fn evaluate(&mut self, now: Timestamp) {
         if self.records.len() > DISKS_MAX {
             let mut all: Vec<_> = std::mem::take(&mut self.records).into_iter().collect();
-            all.sort_by_key(|(_, disk)| (!disk.drained, !disk.accepted, disk.version));
+            all.sort_by_key(|(_, disk)| (!disk.drained && !disk.repaired, !disk.accepted, disk.version));
             self.records = all.into_iter().rev().take(DISKS_MAX).collect();
         }
         let Some(members) = &self.members else { return };
@@ -115,11 +133,91 @@ impl Disks {
             let is_read = disk.drained || latest.get(&disk.member) == Some(&(disk.version, *id));
             disk.missing_since = (!is_read).then(|| disk.missing_since.unwrap_or(now));
         }
+        for lost in self.to_upload().lost {
+            let is_uploaded = |disk: &Disk| disk.drained || disk.repair.uploaded.lost.contains(&lost);
+            let mut current = self.current().into_values().peekable();
+            let disk = &self.records[&lost.0];
+            let span = TimeRange::new(disk.oldest, disk.missing_since.unwrap_or(now));
+            // Samples that were only on missing disks cannot have been uploaded.
+            if current.peek().is_some() && current.all(|disk| disk.is_some_and(is_uploaded)) && self.gap(span).is_none()
+            {
+                self.records.entry(lost.0).and_modify(|disk| disk.repaired = true);
+            }
+        }
+    }
+
+    /// The disk that each member runs on; `None` for a member that has not reported one.
+    fn current(&self) -> BTreeMap<&str, Option<&Disk>> {
+        let mut current: BTreeMap<&str, Option<&Disk>> =
+            self.members.iter().flatten().map(|name| (&**name, None)).collect();
+        for disk in self.records.values().filter(|disk| disk.missing_since.is_none()) {
+            if let Some(known) = current.get_mut(&*disk.member) {
+                *known = known.filter(|known| known.version > disk.version).or(Some(disk));
+            }
+        }
+        current
+    }
+
+    /// The version of each member's record, by its address or else its name.
+    pub(super) fn versions(&self) -> BTreeMap<String, Option<i64>> {
+        let version = |(name, disk): (&str, Option<&Disk>)| {
+            (
+                disk.map_or(name, |disk| &disk.address).to_owned(),
+                disk.map(|disk| disk.version),
+            )
+        };
+        self.current().into_iter().map(version).collect()
+    }
+
+    /// A hash of all reports of missed copies and lost disks, which changes with each new one; 0 if there is none.
+    pub(super) fn damage(&self) -> u64 {
+        let report = |(id, disk): (&u64, &Disk)| {
+            let at = disk.missing_since.map(|_| disk.version).or(disk.repair.missed_at)?;
+            Some(xxh3_64(&[id.to_le_bytes(), at.to_le_bytes()].concat()))
+        };
+        self.records.iter().filter_map(report).fold(0, u64::wrapping_add)
+    }
+
+    /// What an upload that begins now makes up for.
+    pub(super) fn to_upload(&self) -> Uploaded {
+        let lost = self
+            .records
+            .iter()
+            .filter(|(_, disk)| disk.missing_since.is_some() && !disk.repaired);
+        Uploaded {
+            damage: self.damage(),
+            lost: lost.map(|(id, disk)| (*id, disk.version)).collect(),
+        }
+    }
+
+    pub(super) fn is_repair_requested(&self) -> bool {
+        let damage = Some(self.damage());
+        self.records.values().any(|disk| disk.repair.requested == damage)
+    }
+
+    /// For each member that has yet to upload after the last missed copy or lost disk, a sentence that says so.
+    pub(super) fn unrepaired(&self) -> Vec<String> {
+        let damage = self.damage();
+        let state = |(name, disk): (&str, Option<&Disk>)| match disk {
+            Some(disk) if disk.drained || disk.repair.uploaded.damage == damage => None,
+            Some(disk) if disk.repair.has_failed => {
+                Some(format!("member {} fails to upload; see its log", disk.address))
+            }
+            _ => Some(format!(
+                "member {} has not uploaded its samples since copies were missed or lost",
+                disk.map_or(name, |disk| &disk.address)
+            )),
+        };
+        self.current()
+            .into_iter()
+            .filter(|_| damage != 0)
+            .filter_map(state)
+            .collect()
     }
 
     /// The missing disks, each with the span of samples it may have held outside the bucket.
     pub(super) fn missing(&self) -> impl Iterator<Item = (&Disk, TimeRange)> {
-        let disks = self.records.values();
+        let disks = self.records.values().filter(|disk| !disk.repaired);
         disks.filter_map(|disk| Some((disk, TimeRange::new(disk.oldest, disk.missing_since?))))
     }
 
@@ -207,6 +305,42 @@ mod tests {
         disks.publish(0, disk("a", 301, 2), 400);
         disks.set_members(names("bc"), 500);
         assert_eq!(disks.gap(TimeRange::ALL), None, "a had uploaded the samples it shared");
+    }
+
+    /// The member on disk `id` uploads all it has.
+    fn upload(disks: &mut Disks, id: u64, now: Timestamp) {
+        let mut disk = disks.records[&id].clone();
+        disk.repair.uploaded = disks.to_upload();
+        disks.publish(id, disk, now);
+    }
+
+    #[test]
+    fn a_lost_disk_stops_counting_once_every_member_has_uploaded() {
+        for (uploaders, is_repaired) in [(&[0, 2, 3][..], true), (&[0, 3], false)] {
+            let mut disks = ring(2);
+            assert_eq!(disks.unrepaired(), [""; 0]);
+            disks.publish(3, disk("b", 100, 2), 200);
+            uploaders.iter().for_each(|id| upload(&mut disks, *id, 210));
+            assert_eq!(disks.unrepaired().is_empty(), is_repaired);
+            disks.publish(4, disk("c", 100, 2), 300);
+            assert_eq!(warns(&disks, 150), !is_repaired);
+            // What was only on the two lost disks stays lost, whoever uploads.
+            [0, 3, 4].iter().for_each(|id| upload(&mut disks, *id, 310));
+            assert_eq!(warns(&disks, 150), !is_repaired);
+        }
+    }
+
+    #[test]
+    fn an_upload_does_not_cover_copies_that_are_missed_later() {
+        let mut disks = ring(2);
+        for missed_at in [200, 300] {
+            let mut reporter = disks.records[&1].clone();
+            reporter.repair.missed_at = Some(missed_at);
+            disks.publish(1, reporter, missed_at);
+            assert_eq!(disks.unrepaired().len(), 3);
+            (0..3).for_each(|id| upload(&mut disks, id, missed_at));
+            assert_eq!(disks.unrepaired(), [""; 0]);
+        }
     }
 
     #[test]

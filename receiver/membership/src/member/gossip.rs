@@ -154,11 +154,11 @@ impl Gossip {
     }
 }
 
-/// The records without the versions of live disks, which change every second.
+/// The records without the versions and repair progress of live disks, which change every second.
 fn essentials(records: &Records) -> Records {
     let mut records = records.clone();
     for disk in records.values_mut().filter(|disk| disk.missing_since.is_none()) {
-        disk.version = 0;
+        (disk.version, disk.repair) = Default::default();
     }
     records
 }

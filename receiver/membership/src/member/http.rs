@@ -55,6 +55,7 @@ async fn show(State(membership): State<Arc<Membership>>, bound: Option<Extension
 async fn shown(membership: &Membership) -> Value {
     let mut shown = shown_members(membership).await;
     shown["incomplete"] = membership.gap(TimeRange::ALL).is_some().into();
+    shown["under_replicated"] = membership.under_replicated().into();
     let disks = membership.gossip.disks.read();
     let missing = disks.missing().filter(|(disk, _)| !disk.accepted).map(|(disk, span)| {
         let from = (span.min > Timestamp::MIN).then_some(span.min);
@@ -185,6 +186,10 @@ fn missing_disks(shown: &Value) -> String {
             "a disk of {address} is missing, with its copies of samples from {from} to {until}\n"
         );
     }
+    let reasons = shown["under_replicated"].as_array().into_iter().flatten();
+    for reason in reasons.filter_map(Value::as_str) {
+        let _ = writeln!(text, "under-replicated: {reason}\n");
+    }
     if shown["incomplete"] == true {
         text += "acknowledged samples may be lost, and responses warn about it: start the nodes on those disks again, \
                  or run `narthex tools ring accept-loss`\n\n";
@@ -202,6 +207,24 @@ async fn accept_loss(membership: &Membership) -> Response {
     }
 }
 
+/// Responds with the ring, whose `under_replicated` is empty only if every member has confirmed it.
+async fn repair(membership: &Membership) -> Response {
+    if membership.is_placed() && membership.is_out() {
+        return refused(
+            StatusCode::CONFLICT,
+            "this node is not a member of the ring: ask one that is",
+        );
+    }
+    match membership.request_repair().await {
+        Ok(reasons) => {
+            let mut shown = shown(membership).await;
+            shown["under_replicated"] = reasons.into();
+            Json(json!({"status": "success", "data": shown})).into_response()
+        }
+        Err(error) => refused(StatusCode::SERVICE_UNAVAILABLE, &format!("{error:#}")),
+    }
+}
+
 async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<String>, request: Request) -> Response {
     let body = match json_body(request).await {
         Ok(body) => body,
@@ -213,6 +236,9 @@ async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<St
     };
     if change == "accept-loss" && membership.has_ring() {
         return accept_loss(&membership).await;
+    }
+    if change == "repair" && membership.has_ring() {
+        return repair(&membership).await;
     }
     let (Some(group), Some(current)) = (&membership.group, &membership.current) else {
         return refused(StatusCode::CONFLICT, membership.no_group());
@@ -359,8 +385,8 @@ fn command(change: &str, wish: Wish, document: &Document, now_ms: Timestamp) -> 
         },
         other => {
             return Err(format!(
-                "unknown ring change {other:?}: use join, drain, remove, weight, replication-factor, limits or \
-                 accept-loss"
+                "unknown ring change {other:?}: use join, drain, remove, weight, replication-factor, limits, \
+                 repair or accept-loss"
             ));
         }
     })

@@ -1,0 +1,182 @@
+//! Restores redundancy after copies were missed or a disk was lost: every member uploads its head early.
+//!
+//! No samples move between members. Any sample that is still on one disk is then in the bucket, where it needs no
+//! further copies. Progress travels in the [disk records](super::disks), so it needs no consensus.
+
+use super::{Membership, bucket::Shared, disks::Uploaded};
+use crate::settings::RingSettings;
+use cluster::member::State;
+use model::time::{TimeRange, Timestamp};
+use parking_lot::Mutex;
+use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
+use serde::{Deserialize, Serialize};
+use std::{sync::Arc, time::Duration};
+use tokio_util::sync::CancellationToken;
+
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// An unrequested repair starts this long after a disk was lost, or after the last missed copy.
+const DELAY: Duration = Duration::from_secs(60);
+
+/// Missed copies cause at most one unrequested repair in this time, because each makes small blocks.
+const PERIOD_MIN: Duration = Duration::from_secs(30 * 60);
+
+/// The pause after a failed repair.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+/// In this time every live member publishes its record again.
+const HEARTBEAT_WAIT: Duration = Duration::from_millis(1500);
+
+/// A member's part in repairs, in its disk record.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Progress {
+    /// When it last noticed that copies may have been missed.
+    pub(super) missed_at: Option<Timestamp>,
+    /// The [damage](super::disks::Disks::damage) that an operator wants repaired now.
+    pub(super) requested: Option<u64>,
+    /// What it knew when its last finished upload began.
+    pub(super) uploaded: Uploaded,
+    /// Whether its last attempt failed.
+    pub(super) has_failed: bool,
+}
+
+/// The repair state of this process.
+pub(super) struct Repair {
+    pub(super) progress: Mutex<Progress>,
+    under_replicated: Gauge,
+}
+
+impl Repair {
+    pub(super) fn new(registry: &mut Registry) -> Self {
+        let under_replicated = Gauge::default();
+        let help = "1 while some samples may have fewer copies than the replication factor and are not in the bucket";
+        registry.register("narthex_ring_under_replicated", help, under_replicated.clone());
+        Self {
+            progress: Mutex::default(),
+            under_replicated,
+        }
+    }
+}
+
+/// Starts the background task.
+pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
+    let (node, sync_interval) = (Arc::clone(membership), settings.store_sync_interval);
+    // A member that restarts has missed writes, and may have lost copies that it was still sending.
+    if node.gossip.own().is_some_and(|disk| disk.quorum > 1) {
+        node.note_missed_copies();
+    }
+    let task = async move {
+        let work = async { tokio::join!(node.watch_copies(), node.repair_when_due(sync_interval)) };
+        stop.run_until_cancelled(work).await;
+    };
+    membership.env.spawn.task("ring-repair", Box::pin(task));
+}
+
+impl Membership {
+    fn note_missed_copies(&self) {
+        let missed_at = &mut self.repair.progress.lock().missed_at;
+        // It must change even if the clock does not.
+        *missed_at = Some(self.env.clock.now().max(missed_at.map_or(0, |at| at + 1)));
+    }
+
+    async fn watch_copies(&self) {
+        loop {
+            if self.replicator.take_missed_copies() && self.copies_and_nodes().0 > 1 {
+                self.note_missed_copies();
+            }
+            let is_under_replicated = !self.gossip.disks.read().unrepaired().is_empty();
+            self.repair.under_replicated.set(is_under_replicated.into());
+            self.env.clock.sleep(INTERVAL).await;
+        }
+    }
+
+    async fn repair_when_due(&self, sync_interval: Duration) {
+        let (mut damage_seen, mut lost_seen) = ((0, self.monotonic()), (Vec::new(), self.monotonic()));
+        let mut last_repair: Option<Duration> = None;
+        loop {
+            self.env.clock.sleep(INTERVAL).await;
+            let (known, is_requested) = {
+                let disks = self.gossip.disks.read();
+                (disks.to_upload(), disks.is_repair_requested())
+            };
+            let now = self.monotonic();
+            if damage_seen.0 != known.damage {
+                damage_seen = (known.damage, now);
+            }
+            if lost_seen.0 != known.lost {
+                lost_seen = (known.lost.clone(), now);
+            }
+            let done = self.repair.progress.lock().uploaded.clone();
+            let is_lost = known.lost.iter().any(|disk| !done.lost.contains(disk)) && now >= lost_seen.1 + DELAY;
+            let is_quiet = now >= damage_seen.1 + DELAY && last_repair.is_none_or(|last| now >= last + PERIOD_MIN);
+            if known.damage == done.damage || !self.is_storing() || !(is_requested || is_lost || is_quiet) {
+                continue;
+            }
+            let result = self.upload_early(sync_interval).await;
+            let had_failed = std::mem::replace(&mut self.repair.progress.lock().has_failed, result.is_err());
+            match result {
+                Ok(()) => (self.repair.progress.lock().uploaded, last_repair) = (known, Some(now)),
+                Err(reason) => {
+                    if !had_failed {
+                        tracing::warn!(reason, "cannot restore the ring's redundancy yet; retrying");
+                    }
+                    self.env.clock.sleep(RETRY_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// Uploads the head and waits until readers have listed the bucket.
+    async fn upload_early(&self, sync_interval: Duration) -> Result<(), String> {
+        if self.ingester.is_ready() && self.ingester.newest().is_none() {
+            return Ok(());
+        }
+        match self.bucket.is_read_by(self.peer_addresses()).await {
+            Shared::Yes => {}
+            Shared::No(_) => return Err("no other member reads this node's bucket".to_owned()),
+            Shared::Unknown(reason) => return Err(reason),
+        }
+        let blocks = self.ingester.cut_now().await.map_err(|error| error.to_string())?;
+        tracing::info!(blocks = blocks.len(), "uploaded blocks early to restore redundancy");
+        self.env.clock.sleep(sync_interval).await;
+        Ok(())
+    }
+
+    /// Why redundancy is not whole, as far as this node knows.
+    pub(super) fn under_replicated(&self) -> Vec<String> {
+        let mut reasons = self.gossip.disks.read().unrepaired();
+        reasons.extend(self.gap(TimeRange::ALL));
+        reasons
+    }
+
+    /// Starts a repair now if one is needed, and returns why the next node may not go yet. Unlike
+    /// [`Self::under_replicated`], it requires fresh word from every member.
+    pub(super) async fn request_repair(&self) -> anyhow::Result<Vec<String>> {
+        self.share_disks(usize::MAX).await?;
+        let before = self.gossip.disks.read().versions();
+        self.env.clock.sleep(HEARTBEAT_WAIT).await;
+        self.share_disks(usize::MAX).await?;
+        let after = self.gossip.disks.read().versions();
+        let silent = after
+            .iter()
+            .filter(|(name, version)| before.get(*name) >= Some(version) || version.is_none());
+        let mut reasons: Vec<_> = silent
+            .map(|(name, _)| format!("member {name} does not report its disk"))
+            .collect();
+        let document = self.document();
+        let changing = document.iter().flat_map(|document| document.present());
+        let changing = changing.filter(|member| member.state != State::Active);
+        reasons.extend(changing.map(|member| format!("member {} is {}", member.address, member.state)));
+        let (copies, nodes) = self.copies_and_nodes();
+        if nodes < copies || after.is_empty() {
+            reasons.push(format!("the ring has {nodes} active members for {copies} copies"));
+        }
+        // While a member is away, every write would need another repair.
+        if reasons.is_empty() {
+            let damage = self.gossip.disks.read().damage();
+            self.repair.progress.lock().requested = Some(damage);
+        }
+        reasons.extend(self.under_replicated());
+        Ok(reasons)
+    }
+}
