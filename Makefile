@@ -15,7 +15,7 @@ RELEASED := 35140cd
 # Tests compile in a quarter of the time so. Cargo keeps our crates apart from those of other verbs, which compile them once more.
 QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 
-.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs dashboard protocols speed gate model crash s3s buckets fuzz
+.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard protocols speed gate model crash s3s buckets fuzz
 
 help: ## list the verbs
 	@grep -hE '^[a-z0-9]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9]+):.*## /\1\t/' | expand -t 10
@@ -35,7 +35,7 @@ fix: ## format and apply what lints can fix
 	$(CARGO) fmt --all
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
-docs: ## regenerate docs/flags.md and docs/metrics.md
+docs: ## regenerate docs/flags.md, docs/metrics.md and the table of Thanos's flags
 	NARTHEX_RECORD=1 $(QUICKLY) $(CARGO) test --release --workspace reference_is_current
 
 build: ## the binary, as users build it
@@ -76,6 +76,9 @@ protocols: build ## CPU and memory of OTLP and text ingestion beside VictoriaMet
 
 dashboard: build ## CPU of refreshing a 24-hour dashboard with the result cache, relative to its first load (two minutes)
 	$(CARGO) run --release -p loadtest --example dashboard
+
+rules: build ## CPU and memory of 1,000 rules over 100,000 series beside Prometheus (PROMETHEUS names another than Debian's; ten minutes)
+	$(CARGO) run --release -p loadtest --example rules -- $(PROMETHEUS)
 
 gate: ## instructions per sample in each stage of the hot paths; fails at +2 % over loadtest/gate.txt
 	./loadtest/gate
