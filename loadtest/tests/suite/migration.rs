@@ -63,9 +63,17 @@ fn a_receive_directory_is_imported_once_and_left_intact() -> Result<()> {
         .with(&bucket)
         .with("--label=site=\"eu\"")
         .with("--tsdb.retention=1h");
-    let refusal = |launch: &Launch| format!("{:#}", launch.start().err().unwrap());
-    assert!(refusal(&launch).contains("Thanos is running"));
+    let refusal = |launch: &Launch| {
+        launch
+            .start()
+            .map_or_else(|error| format!("{error:#}"), |server| server.log())
+    };
     thanos.kill()?;
+    // Debian's Prometheus takes no lock; Thanos does.
+    let lock = std::fs::File::create(tenant.launch.data.join("lock"))?;
+    lock.lock()?;
+    assert!(refusal(&launch).contains("Thanos is running"));
+    drop(lock);
     let before = contents(&tenant.launch.data);
     let total = |launch: &Launch| {
         let query = [("query", "sum(sum_over_time(history{site=\"eu\"}[2d]))")];
@@ -86,7 +94,7 @@ fn a_receive_directory_is_imported_once_and_left_intact() -> Result<()> {
     server.kill()?;
     let server = launch.start()?;
     assert_eq!(
-        (&*total(&launch)?, server.log().matches("can now be deleted").count()),
+        (&*total(&launch)?, server.log().matches("imported the blocks").count()),
         ("110", 1)
     );
     assert!(
@@ -192,7 +200,11 @@ fn the_tls_flags_of_thanos_protect_every_path_to_the_data() -> Result<()> {
     let anonymous = Node::narthex(Some("query"))?.start(&[&endpoint, "--grpc-client-tls-secure", &client[2]])?;
     let query = |node: &Node| get(&node.launch, "/api/v1/query", &[("query", "up")]);
     assert_eq!(column(&query(&trusted)?["data"]["result"], "/value/1"), "1");
-    assert_eq!(query(&anonymous)?["status"], "error");
+    let refused = query(&anonymous)?;
+    assert!(
+        refused["data"]["result"][0].is_null() && refused.to_string().contains(grpc),
+        "{refused}"
+    );
     Ok(())
 }
 

@@ -100,7 +100,7 @@ impl Build<'_> {
             let blocks = blocks.with_context(|| format!("import {}; the next start resumes", dir.display()))?;
             storage::file::replace(fs, &state, listing.as_bytes())
                 .with_context(|| format!("write {}", state.display()))?;
-            tracing::info!(%tenant, blocks, "imported {}, which can now be deleted", dir.display());
+            tracing::info!(%tenant, blocks, "imported the blocks and WAL of Thanos in {}", dir.display());
         }
         // The manifest does not list the new blocks yet.
         if gateway.sync().await.is_ok_and(|report| report.from_manifest) {

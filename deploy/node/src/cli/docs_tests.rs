@@ -16,6 +16,7 @@ const FOREIGN_FLAGS: &[&str] = &[
     "--update",
     "--a.b-c",
     "--storage.tsdb.path",
+    "--web.enable-lifecycle",
     "--query.enforce-tenancy",
     "--query.default-tenant-id",
     "--compact.enable-vertical-compaction",
@@ -193,7 +194,7 @@ fn mentioned_flags(text: &str) -> Vec<String> {
     let parts = text
         .split(['\n', '`'])
         .filter(|part| !FOREIGN_PROGRAMS.iter().any(|program| part.contains(program)));
-    let words = parts.flat_map(|part| part.split(|c: char| !(c.is_ascii_alphanumeric() || ".-*".contains(c))));
+    let words = parts.flat_map(|part| part.split(|c: char| !(c.is_ascii_alphanumeric() || "._-*".contains(c))));
     let is_flag = |word: &&str| {
         word.strip_prefix("--")
             .is_some_and(|name| name.starts_with(|c: char| c.is_ascii_lowercase()))
@@ -224,7 +225,11 @@ fn documented_flags_exist() {
     assert_eq!(mentioned_flags("`--a.b=1`, `curl --c`, --d.\n|---|"), ["--a.b", "--d"]);
     let mut unknown = Vec::new();
     for (path, text) in pages().iter().filter(|(path, _)| !path.ends_with("loadtest/README.md")) {
-        let flags = mentioned_flags(text).into_iter().filter(|flag| !exists(flag));
+        let is_translated =
+            |flag: &str| path.ends_with("migrating-from-thanos.md") && super::thanos::tests::is_in_table(flag);
+        let flags = mentioned_flags(text)
+            .into_iter()
+            .filter(|flag| !exists(flag) && !is_translated(flag));
         unknown.extend(flags.map(|flag| format!("{}: {flag}", path.display())));
     }
     assert!(unknown.is_empty(), "{unknown:#?}");

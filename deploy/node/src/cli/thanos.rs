@@ -81,6 +81,7 @@ pub(super) fn translate(root: &Command, arguments: Vec<OsString>) -> Result<Tran
         });
     };
     let mut line = Line {
+        name,
         command,
         given: Vec::new(),
         is_thanos: name == "web",
@@ -185,7 +186,7 @@ fn read_flags(line: &mut Line, words: &[&str], is_switch_in_table: impl Fn(&str)
         };
         let is_native = line.arg(&text[..text.find('=').unwrap_or(text.len())]).is_some();
         // The sidecar's flags are known to every server, but --tsdb.path is native only to the sidecar.
-        let is_borrowed = name == "tsdb.path" && line.command.get_name() == "receive";
+        let is_borrowed = name == "tsdb.path" && line.name == "receive";
         line.is_thanos |=
             !is_native || is_borrowed || (long != word && word != "-w") || (name, value) == ("log.format", "logfmt");
         line.given.push(Flag {
@@ -236,6 +237,7 @@ fn service(name: &str, line: &mut Line) -> Result<Option<Service>> {
         line.value("http.config").is_none(),
         "Thanos's --http.config is refused: this tool serves only probes"
     );
+    line.is_thanos |= line.value("wait-interval").is_some();
     line.given
         .retain(|flag| !["wait-interval", "http-address"].contains(&&*flag.name));
     Ok((line.is_thanos && line.value("single-run") != Some("true")).then_some(service))
@@ -273,9 +275,16 @@ fn add_defaults(name: &str, line: &mut Line) -> Result<()> {
             line.set(flag, value);
         }
     }
+    // Without a local endpoint it is a router, so it takes an address that no hashring lists.
+    if name == "receive" && line.is_set("ring.file") && !line.is_set("cluster.advertise") {
+        line.set("cluster.advertise", "router.invalid:10901");
+    }
     if name == "query" && line.value("query.enforce-tenancy").is_none() {
         line.notes
             .push("unlike in Thanos, a query reads one tenant: that of its header, or --tenant.default".to_owned());
     }
     Ok(())
 }
+
+#[cfg(test)]
+pub(super) mod tests;

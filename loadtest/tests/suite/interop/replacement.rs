@@ -114,7 +114,10 @@ fn replace_ring(copies: usize, stop_node: fn(Server) -> Result<()>) -> Result<()
     let mut flags: Vec<_> = nodes.iter().map(Node::endpoint).collect();
     flags.push("--query.replica-label=replica".to_owned());
     let flags: Vec<_> = flags.iter().map(String::as_str).collect();
-    for querier in [Node::narthex(Some("query"))?, Node::thanos("query")?] {
+    // Thanos's default algorithm drops samples whenever it switches between overlapping copies.
+    let mut thanos = Node::thanos("query")?;
+    thanos.launch = thanos.launch.with("--deduplication.func=chain");
+    for querier in [Node::narthex(Some("query"))?, thanos] {
         let querier = querier.start(&flags)?;
         eventually(|| {
             let findings = verify(&mut Api::new(&querier.launch.url, &[], TIMEOUT), &ledger, &|_| ())?;
@@ -137,4 +140,48 @@ fn a_replicated_ring_is_replaced_node_by_node() -> Result<()> {
 #[ignore = "needs Thanos: make interop"]
 fn killed_nodes_without_replicas_are_replaced_from_their_wal() -> Result<()> {
     replace_ring(1, Server::kill)
+}
+
+#[test]
+#[ignore = "needs Thanos: make interop"]
+fn every_flag_of_thanos_is_native_or_translated() -> Result<()> {
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/migrating-from-thanos.md"))?;
+    let servers = "receive query store compact rule sidecar query-frontend"
+        .split(' ')
+        .map(|name| vec![name]);
+    let tools = "verify ls inspect web replicate downsample cleanup mark rewrite retention upload-blocks";
+    let (thanos, mut missing) = (Node::thanos("query")?.launch.binary.clone(), Vec::new());
+    for command in servers.chain(tools.split(' ').map(|name| vec!["tools", "bucket", name])) {
+        let flags = |program| {
+            let output = std::process::Command::new(program)
+                .args(&command)
+                .arg("--help")
+                .output()?;
+            let text = String::from_utf8([output.stdout, output.stderr].concat())?.replace("[no-]", "");
+            // Descriptions, which mention other flags, are indented further.
+            let lines = text.lines().filter(|line| line.find("--") == Some(6));
+            anyhow::Ok(Vec::from_iter(
+                lines.filter_map(|line| Some(line[6..].split([' ', '=', '[']).next()?.to_owned())),
+            ))
+        };
+        let (native, theirs) = (flags(narthex_binary()?)?, flags(thanos.clone())?);
+        ensure!(theirs.len() > 8, "{command:?}: {theirs:?}");
+        let names = ["all", command[0], command[command.len() - 1]];
+        let rows = page
+            .lines()
+            .map(|row| row.split(" | ").collect::<Vec<_>>())
+            .filter(|row| row.len() == 3);
+        let rows = rows.filter(|row| row[0].split([' ', ',']).any(|name| names.contains(&name)));
+        let translated: String = rows.map(|row| row[1]).collect();
+        let is_known =
+            |flag: &String| flag == "--version" || native.contains(flag) || translated.contains(&format!("`{flag}`"));
+        missing.extend(
+            theirs
+                .iter()
+                .filter(|flag| !is_known(flag))
+                .map(|flag| format!("{} {flag}", names[2])),
+        );
+    }
+    ensure!(missing.is_empty(), "{missing:#?}");
+    Ok(())
 }

@@ -206,3 +206,33 @@ async fn a_name_server_gives_addresses_of_both_kinds_and_services() {
     }
     assert_eq!(discovery.gaps.len(), 2);
 }
+
+#[test]
+fn thanos_endpoint_configuration_is_read_but_its_tls_is_never_ignored() {
+    let read = |text: &str| {
+        let (fs, path, mut listed) = (MemoryFs::new(), Path::new("/endpoints.yml"), Listed::default());
+        fs.create(path).unwrap().append(text.as_bytes()).unwrap();
+        listed
+            .reload(&fs, path)
+            .map(|()| listed.specs)
+            .map_err(|error| error.to_string())
+    };
+    let specs = read(
+        "endpoints:\n- {address: 'a:1', strict: true}\n- {address: 'dns+b:2', client_config: {compression: snappy}}",
+    );
+    assert_eq!(
+        specs,
+        Ok(vec![Spec::Plain("a:1".into()), Spec::Addresses("b".into(), 2)])
+    );
+    for (text, cause) in [
+        (
+            "endpoints: [{address: 'a:1', client_config: {tls_config: {enabled: true}}}]",
+            "--endpoint.tls",
+        ),
+        ("default_client_config: {server_name: x}", "--endpoint.tls"),
+        ("endpoints: [{adress: 'a:1'}]", "did you mean"),
+        ("endpoints: [{strict: true}]", "invalid endpoint"),
+    ] {
+        assert!(read(text).unwrap_err().contains(cause), "{text}");
+    }
+}

@@ -48,3 +48,26 @@ pub(super) fn parse(root: &Node) -> anyhow::Result<LimitsFile> {
     }
     Ok(file)
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::limits::parse;
+
+    #[test]
+    fn it_means_the_same_as_the_native_file() {
+        let thanos = "write:\n  global: {max_concurrency: 30, meta_monitoring_url: 'http://localhost:9090'}\n  \
+                      default: {request: {size_bytes_limit: 1024, series_limit: 9}, head_series_limit: 1000}\n  \
+                      tenants: {acme: {request: {series_limit: 0, samples_limit: 5}}}\n";
+        let native = "default: {request_bytes_max: 1024, request_series_max: 9, active_series_max: 1000}\n\
+                      tenants: {acme: {request_series_max: 0, request_samples_max: 5}}";
+        assert_eq!(parse(thanos).unwrap(), parse(native).unwrap());
+        assert_eq!(
+            parse("write: {default: {head_series_limit: 1}}").unwrap(),
+            parse("").unwrap()
+        );
+        let error = parse(&thanos.replace("samples_limit", "sample_limit"))
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("line 4") && error.contains("samples_limit"), "{error}");
+    }
+}

@@ -14,6 +14,8 @@ pub(super) struct Flag {
 
 /// The flags that were given, and the native ones so far.
 pub(super) struct Line<'a> {
+    /// The last word of Thanos's command.
+    pub(super) name: &'a str,
     /// The native command that will run.
     pub(super) command: &'a Command,
     pub(super) given: Vec<Flag>,

@@ -49,7 +49,7 @@ pub(super) const ROWS: &[Row] = &[
     Row("*", "http-address", Rename("http.address")),
     Row("*", "http.config", Rename("web.config.file")),
     Row("*", "http-grace-period grpc-grace-period", Unnecessary("requests get 5 s to finish, and a stop loses nothing")),
-    Row("*", "tracing.config[-file]", Unnecessary("this format is not read, so no traces are sent; Narthex exports them over OTLP")),
+    Row("*", "tracing.config[-file]", Unnecessary("this format is not read, so no traces are sent; set --tracing.endpoint")),
     Row("*", "request.logging-config[-file]", Unnecessary("requests are counted in /metrics, and refusals go to the audit log")),
     Row("*", "enable-auto-gomemlimit? auto-gomemlimit.ratio debug.name matcher-cache-size grpc-server-max-connection-age", TUNING),
     Row("*", "hash-func shipper.upload-concurrency", Unnecessary("uploads are verified by size, and blocks by their checksums")),
@@ -153,6 +153,7 @@ pub(super) const ROWS: &[Row] = &[
     Row("store", "store.grpc.downloaded-bytes-limit", Custom("`--store.query-bytes-max`, unless it is 0", |line, flag| values::unless_zero(line, flag, "store.query-bytes-max"))),
     Row("receive query rule sidecar", "store.limits.request-series store.limits.request-samples", Refuse(ZERO, "limit queries with --query.max-samples on the querier")),
     Row("store", "index-cache.config[-file] store.caching-bucket.config[-file]", Unnecessary("caches are local: --store.cache-memory-bytes and --store.cache-disk-bytes")),
+    Row("store", "objstore-parquet.config[-file]", Refuse(&[], "Parquet blocks are not read; keep a Thanos store gateway for that bucket")),
     Row("store", "cache-index-header? chunk-pool-size store.enable-index-header-lazy-reader? store.enable-lazy-expanded-postings? \
         store.posting-group-max-key-series-ratio store.index-header-lazy-download-strategy store.index-header-lazy-reader-idle-timeout \
         store.index-header-posting-offsets-in-mem-sampling debug.series-batch-size debug.estimated-max-series-size \
@@ -215,6 +216,7 @@ pub(super) const ROWS: &[Row] = &[
     Row("rewrite", "rewrite.add-change-log?", Unnecessary("a dry run prints the changes")),
     Row("retention", "delete-delay", Unnecessary("this tool only marks blocks; `tools bucket cleanup` deletes them")),
     Row("cleanup", "consistency-delay", Unnecessary("an incomplete upload is deleted after 48 hours")),
+    Row("downsample", "wait-interval", Custom("The same: the tool repeats at this interval", values::read_elsewhere)),
     Row("replicate", "single-run?", Custom("The same: without it, the tool repeats every minute", values::read_elsewhere)),
     Row("replicate", "compaction-min compaction-max", Custom("`--compaction` for each level", values::compaction_levels)),
     Row("replicate", "ignore-marked-for-deletion?", Refuse(&["true"], "blocks that are marked for deletion are never copied; remove the mark first")),

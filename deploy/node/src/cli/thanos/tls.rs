@@ -37,7 +37,7 @@ impl Sections {
     pub(super) fn finish(mut self, line: &mut Line) -> Result<()> {
         let (grpc, write) = (self.server(GRPC_TLS), self.server(WRITE_TLS));
         let mut client = self.0.remove(&(GRPC_TLS, CLIENT)).map(with_min_version);
-        let is_receiver = line.command.get_name() == "receive";
+        let is_receiver = line.name == "receive";
         if line.value("remote-write.client-tls-secure") == Some("true") {
             ensure!(
                 client.as_ref().is_some_and(|client| client["ca_file"].is_string()),
@@ -72,7 +72,7 @@ impl Sections {
             .iter()
             .flatten()
             .any(|server| server["client_ca_file"].is_string());
-        if needs_certificates && (is_receiver || line.command.get_name() == "rule") && !line.is_set("http.data-api") {
+        if needs_certificates && (is_receiver || line.name == "rule") && !line.is_set("http.data-api") {
             line.set("http.data-api", "false");
         }
         Ok(())

@@ -85,7 +85,7 @@ pub(super) fn external_prefix(line: &mut Line, flag: &Flag) -> Result<()> {
         "web.external-url",
         if flag.value.contains("://") { &flag.value } else { &path },
     );
-    let is_inherited = matches!(line.command.get_name(), "query" | "rule") || line.value("refresh").is_some();
+    let is_inherited = matches!(line.name, "query" | "web");
     if !is_inherited && !line.is_set("web.route-prefix") {
         line.set("web.route-prefix", "/");
     }
