@@ -41,7 +41,8 @@ docs: ## regenerate docs/flags.md, docs/metrics.md and the table of Thanos's fla
 build: ## the binary, as users build it
 	$(CARGO) build --release --locked -p node
 
-package: build ## a tarball and a Debian package in target/package
+package: export NARTHEX_UI ?= required
+package: build ## a tarball and a Debian package in target/package, with the web UI (needs npm; NARTHEX_UI=off leaves it out)
 	./deploy/package $(TARGET)/release/narthex $(TARGET)/package
 
 e2e: peers build ## only the tests that start the binary
