@@ -135,12 +135,12 @@ impl Disks {
         }
         for lost in self.to_upload().lost {
             let is_uploaded = |disk: &Disk| disk.drained || disk.repair.uploaded.lost.contains(&lost);
-            let mut current = self.current().into_values().peekable();
+            let current = self.current();
+            let all_uploaded = !current.is_empty() && current.into_values().all(|disk| disk.is_some_and(is_uploaded));
             let disk = &self.records[&lost.0];
             let span = TimeRange::new(disk.oldest, disk.missing_since.unwrap_or(now));
             // Samples that were only on missing disks cannot have been uploaded.
-            if current.peek().is_some() && current.all(|disk| disk.is_some_and(is_uploaded)) && self.gap(span).is_none()
-            {
+            if all_uploaded && self.gap(span).is_none() {
                 self.records.entry(lost.0).and_modify(|disk| disk.repaired = true);
             }
         }
