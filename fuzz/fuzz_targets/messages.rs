@@ -1,0 +1,101 @@
+//! The messages that nodes and Thanos exchange, and remote read requests. The first byte selects the decoder.
+#![no_main]
+#[allow(dead_code, reason = "the server uses more of them")]
+#[path = "../../proto/src/thanos"]
+mod thanos {
+    mod aggregate;
+    pub(crate) mod series;
+    mod message;
+}
+#[path = "../samples.rs"]
+mod samples;
+#[path = "../seeds.rs"]
+mod seeds;
+
+use model::push::{WriteBatch, WriteOutcome};
+use proto::{
+    grpc::thanos_write::{RemoteWrite, write_request},
+    protobuf,
+    push::{self, ClientMessage, Name, PushWriter, Sent},
+    remote_read::ReadRequest,
+};
+
+struct OneNewSeries;
+
+impl Sent for OneNewSeries {
+    fn count(&self) -> usize {
+        1
+    }
+
+    fn series(&self, _: usize) -> (usize, Option<Name>) {
+        (0, Some(Name::Labels))
+    }
+}
+
+fn seeds() -> Vec<Vec<u8>> {
+    const NOW: i64 = 1_700_000_000_000;
+    let pushed = PushWriter::default().write(1, &samples::batch(NOW), NOW, 0, &OneNewSeries);
+    let mut outcome = vec![1];
+    let unknown = vec![0];
+    push::write_outcome(
+        1,
+        &Ok(WriteOutcome {
+            unknown,
+            ..WriteOutcome::default()
+        }),
+        &mut outcome,
+    );
+    vec![
+        [&[0], &pushed.message[..]].concat(),
+        outcome,
+        [&[2], &write_request("tenant", 1, Vec::new())[..]].concat(),
+        // A label and a raw chunk.
+        b"\x03\x0a\x06\x0a\x01a\x12\x01b\x12\x0a\x08\x01\x10\x02\x1a\x04\x12\x02\x00\x00".to_vec(),
+        // A query with a matcher.
+        b"\x04\x0a\x0c\x08\x01\x10\x02\x1a\x06\x12\x01a\x1a\x01b".to_vec(),
+    ]
+}
+
+/// The ingester indexes the columns by these ends without checking them.
+fn check(batch: &WriteBatch) {
+    let ends = batch
+        .series
+        .iter()
+        .map(|series| [series.floats_end, series.histograms_end, series.exemplars_end]);
+    let lengths = [batch.floats.len(), batch.histograms.len(), batch.exemplars.len()].map(|len| len as u32);
+    for column in 0..3 {
+        assert!(ends.clone().chain([lengths]).map(|ends| ends[column]).is_sorted());
+    }
+    assert!(
+        batch
+            .histograms
+            .iter()
+            .all(|sample| sample.histogram.validate().is_ok())
+    );
+}
+
+fn read(bytes: &[u8]) {
+    let Some((first, message)) = bytes.split_first() else {
+        return;
+    };
+    match first % 5 {
+        0 => {
+            if let Ok(ClientMessage::Push(request)) = push::read_client_message(message, WriteBatch::default()) {
+                check(&request.batch);
+            }
+        }
+        1 => drop(push::read_server_message(message)),
+        2 => drop(RemoteWrite::read(message)),
+        3 => drop(thanos::series::decode(
+            &message.to_vec().into(),
+            &mut Default::default(),
+        )),
+        _ => {
+            if let Ok(request) = ReadRequest::decode(message) {
+                assert_eq!(ReadRequest::decode(&request.encode()), Ok(request));
+            }
+        }
+    }
+}
+
+libfuzzer_sys::fuzz_target!(init: seeds::write(seeds()), |bytes: &[u8]| read(bytes));
