@@ -10,6 +10,7 @@ mod aggregate;
 mod series;
 mod convert;
 pub mod inventory;
+pub mod session;
 mod server;
 mod client;
 mod reflect;
@@ -28,7 +29,7 @@ const TENANT_KEY: &str = "thanos-tenant";
 /// Metadata key that marks a call from a Narthex process.
 const NATIVE_KEY: &str = "narthex-client";
 
-/// The method of read sessions between Narthex processes. The querier defines their payloads.
+/// The method of read sessions between Narthex processes. Their payloads are in [`session`].
 const SESSION_PATH: &str = "/narthex.v1.Reads/Session";
 
 /// A request or response of a read session.

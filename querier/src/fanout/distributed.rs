@@ -12,13 +12,11 @@ use super::{
 };
 use crate::{
     merge::OnFailure as _,
-    scan::{
-        HeldScan, Replicas, Scans,
-        message::{self, Command, Entry, Open, Page, Read, malformed},
-    },
+    scan::{HeldScan, Replicas, Scans, packed::Entry},
 };
 use futures::future::{BoxFuture, join, try_join_all};
 use model::select::{Aggregation, Origin, PushDown, Samples, SelectError, SelectRequest, Series, SeriesSet};
+use proto::thanos::session::{Command, Open, Page, Read, decode, malformed};
 use std::sync::Arc;
 use storage::merge::{Conflict, MergedSamples, VotedSamples};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -123,7 +121,7 @@ impl TenantFanout {
                     deduplication: how.map_or("", |how| how.algorithm).to_owned(),
                     task: task.unwrap_or_default().to_vec(),
                 });
-                let mut page: Page = message::decode(session.exchange(open.into_bytes()).await.map_err(retryable)?)?;
+                let mut page: Page = decode(session.exchange(open.into_bytes()).await.map_err(retryable)?)?;
                 let name: Arc<str> = format!("endpoint {}", self.sources[source].name).into();
                 (page.warnings.iter_mut()).for_each(|warning| *warning = format!("{name}: {warning}"));
                 (Scan::Remote(session, name), page)

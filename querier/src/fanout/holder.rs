@@ -2,10 +2,11 @@
 
 use crate::scan::{
     HeldScan,
-    message::{self, Command, Entry, Fetch, Fetched, Page, malformed},
+    packed::{Entry, read_series},
 };
 use bytes::{Buf as _, Bytes};
 use model::select::{SelectError, Series, Session};
+use proto::thanos::session::{Command, Fetch, Fetched, Page, decode, malformed};
 use std::{collections::VecDeque, sync::Arc};
 
 /// The next page is requested when fewer entries than this are left, so that no window is small.
@@ -68,7 +69,7 @@ impl Holder {
         }
         let page = match &mut self.scan {
             Scan::Local(scan) => scan.page(),
-            Scan::Remote(session, _) => message::decode(session.exchange(Command::List(()).into_bytes()).await?)?,
+            Scan::Remote(session, _) => decode(session.exchange(Command::List(()).into_bytes()).await?)?,
         };
         self.add(page)
     }
@@ -101,8 +102,8 @@ impl Holder {
         let (sent, aggregated) = (wanted.send.len(), wanted.aggregate.len());
         let (series, partial) = match &mut self.scan {
             Scan::Remote(session, name) if sent + aggregated > 0 => {
-                let fetched: Fetched = message::decode(session.exchange(Command::Fetch(wanted).into_bytes()).await?)?;
-                let series = message::read_series(&fetched.series, name).ok_or_else(malformed)?;
+                let fetched: Fetched = decode(session.exchange(Command::Fetch(wanted).into_bytes()).await?)?;
+                let series = read_series(&fetched.series, name).ok_or_else(malformed)?;
                 (series, fetched.partial)
             }
             Scan::Remote(..) => (Vec::new(), None),

@@ -1,6 +1,6 @@
 //! The series of a scan, held until the querier has said which of them it needs.
 
-use super::message::{Entry, Page, malformed};
+use super::packed::Entry;
 use crate::guards::ClaimAccount;
 use model::{
     identity::Identity,
@@ -8,6 +8,7 @@ use model::{
     select::{Account, JoinReplicas, Origin, Samples, Select, SelectError, SelectRequest, Series},
 };
 use promql::engine::{Claim, Pool};
+use proto::thanos::session::{Page, malformed};
 use std::sync::Arc;
 use storage::{
     chunk::{ENCODING_XOR, ENCODING_XOR2},

@@ -1,9 +1,6 @@
 //! Answers the requests of a read session.
 
-use super::{
-    HeldScan, Replicas,
-    message::{self, CatalogResponse, Command, Fetch, Fetched, Open, Page, Request, malformed},
-};
+use super::{HeldScan, Replicas, packed::write_series};
 use crate::{dedup::gap_fill::join_replicas, guards::CancelOnDrop, settings::Dedup};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -17,7 +14,9 @@ use prometheus_client::{
     registry::Registry,
 };
 use promql::engine::{Cancel, PartialAggregation, Pool};
-use prost::Message as _;
+use proto::thanos::session::{
+    CatalogResponse, Command, Fetch, Fetched, Open, Page, Request, decode, encode, malformed,
+};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
@@ -81,19 +80,22 @@ struct OpenScan {
 impl Session for Served {
     fn exchange(&mut self, request: Bytes) -> BoxFuture<'_, Result<Bytes, SelectError>> {
         Box::pin(async move {
-            let command = message::decode::<Request>(request)?.command.ok_or_else(malformed)?;
+            let command = decode::<Request>(request)?.command.ok_or_else(malformed)?;
             let response = match (command, &mut self.open) {
                 (Command::Catalog(read), _) => {
                     let (request, resolution) = read.into_request()?;
                     let source = self.data.tenant_at(&self.tenant, resolution);
-                    CatalogResponse::new(source.catalog(&request).await?, source.bucket_view()).encode_to_vec()
+                    encode(&CatalogResponse::new(
+                        source.catalog(&request).await?,
+                        source.bucket_view(),
+                    ))
                 }
-                (Command::Open(open), None) => self.open(open).await?.encode_to_vec(),
-                (Command::List(()), Some(scan)) => scan.held.page().encode_to_vec(),
-                (Command::Fetch(fetch), Some(scan)) => scan.fetch(&fetch, &self.scans).await?.encode_to_vec(),
+                (Command::Open(open), None) => encode(&self.open(open).await?),
+                (Command::List(()), Some(scan)) => encode(&scan.held.page()),
+                (Command::Fetch(fetch), Some(scan)) => encode(&scan.fetch(&fetch, &self.scans).await?),
                 _ => return Err(malformed()),
             };
-            Ok(response.into())
+            Ok(response)
         })
     }
 }
@@ -138,7 +140,7 @@ impl OpenScan {
             }
         };
         scans.sent.inc_by(series.len() as u64);
-        let series = message::write_series(&series)?;
+        let series = write_series(&series)?;
         Ok(Fetched { series, partial })
     }
 

@@ -1,7 +1,6 @@
 //! Read sessions with a Narthex endpoint.
 
 use super::{RemoteSelect, Shared};
-use crate::scan::message::{self, CatalogResponse, Command, Read};
 use bytes::Bytes;
 use futures::future::{BoxFuture, Either, select};
 use model::{
@@ -9,7 +8,10 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
-use proto::thanos::SessionStream;
+use proto::thanos::{
+    SessionStream,
+    session::{CatalogResponse, Command, Read, decode},
+};
 use std::{pin::pin, sync::Arc, time::Duration};
 
 /// How often an endpoint is pinged while a divided read waits for it, and how long it has to respond.
@@ -45,7 +47,7 @@ impl Shared {
     async fn catalog(self: &Arc<Self>, tenant: &Tenant, read: Read) -> Result<Option<Catalog>, SelectError> {
         let mut session = RemoteSession::new(self.clone(), tenant.clone());
         let response = session.try_exchange(Command::Catalog(read).into_bytes()).await?;
-        let response = response.map(message::decode::<CatalogResponse>).transpose()?;
+        let response = response.map(decode::<CatalogResponse>).transpose()?;
         let (mut catalog, view) = response.map(CatalogResponse::into_parts).unwrap_or_default();
         *self.view.write() = view;
         for warning in catalog.iter_mut().flat_map(|catalog| &mut catalog.warnings) {

@@ -1,0 +1,132 @@
+//! The entries and series inside the messages of a read session. They are packed by hand, because there are millions.
+
+use bytes::Bytes;
+use model::{
+    label::Labels,
+    select::{Chunk, SelectError, Series},
+};
+use std::sync::Arc;
+use storage::{
+    chunk::{ChunkSamples, Chunks},
+    cursor::{Cursor, put_uvarint, put_varint},
+};
+
+/// What a scan lists of a series. Entries ascend by group and member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Entry {
+    /// The identity of the series without its replica labels.
+    pub(crate) group: u128,
+    /// A hash of its replica labels.
+    pub(crate) member: u64,
+    /// A hash of its chunks.
+    pub(crate) digest: u64,
+    /// Its size when sent, up to `i32::MAX`.
+    pub(crate) bytes: u32,
+    /// Whether all its samples are raw floats.
+    pub(crate) is_plain: bool,
+}
+
+impl Entry {
+    pub(crate) const BYTES: usize = 36;
+
+    pub(crate) fn write(&self, out: &mut Vec<u8>) {
+        out.extend(self.group.to_le_bytes());
+        out.extend(self.member.to_le_bytes());
+        out.extend(self.digest.to_le_bytes());
+        out.extend((self.bytes << 1 | u32::from(self.is_plain)).to_le_bytes());
+    }
+
+    /// The entry at the start of `bytes`.
+    #[inline]
+    pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
+        let (group, rest) = bytes.split_first_chunk()?;
+        let (member, rest) = rest.split_first_chunk()?;
+        let (digest, rest) = rest.split_first_chunk()?;
+        let size = u32::from_le_bytes(*rest.first_chunk()?);
+        Some(Self {
+            group: u128::from_le_bytes(*group),
+            member: u64::from_le_bytes(*member),
+            digest: u64::from_le_bytes(*digest),
+            bytes: size >> 1,
+            is_plain: size & 1 == 1,
+        })
+    }
+}
+
+/// Packs series: of each the ends and the text of its labels, then its chunks.
+pub(crate) fn write_series(all: &[Series]) -> Result<Bytes, SelectError> {
+    let mut out = Vec::new();
+    for series in all {
+        let (text, ends) = series.labels.raw();
+        put_uvarint(&mut out, ends.len() as u64);
+        ends.iter().for_each(|end| put_uvarint(&mut out, (*end).into()));
+        out.extend(text.as_bytes());
+        series.samples.for_each_chunk(&mut |chunk| {
+            out.push(chunk.encoding);
+            put_varint(&mut out, chunk.min_time);
+            put_varint(&mut out, chunk.max_time.wrapping_sub(chunk.min_time));
+            put_uvarint(&mut out, chunk.data.len() as u64);
+            out.extend_from_slice(&chunk.data);
+        })?;
+        // No chunk has this encoding.
+        out.push(0);
+    }
+    Ok(out.into())
+}
+
+/// Unpacks series. Their chunks point into `bytes`; `origin` names the sender in errors.
+pub(crate) fn read_series(bytes: &Bytes, origin: &Arc<str>) -> Option<Vec<Series>> {
+    let (mut input, mut ends) = (Cursor::new(bytes), Vec::new());
+    let mut all: Vec<Series> = Vec::new();
+    while !input.is_empty() {
+        ends.clear();
+        for _ in 0..input.uvarint()? {
+            ends.push(u32::try_from(input.uvarint()?).ok()?);
+        }
+        let text = input.take(ends.last().map_or(0, |end| *end as usize))?;
+        let labels = Labels::from_raw(text, &ends)?;
+        let mut chunks = Chunks::new();
+        while let [encoding @ 1..=u8::MAX] = input.array()? {
+            let min_time = input.varint()?;
+            chunks.push(Chunk {
+                encoding,
+                min_time,
+                max_time: min_time.wrapping_add(input.varint()?),
+                data: bytes.slice_ref(input.counted()?),
+            });
+        }
+        let samples = Box::new(ChunkSamples::new(chunks, origin.clone()));
+        all.push(Series { labels, samples });
+    }
+    Some(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use storage::chunk::encode_floats;
+
+    proptest! {
+        #[test]
+        fn series_survive_packing_and_truncation_is_detected(
+            pairs in proptest::collection::btree_map("[a-cé]{1,3}", "[x-zü]{1,3}", 0..4),
+            times in proptest::collection::btree_set(-1000i64..1000, 1..5),
+            cut in 1usize..40,
+        ) {
+            let chunks: Vec<Chunk> = times.iter().map(|at| encode_floats(&[*at], &[1.5])).collect();
+            let (labels, origin) = (Labels::new(pairs).unwrap(), Arc::from("test"));
+            let samples = Box::new(ChunkSamples::new(chunks.clone(), Arc::clone(&origin)));
+            let bytes = write_series(&[Series { labels: labels.clone(), samples }]).unwrap();
+            let read = read_series(&bytes, &origin).unwrap();
+            prop_assert_eq!((read.len(), &read[0].labels, read[0].samples.chunks().unwrap()), (1, &labels, chunks));
+            prop_assert!(read_series(&bytes.slice(..bytes.len().saturating_sub(cut).max(1)), &origin).is_none());
+        }
+
+        #[test]
+        fn arbitrary_bytes_are_series_or_an_error(bytes in proptest::collection::vec(0u8..6, 0..40)) {
+            let count = read_series(&Bytes::from(bytes.clone()), &Arc::from("test")).map_or(0, |all| all.len());
+            prop_assert!(count <= bytes.len() / 2);
+        }
+    }
+}
