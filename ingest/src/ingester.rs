@@ -117,6 +117,28 @@ impl Ingester {
         bucket: Arc<dyn ObjectStore>,
         registry: &mut Registry,
     ) -> Result<Arc<Self>, OpenError> {
+        Self::open_as(env, settings, (tenant_labels, false), bucket, registry)
+    }
+
+    /// Like [`Self::open_with_labels`] for a member of a ring. Members cut equal samples into equal chunks, which lets a
+    /// querier read only one of them.
+    pub fn open_replica(
+        env: Env,
+        settings: IngestSettings,
+        tenant_labels: TenantLabels,
+        bucket: Arc<dyn ObjectStore>,
+        registry: &mut Registry,
+    ) -> Result<Arc<Self>, OpenError> {
+        Self::open_as(env, settings, (tenant_labels, true), bucket, registry)
+    }
+
+    fn open_as(
+        env: Env,
+        settings: IngestSettings,
+        (tenant_labels, is_replica): (TenantLabels, bool),
+        bucket: Arc<dyn ObjectStore>,
+        registry: &mut Registry,
+    ) -> Result<Arc<Self>, OpenError> {
         let dir = settings.dir.clone();
         let io = |error| OpenError::Io {
             dir: dir.clone(),
@@ -151,6 +173,7 @@ impl Ingester {
             metrics: Arc::new(Metrics::new(registry)),
             blocks,
             replica,
+            is_replica,
             tenant_labels: Mutex::new(tenant_labels),
             retention: Mutex::new(None),
             settings,

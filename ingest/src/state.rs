@@ -71,6 +71,8 @@ pub(crate) struct Core {
     pub(crate) closing: watch::Sender<bool>,
     /// Told apart from one start to the next, so that a ref of an earlier run is not taken for one of this run.
     pub(crate) salt: u32,
+    /// Whether other nodes hold copies of its series.
+    pub(crate) is_replica: bool,
 }
 
 /// How far the replay is.
@@ -374,9 +376,9 @@ impl Core {
         {
             committer.shards = shards;
         }
-        committer.shards[shard_of(slot)]
-            .lock()
-            .insert(place(slot), Hot::new(number, tenant));
+        let mut hot = Hot::new(number, tenant);
+        hot.is_replicated = self.is_replica;
+        committer.shards[shard_of(slot)].lock().insert(place(slot), hot);
         committer.next_number = committer.next_number.max(number.saturating_add(1));
         self.metrics.series.inc();
         self.metrics.series_created.inc();

@@ -78,6 +78,8 @@ pub(crate) struct Hot {
     leading: u8,
     trailing: u8,
     pub(crate) flags: u8,
+    /// Whether its chunks must end where those of its copies on other nodes do, so that their digests agree.
+    pub(crate) is_replicated: bool,
 }
 
 const _: () = assert!(size_of::<Hot>() == 64, "the hot state of a series is one cache line");
@@ -116,6 +118,7 @@ impl Hot {
             leading: NO_WINDOW,
             trailing: 0,
             flags: 0,
+            is_replicated: false,
         }
     }
 
@@ -142,6 +145,15 @@ impl Hot {
         2 + usize::from(self.words) * 8 + usize::from(self.register_bits.div_ceil(8))
     }
 
+    /// What staggers the end of the open chunk. Series numbers differ between replicas; scrape times do not, and they
+    /// differ between targets.
+    fn stagger(&self) -> u64 {
+        match self.is_replicated {
+            true => (self.open_begin() as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32,
+            false => self.number,
+        }
+    }
+
     /// Whether the open chunk must end before a sample at `at`. Chunks are about as long as Prometheus's, so that blocks look like its own.
     #[inline(always)]
     pub(crate) fn must_cut(&mut self, at: Timestamp) -> bool {
@@ -152,7 +164,7 @@ impl Hot {
             return true;
         }
         if self.count == PREDICT_AT {
-            self.end = predict_end(self.span, self.end, self.number);
+            self.end = predict_end(self.span, self.end, self.stagger());
         }
         at.saturating_sub(self.open_begin()) >= i64::from(self.end) || self.count >= SAMPLES_MAX
     }
@@ -571,7 +583,22 @@ mod tests {
 
     /// When a series with this number ends its chunks of a window, counted in scrapes, and how many samples they have.
     fn ends(number: u64) -> Vec<(i64, u16)> {
-        let (mut blocks, mut hot, mut first, mut ends) = (Blocks::new(), Hot::new(number, 0), 0, vec![]);
+        ends_of(Hot::new(number, 0))
+    }
+
+    #[test]
+    fn replicas_end_their_chunks_at_the_same_samples() {
+        let replica = |number| {
+            let mut hot = Hot::new(number, 0);
+            hot.is_replicated = true;
+            ends_of(hot)
+        };
+        assert_ne!(ends(1), ends(20 * NEIGHBOURS));
+        assert_eq!(replica(1), replica(20 * NEIGHBOURS));
+    }
+
+    fn ends_of(mut hot: Hot) -> Vec<(i64, u16)> {
+        let (mut blocks, mut first, mut ends) = (Blocks::new(), 0, vec![]);
         for index in 0..=480 {
             let at = index * 15_000;
             if hot.must_cut(at) {

@@ -241,8 +241,8 @@ pub(crate) fn run(dir: &Path, plan: &Plan, series: usize) -> anyhow::Result<Stri
                 3,
                 &[
                     ("3 nodes", "one node"),
-                    ("3 nodes, cut", "one node, cut"),
-                    ("store, 3 copies", "one node, cut"),
+                    ("3 nodes, cut", "one node"),
+                    ("store, 3 copies", "one node"),
                 ],
             ),
             (6, &[("6 nodes", "3 nodes")]),

@@ -19,6 +19,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// Entries per page, unless its last group has more.
 const PAGE_ENTRIES: usize = 1 << 15;
 
+/// The most series for which room is reserved before they arrive.
+const ROOM_SERIES_MAX: usize = 1 << 17;
+
 /// What a held series takes besides its labels and chunks.
 const SERIES_BYTES: usize = 208;
 
@@ -75,6 +78,9 @@ impl HeldScan {
         let too_large = || SelectError::Limit("the series are too large to hold".to_owned());
         account.hold(SCAN_BYTES)?;
         let mut set = select_identified(source, request, key).await?;
+        // Reserved memory is not touched, and so costs nothing, until series arrive.
+        let room = set.series_max().min(ROOM_SERIES_MAX);
+        (self.series, self.entries) = (Vec::with_capacity(room), Vec::with_capacity(room));
         let (mut held, mut replica) = (0, (Labels::empty(), Identity::default()));
         while let Some(batch) = set.next().await {
             let mut bytes = 0;

@@ -3,6 +3,7 @@
 use super::{Build, labels, translate};
 use crate::{data_format, settings::bucket};
 use anyhow::{Context, anyhow};
+use config::role::Role;
 use ingest::{Ingester, Labelled};
 use membership::ToRingSettings;
 use membership::limits::SeriesMetrics;
@@ -72,7 +73,12 @@ impl Build<'_> {
                 translate::ingest(settings, &self.book),
                 membership::member::tenant_labels(&settings.base.to_ring_settings(), env),
             );
-            let ingester = Ingester::open_with_labels(env.clone(), ingest, labels, store, registry)?;
+            let names_ring = settings.ring_file.is_some() || !settings.cluster_join.is_empty();
+            let open = match self.role == Role::Receive || names_ring || settings.cluster_replication_factor > 1 {
+                true => Ingester::open_replica,
+                false => Ingester::open_with_labels,
+            };
+            let ingester = open(env.clone(), ingest, labels, store, registry)?;
             data_format::record(&*env.fs, &settings.data_dir)?;
             registry.register_collector(Box::new(SeriesMetrics {
                 book: self.book.clone(),
