@@ -133,6 +133,8 @@ impl World {
             receivers.push((launch, Some(server)));
         }
         let (store, store_address) = narthex(dir, "store", "store")?;
+        // With a filter of its own, the receivers cannot replace it.
+        let store = store.with("--store.min-time=2000-01-01T00:00:00Z");
         let store = store.with(&objstore).with("--store.sync-interval=1s").start()?;
         let (querier, _) = narthex(dir, "query", "query")?;
         let querier = querier

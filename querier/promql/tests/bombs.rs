@@ -161,7 +161,10 @@ fn bombs_end_in_clear_errors_while_other_queries_go_on() {
     let sum_of_many = vec!["few"; 400].join(" + ");
     let bombs: Vec<(&str, Times, &str)> = vec![
         ("everything", now, "bytes of series"),
-        ("count(everything)", now, "bytes of series"),
+        // Its series are counted as they come, within the bound on memory below.
+        ("count(everything)", now, ""),
+        ("count without () (everything)", now, "bytes of series"),
+        ("quantile(0.5, everything)", now, "bytes of series"),
         ("few[1y]", now, "too many samples"),
         ("few[1y:1ms]", now, "too many samples"),
         ("sum_over_time(few[1y:1s])", now, "too many samples"),

@@ -60,6 +60,10 @@ impl TenantFanout {
         }
         let mut failures = self.failures(request.range)?;
         let catalogs = self.ask_all(&mut failures, |select| select.catalog(request)).await?;
+        // The failure of the only source is an error under every policy, which the plain read reports.
+        if let [None] = catalogs[..] {
+            return Ok(None);
+        }
         let (mut offers, mut plain) = (Vec::new(), Vec::new());
         for (source, catalog) in catalogs.iter().enumerate() {
             match catalog {

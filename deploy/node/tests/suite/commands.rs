@@ -259,7 +259,7 @@ fn tools_find_the_process_and_its_bucket_by_themselves() {
     }
     let elsewhere = run(&["tools", "bucket", "ls", "--data.dir", "/nowhere"]);
     assert!(text(&elsewhere.stderr).contains("--objstore.config-file"));
-    let lost = request(server.http, "POST", "/api/v1/otlp/v1/metrics").unwrap();
+    let lost = request(server.http, "POST", "/api/put").unwrap();
     assert!(
         lost.starts_with("HTTP/1.1 404") && lost.contains("/api/v1/write"),
         "{lost}"

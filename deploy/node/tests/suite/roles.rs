@@ -204,7 +204,9 @@ fn a_querier_over_a_process_answers_like_the_process() {
     assert!(cut.contains("\"ulid\""), "{cut}");
     let bucket = dir.path().join("all/bucket");
     let config = format!("{{type: FILESYSTEM, config: {{directory: '{}'}}}}", bucket.display());
-    let store = start(&["store"], &dir.path().join("store"), &["--objstore.config", &config]);
+    // With a filter of its own, the other process cannot replace it.
+    let flags = ["--objstore.config", &config, "--store.min-time=2000-01-01T00:00:00Z"];
+    let store = start(&["store"], &dir.path().join("store"), &flags);
     let api = request(store.http, "GET", "/api/v1/query?query=1", &[], b"").unwrap();
     assert!(api.starts_with("HTTP/1.1 404"), "{api}");
     let list = dir.path().join("endpoints.yml");

@@ -182,6 +182,18 @@ impl DataSet {
         selected
     }
 
+    /// The series that an external label makes equal to another, and the rest. The former conflict, so their values
+    /// depend on how many copies each has.
+    pub(crate) fn split_by_collision(&self) -> [Self; 2] {
+        let collides = |series: &Written| {
+            let is_same =
+                |other: &&Written| other.tenant == series.tenant && other.visible_labels() == series.visible_labels();
+            self.series.iter().filter(is_same).count() > 1
+        };
+        let (colliding, others) = self.series.iter().cloned().partition(collides);
+        [colliding, others].map(|series| Self { series, ..*self })
+    }
+
     pub(crate) fn delete(&mut self, tenant: &str, selector: Selector) {
         self.series.retain(|series| !series.is_selected(tenant, selector));
     }

@@ -36,6 +36,9 @@ fn push_down_agrees_with_one_head_with_holes_and_during_a_join() -> anyhow::Resu
     let querier = deployment.process("query", 0)?.with(&join).start()?;
     reference.check("replica with holes", &querier, Exemplars::Present)?;
 
+    let [colliding, others] = reference.data.split_by_collision();
+    ring.iter().try_for_each(|member| colliding.write(member, true))?;
+
     let newcomer = deployment.process("receive", 3)?.with(&join);
     let mut newcomer = newcomer.with("--cluster.replication-factor=3").spawn()?;
     reference.check("during a join", &querier, Exemplars::Present)?;
@@ -43,7 +46,7 @@ fn push_down_agrees_with_one_head_with_holes_and_during_a_join() -> anyhow::Resu
     ring.push(newcomer);
     // Repeated under the new placement, the samples fill some holes and give the newcomer copies.
     for late in [false, true] {
-        reference.data.write(&ring[3], late)?;
+        others.write(&ring[3], late)?;
     }
     reference.check("after a join", &querier, Exemplars::Present)?;
     ensure!(total(&ring, AGGREGATED)? > 0.0, "nothing was pushed down");

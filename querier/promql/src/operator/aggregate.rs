@@ -260,7 +260,12 @@ pub(super) struct Accumulation {
     blank: Accumulator,
     /// What the groups take of the query's budget.
     charge: Charge,
+    /// How many groups [`Self::charge_groups`] has seen.
+    charged: usize,
 }
+
+/// What a group takes besides its labels and its steps.
+const GROUP_BYTES: usize = 256;
 
 #[derive(Default)]
 struct Group {
@@ -285,6 +290,7 @@ impl Accumulation {
             groups: Vec::new(),
             blank: blank.ok_or_else(|| QueryError::Internal(format!("{op} cannot be accumulated")))?,
             charge: budget.take(0)?,
+            charged: 0,
         })
     }
 
@@ -353,6 +359,14 @@ impl Accumulation {
         Ok(total.get_or_insert_with(|| self.blank.clone()))
     }
 
+    /// Charges new groups, for when the series that they came from are no longer held and charged.
+    pub(super) fn charge_groups(&mut self) -> Result<(), QueryError> {
+        let new = &self.finder.labels()[self.charged..];
+        self.charged += new.len();
+        let bytes = new.iter().map(|labels| GROUP_BYTES + labels.text_len());
+        self.charge.grow_bytes(bytes.sum())
+    }
+
     /// Writes the groups that have a value; `None` if one has histograms.
     pub(super) fn encode(self, out: &mut Writer) -> Option<()> {
         for (labels, group) in self.finder.into_labels().iter().zip(self.groups) {
@@ -374,7 +388,7 @@ impl Accumulation {
             let place = self.place(&labels, drop_name);
             self.total(place)?.join(&other);
         }
-        Ok(())
+        self.charge_groups()
     }
 
     /// The groups as columns, in the order in which they came up.

@@ -111,6 +111,11 @@ impl GroupFinder {
         place
     }
 
+    /// Labels of the groups so far.
+    pub(super) fn labels(&self) -> &[Labels] {
+        &self.groups
+    }
+
     /// Labels of all groups, in the order of their numbers.
     pub(super) fn into_labels(self) -> Vec<Labels> {
         self.groups

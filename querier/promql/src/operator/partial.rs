@@ -106,7 +106,7 @@ impl Partial {
         };
         evaluator.add_operand(reduction.aggregate, reduction.grid, &mut self.groups)?;
         (self.counts, self.notes) = (evaluator.shared.counts, evaluator.notes);
-        Ok(())
+        self.groups.charge_groups()
     }
 
     /// The partial result; `None` if it has histograms, or notes that count occurrences.
