@@ -8,8 +8,8 @@
 mod blocks;
 
 use blocks::{NO_BLOCK, WORDS_PER_BLOCK};
-use model::time::{BLOCK_RANGE_MS, Timestamp, block_start};
-use storage::chunk::CHUNK_SAMPLES;
+use model::time::{BLOCK_RANGE_MS, TimeRange, Timestamp, block_start};
+use storage::chunk::{CHUNK_SAMPLES, ENCODING_XOR, digest::Outline};
 
 pub(crate) use blocks::Blocks;
 
@@ -381,6 +381,32 @@ impl Hot {
         }
         let tail = usize::from(self.register_bits.div_ceil(8));
         out.extend_from_slice(&self.register.to_be_bytes()[..tail]);
+    }
+
+    /// The outline of the open chunk, whose first block is `first`, with a hash of its words as they lie in memory.
+    pub(crate) fn outline(&self, blocks: &Blocks, first: u32, key: u64) -> Outline {
+        let mix = |hash: u64, a: u64, b: u64| {
+            let product = u128::from(a ^ key) * u128::from(b ^ hash);
+            product as u64 ^ (product >> 64) as u64
+        };
+        let mut sum = mix(key.rotate_left(32), self.register, 0x9e37_79b9_7f4a_7c15);
+        let (mut block, mut left) = (first, usize::from(self.words));
+        while left > 0 {
+            // The rest of the last block is left over from other chunks.
+            let words = &blocks.block(block)[..left.min(WORDS_PER_BLOCK)];
+            for pair in words.chunks(2) {
+                sum = mix(sum, pair[0], pair.get(1).copied().unwrap_or(0));
+            }
+            left -= words.len();
+            block = blocks.next[block as usize];
+        }
+        Outline {
+            range: TimeRange::new(self.open_begin(), self.last_at),
+            encoding: ENCODING_XOR,
+            samples: self.count,
+            len: self.open_bytes(),
+            sum,
+        }
     }
 
     /// What [`Self::resume`] needs besides the bytes of the open chunk.

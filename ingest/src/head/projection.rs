@@ -39,6 +39,11 @@ impl Projection {
         self
     }
 
+    /// The same projection, without identities.
+    pub(crate) fn without_identities(&self) -> Self {
+        Self::new(self.names.clone())
+    }
+
     /// To be called whenever the index was locked anew: it may have got names, and used symbols for other texts.
     pub(crate) fn begin(&mut self, index: &Index) {
         if index.dropped() != self.dropped {

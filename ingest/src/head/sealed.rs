@@ -14,7 +14,10 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 use std::{cell::Cell, collections::VecDeque, ops::Range};
-use storage::{block::SummedChunk, chunk::checksum};
+use storage::{
+    block::SummedChunk,
+    chunk::{checksum, digest::Outline},
+};
 
 /// Bytes of a piece; a larger chunk gets one of its own.
 const PIECE_BYTES: usize = 64 << 10;
@@ -64,6 +67,17 @@ impl Sealed {
         SummedChunk {
             chunk: self.with(data),
             sum,
+        }
+    }
+
+    /// Its outline, for which its data is neither read nor verified.
+    pub(crate) fn outline(&self, chunks: &SealedChunks) -> Outline {
+        Outline {
+            range: TimeRange::new(self.min_time, self.max_time()),
+            encoding: self.encoding,
+            samples: self.samples,
+            len: self.bytes(),
+            sum: chunks.sum(self).into(),
         }
     }
 
@@ -193,12 +207,16 @@ impl SealedChunks {
 
     /// The same with the checksum that was made when the chunk was added.
     pub(crate) fn get_summed(&self, chunk: &Sealed) -> (Bytes, u32) {
+        (self.get(chunk), self.sum(chunk))
+    }
+
+    fn sum(&self, chunk: &Sealed) -> u32 {
         let end = chunk.range().end;
         let sum = self.piece(chunk.piece).and_then(|piece| {
             let bytes = piece.full.as_ref().map_or(&piece.filling[..], |full| full);
             bytes.get(end..)?.first_chunk::<CHECKSUM_BYTES>()
         });
-        (self.get(chunk), sum.map_or(0, |sum| u32::from_be_bytes(*sum)))
+        sum.map_or(0, |sum| u32::from_be_bytes(*sum))
     }
 
     /// The bytes of a chunk, to look at while the shard is locked. Empty when they are damaged.

@@ -3,6 +3,10 @@
 //! The index is locked for a batch of series at a time, and then each shard for a few of them at a time. Who looks at nothing but
 //! newest samples gets what the hot state remembers, and no chunk is touched.
 
+mod inventory;
+
+pub(super) use inventory::HeadInventory;
+
 use super::BATCH_SERIES;
 use crate::{
     head::{
@@ -59,6 +63,7 @@ impl HeadScan {
 }
 
 /// What is needed of each series.
+#[derive(Clone)]
 struct Wanted {
     range: TimeRange,
     labels_only: bool,
@@ -78,7 +83,7 @@ pub(super) struct HeadSeries {
     /// What tells those apart, if that is asked for.
     identities: Vec<Identity>,
     /// Until everything is copied.
-    _pin: Arc<Pin>,
+    pin: Arc<Pin>,
 }
 
 impl HeadSeries {
@@ -173,7 +178,7 @@ impl HeadSeries {
             found: VecDeque::new(),
             ready: VecDeque::new(),
             identities: Vec::new(),
-            _pin: Arc::clone(pin),
+            pin: Arc::clone(pin),
         }
     }
 
@@ -251,7 +256,12 @@ impl Wanted {
             give_way();
             let shard = shard.lock_behind();
             near.retain(|found: &Found| shard.series(place(found.slot), found.number).is_some());
-            let ranges = self.fetch(&shard, &near);
+            let has_spilled = shard.has_spilled();
+            let ranges = self.fetch(&shard, &near, |place, range| {
+                if has_spilled {
+                    shard.prefetch_spilled(place, range);
+                }
+            });
             let open = copy_open(&shard, &near, &ranges, &mut scratch);
             for ((found, range), open) in near.drain(..).zip(&ranges).zip(open) {
                 if let Some(samples) = self.samples(&shard, place(found.slot), *range, open) {
@@ -269,7 +279,12 @@ impl Wanted {
 
     /// Tells for some series of which time their chunks are needed, if any are, and has them fetched: the lists of all series first, then
     /// what those point to, so that the waits for memory happen at the same time.
-    fn fetch(&self, shard: &Shard, near: &[Found]) -> [Option<TimeRange>; FETCHED] {
+    fn fetch(
+        &self,
+        shard: &Shard,
+        near: &[Found],
+        prefetch_sealed: impl Fn(usize, TimeRange),
+    ) -> [Option<TimeRange>; FETCHED] {
         let mut ranges = [None; FETCHED];
         let places = near.iter().map(|found| place(found.slot));
         for (place, range) in places.clone().zip(&mut ranges) {
@@ -278,15 +293,12 @@ impl Wanted {
                 *range = Some(self.range);
             }
         }
-        let has_spilled = shard.has_spilled();
         for (place, range) in places.zip(&mut ranges) {
             let Some(range) = range else { continue };
             if self.newest_only {
                 *range = shard.newest_part(place, *range);
             }
-            if has_spilled {
-                shard.prefetch_spilled(place, *range);
-            }
+            prefetch_sealed(place, *range);
         }
         ranges
     }

@@ -3,11 +3,15 @@
 //! No labels are put together that the question does not look at, and nothing is sorted, so that a question costs about the same
 //! whether what it asks for was cut or not. Series of blocks are held until the head's have passed, then come those of blocks alone.
 
-use super::{BATCH_SERIES, damaged, head::HeadSeries};
+use super::{
+    BATCH_SERIES, damaged,
+    head::{HeadInventory, HeadSeries},
+};
 use crate::state::local_blocks::LocalBlock;
 use futures::future::BoxFuture;
 use model::select::{
-    Account, IdentifiedBatch, IdentifiedSet, Select as _, SelectError, SelectRequest, Series, SeriesSet,
+    Account, IdentifiedBatch, IdentifiedSet, Inventory, Listing, Select as _, SelectError, SelectRequest, Series,
+    SeriesSet,
 };
 use std::sync::Arc;
 use storage::merge::{
@@ -29,6 +33,8 @@ pub(super) struct IdentityJoin {
     warnings: Vec<String>,
     /// Series that may still come.
     left: usize,
+    /// Whether the request is for all series with their samples, as inventories require.
+    is_whole: bool,
 }
 
 impl IdentityJoin {
@@ -61,6 +67,7 @@ impl IdentityJoin {
             ulids,
             warnings,
             left: if request.limit == 0 { usize::MAX } else { request.limit },
+            is_whole: request.limit == 0 && !request.labels_only,
         }
     }
 
@@ -158,6 +165,19 @@ impl IdentifiedSet for IdentityJoin {
     fn series_max(&self) -> usize {
         let coming = self.head.series_max().saturating_add(self.table_max());
         coming.saturating_add(self.table.len()).min(self.left)
+    }
+
+    fn inventories(&mut self, listing: &Listing) -> Vec<Box<dyn Inventory>> {
+        if !self.is_whole {
+            return Vec::new();
+        }
+        let mut all: Vec<_> = self
+            .blocks
+            .iter_mut()
+            .flat_map(|set| set.inventories(listing))
+            .collect();
+        all.push(Box::new(HeadInventory::new(&mut self.head, listing)));
+        all
     }
 
     fn warnings(&self) -> Vec<String> {

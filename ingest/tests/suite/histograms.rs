@@ -15,7 +15,7 @@ use model::{
 use std::{sync::Arc, time::Duration};
 
 /// A histogram with `buckets` counts from bucket 0 on.
-fn histogram(integer: bool, buckets: &[f64]) -> Histogram {
+pub(crate) fn histogram(integer: bool, buckets: &[f64]) -> Histogram {
     let count = buckets.iter().sum();
     Histogram {
         integer,
@@ -32,7 +32,7 @@ fn histogram(integer: bool, buckets: &[f64]) -> Histogram {
     }
 }
 
-fn batch_of_histograms(number: usize, samples: &[(Timestamp, Histogram)]) -> WriteBatch {
+pub(crate) fn batch_of_histograms(number: usize, samples: &[(Timestamp, Histogram)]) -> WriteBatch {
     let mut batch = WriteBatch::default();
     let sample = |(at, histogram): &(Timestamp, Histogram)| HistogramSample {
         at: *at,

@@ -2,10 +2,10 @@
 //!
 //! A question that looks at one label of a hundred thousand series should not put together the texts of all the others, also where
 //! head and blocks hold parts of the same series. So each source tells an [`Identity`] with each series: 128 bits made of all of its
-//! labels. Every text is hashed once, and a series costs a few multiplications per label.
+//! labels. The hashes of recent labels are cached, so a series costs a lookup and an addition per label.
 
 use crate::label::{Labels, LabelsBuilder};
-use std::collections::HashMap;
+use std::{collections::HashMap, sync::Arc};
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 /// Tells a series from all others, among those that were identified with the same key.
@@ -22,8 +22,13 @@ pub struct Identity {
 impl Identity {
     /// The identity of the series with these labels.
     pub fn of(labels: &Labels, key: u64) -> Self {
+        Self::of_pairs(labels.iter(), key)
+    }
+
+    /// The identity of the series with these names and values.
+    pub fn of_pairs<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>, key: u64) -> Self {
         let mut identity = Self::default();
-        for (name, value) in labels.iter() {
+        for (name, value) in pairs {
             identity.add(hash(name, key), hash(value, key));
         }
         identity
@@ -78,29 +83,70 @@ fn hash(text: &str, key: u64) -> [u64; 2] {
     [hash as u64, (hash >> 64) as u64]
 }
 
-/// Texts whose hashes are remembered; a power of two. Names and most values repeat from series to series.
-const REMEMBERED: usize = 4096;
+/// The number of labels in the cache of an [`Identifier`]. Most labels repeat from series to series.
+const CACHED_LABELS: usize = 1 << 10;
+
+/// What one label adds to a [`Description`].
+#[derive(Debug, Clone, Copy)]
+struct Term {
+    pair: (u32, u32),
+    identity: Identity,
+    shown_bytes: u32,
+    is_replica: bool,
+}
+
+/// What a scan needs to know about the labels of a series.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Description {
+    /// The identity of all its labels.
+    pub identity: Identity,
+    /// The identity of its replica labels.
+    pub replica: Identity,
+    /// The length of the names and values that are shown.
+    pub shown_bytes: usize,
+}
+
+impl Description {
+    /// The description after adding the labels that `other` describes.
+    #[inline]
+    pub fn with(self, other: Self) -> Self {
+        Self {
+            identity: self.identity.with(other.identity),
+            replica: self.replica.with(other.replica),
+            shown_bytes: self.shown_bytes + other.shown_bytes,
+        }
+    }
+}
 
 /// Makes identities of series whose names and values are known by number.
 #[derive(Debug)]
 pub struct Identifier {
     key: u64,
-    /// At `number % REMEMBERED` the number and one, and its hash.
-    remembered: Vec<[u64; 3]>,
+    replica_labels: Arc<[String]>,
+    shown: Option<Arc<[String]>>,
+    /// Direct-mapped, and empty until the first series.
+    cache: Vec<Option<Term>>,
 }
 
 impl Identifier {
     /// Whoever compares identities gives all sources the same `key`.
     pub fn new(key: u64) -> Self {
+        Self::describing(key, Arc::default(), None)
+    }
+
+    /// An identifier for [`Self::describe`]. `shown` names the labels that are shown, unless all are.
+    pub fn describing(key: u64, replica_labels: Arc<[String]>, shown: Option<Arc<[String]>>) -> Self {
         Self {
             key,
-            remembered: vec![[0; 3]; REMEMBERED],
+            replica_labels,
+            shown,
+            cache: Vec::new(),
         }
     }
 
     /// Numbers stand for other texts from now on.
     pub fn forget(&mut self) {
-        self.remembered.fill([0; 3]);
+        self.cache.clear();
     }
 
     /// The identity of a series with these names and values; `text` gives what a number stands for.
@@ -109,24 +155,52 @@ impl Identifier {
         pairs: &[(u32, u32)],
         text: impl Fn(u32) -> Result<&'t str, E>,
     ) -> Result<Identity, E> {
-        let mut identity = Identity::default();
-        for &(name, value) in pairs {
-            let name = self.hash_of(name, &text)?;
-            let value = self.hash_of(value, &text)?;
-            identity.add(name, value);
-        }
-        Ok(identity)
+        Ok(self.describe(pairs, text)?.identity)
     }
 
+    /// Like [`Self::identify`], with what else a scan lists.
     #[inline]
-    fn hash_of<'t, E>(&mut self, number: u32, text: impl Fn(u32) -> Result<&'t str, E>) -> Result<[u64; 2], E> {
-        let place = &mut self.remembered[number as usize % REMEMBERED];
-        let mark = u64::from(number) + 1;
-        if place[0] != mark {
-            let [low, high] = hash(text(number)?, self.key);
-            *place = [mark, low, high];
+    pub fn describe<'t, E>(
+        &mut self,
+        pairs: &[(u32, u32)],
+        text: impl Fn(u32) -> Result<&'t str, E>,
+    ) -> Result<Description, E> {
+        if self.cache.is_empty() {
+            self.cache.resize(CACHED_LABELS, None);
         }
-        Ok([place[1], place[2]])
+        let mut sum = Description::default();
+        for &pair in pairs {
+            let mixed = (u64::from(pair.0) << 32 | u64::from(pair.1)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            let slot = (mixed >> (64 - CACHED_LABELS.ilog2())) as usize;
+            let term = match self.cache[slot] {
+                Some(term) if term.pair == pair => term,
+                _ => self.learn(slot, pair, (text(pair.0)?, text(pair.1)?)),
+            };
+            sum.identity = sum.identity.with(term.identity);
+            sum.shown_bytes += term.shown_bytes as usize;
+            if term.is_replica {
+                sum.replica = sum.replica.with(term.identity);
+            }
+        }
+        Ok(sum)
+    }
+
+    #[inline(never)]
+    fn learn(&mut self, slot: usize, pair: (u32, u32), (name, value): (&str, &str)) -> Term {
+        let is_in = |names: &[String]| names.iter().any(|other| other == name);
+        let bytes = u32::try_from(name.len() + value.len()).unwrap_or(u32::MAX);
+        let mut term = Term {
+            pair,
+            identity: Identity::default(),
+            shown_bytes: if self.shown.as_deref().is_none_or(is_in) {
+                bytes
+            } else {
+                0
+            },
+            is_replica: is_in(&self.replica_labels),
+        };
+        term.identity.add(hash(name, self.key), hash(value, self.key));
+        *self.cache[slot].insert(term)
     }
 }
 

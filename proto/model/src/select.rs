@@ -1,13 +1,15 @@
 //! The read seam: ask for series by matchers and time, get their samples.
 
 mod distributed;
+mod inventory;
 mod regroup;
 mod resolution;
 mod window;
 
 pub use distributed::{
-    Aggregation, BucketView, Catalog, CatalogBlock, Deduplication, JoinReplicas, Origin, PushDown, Session,
+    Aggregation, BucketView, Catalog, CatalogBlock, Deduplication, JoinReplicas, Offered, Origin, PushDown, Session,
 };
+pub use inventory::{Contents, Inventory, Listing, Summary};
 pub use regroup::Regroup;
 pub use resolution::Resolution;
 pub use window::{WindowReader, WindowUse, WindowedSamples};
@@ -204,6 +206,12 @@ pub trait IdentifiedSet: Send {
     /// How many series may still come at most.
     fn series_max(&self) -> usize;
 
+    /// Before the first batch, hands over all series as inventories, or none. They then do not come from [`Self::next`].
+    /// A series may have a part in each inventory. Where parts conflict, the earlier one wins.
+    fn inventories(&mut self, _listing: &Listing) -> Vec<Box<dyn Inventory>> {
+        Vec::new()
+    }
+
     /// What makes the answer incomplete, in words. Final after the last batch.
     fn warnings(&self) -> Vec<String>;
 
@@ -296,6 +304,11 @@ pub trait Select: Send + Sync {
     /// [`SelectRequest::origin`] and knows [`SeriesSet::blocks`] by its first batch.
     fn catalog<'a>(&'a self, _request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
         Box::pin(async { Ok(None) })
+    }
+
+    /// Like [`Self::catalog`], with the session that carried it. Continuing that one saves a call.
+    fn catalog_with_session<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Offered, SelectError>> {
+        Box::pin(async { Ok((self.catalog(request).await?, None)) })
     }
 
     /// The part of a bucket that this source serves, as last known.

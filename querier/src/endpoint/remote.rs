@@ -16,7 +16,7 @@ use model::{
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        BucketView, Catalog, Chunk, ExemplarSeries, LabelList, Listed, ReadySet, Regroup, Resolution, Select,
+        BucketView, Catalog, Chunk, ExemplarSeries, LabelList, Listed, Offered, ReadySet, Regroup, Resolution, Select,
         SelectError, SelectRequest, SelectTenants, Series, SeriesSet, Session,
     },
     tenant::Tenant,
@@ -460,6 +460,10 @@ impl Select for RemoteSelect {
     }
 
     fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
+        Box::pin(async { Ok(self.remote_catalog(request).await?.0) })
+    }
+
+    fn catalog_with_session<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Offered, SelectError>> {
         Box::pin(self.remote_catalog(request))
     }
 

@@ -15,14 +15,15 @@ use crate::{
     scan::{HeldScan, Replicas, Scans, packed::Entry},
 };
 use futures::future::{BoxFuture, join, try_join_all};
-use model::select::{Aggregation, Origin, PushDown, Samples, SelectError, SelectRequest, Series, SeriesSet};
+use model::select::{Aggregation, Origin, PushDown, Samples, SelectError, SelectRequest, Series, SeriesSet, Session};
+use parking_lot::Mutex;
 use proto::thanos::session::{Command, Open, Page, Read, decode, malformed};
 use std::sync::Arc;
 use storage::merge::{Conflict, MergedSamples, VotedSamples};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// A window ends when its series are this large. Those that a source declines to aggregate come in one message.
-const WINDOW_BYTES: usize = 8 << 20;
+const WINDOW_BYTES: usize = 16 << 20;
 
 /// The most series in a window, which bounds its plan.
 const WINDOW_SERIES: usize = 1 << 15;
@@ -58,15 +59,27 @@ impl TenantFanout {
         scans: &Arc<Scans>,
     ) -> Result<DistributedSet, SelectError> {
         let Plan {
-            division, mut failures, ..
+            division,
+            mut failures,
+            sessions,
+            ..
         } = plan;
+        // A source's first scan continues the session of its catalog.
+        let sessions = Mutex::new(sessions);
+        let session = |source: usize| (source, sessions.lock()[source].take());
         let mut local: Vec<usize> = division.local.keys().copied().collect();
         let open_local = |source: usize| -> BoxFuture<'_, _> {
-            Box::pin(self.open_scan(source, local_request(request), &division.local[&source], work, scans))
+            Box::pin(self.open_scan(
+                session(source),
+                local_request(request),
+                &division.local[&source],
+                work,
+                scans,
+            ))
         };
         let mut shares = Vec::new();
         for (source, blocks) in &division.shares {
-            shares.push(self.open_scan(*source, share_request(request, blocks)?, blocks, work, scans));
+            shares.push(self.open_scan(session(*source), share_request(request, blocks)?, blocks, work, scans));
         }
         let opened = self.ask_some(&mut failures, local.clone(), open_local);
         let (opened, shares) = join(opened, try_join_all(shares)).await;
@@ -100,7 +113,7 @@ impl TenantFanout {
 
     async fn open_scan(
         &self,
-        source: usize,
+        (source, session): (usize, Option<Box<dyn Session>>),
         request: SelectRequest,
         assigned: &[String],
         work: &PushDown,
@@ -111,7 +124,7 @@ impl TenantFanout {
         let replica_labels = how.map_or(&[][..], |how| &how.labels);
         // A scan that is too large is no fault of the query.
         let retryable = |error: SelectError| SelectError::Unavailable(error.to_string());
-        let (scan, mut page) = match select.session() {
+        let (scan, mut page) = match session.or_else(|| select.session()) {
             Some(mut session) => {
                 let task = work.aggregation.as_ref().and_then(|work| work.task());
                 let open = Command::Open(Open {
@@ -129,7 +142,7 @@ impl TenantFanout {
             None => {
                 let scan = HeldScan::open(&**select, request, (scans.key, replica_labels), scans.pool.clone());
                 let mut scan = Box::new(scan.await.map_err(retryable)?);
-                let page = scan.page();
+                let page = scan.page().map_err(retryable)?;
                 (Scan::Local(scan), page)
             }
         };

@@ -13,7 +13,7 @@ use futures::future::{BoxFuture, join, try_join_all};
 use model::{
     label::Labels,
     matcher::{MatchOp, Matcher},
-    select::{BLOCK_ID, Origin, SelectError, SelectRequest, Series, SeriesSet},
+    select::{BLOCK_ID, Origin, SelectError, SelectRequest, Series, SeriesSet, Session},
 };
 use std::collections::HashSet;
 
@@ -23,6 +23,8 @@ pub(super) struct Plan {
     /// Sources without a catalog, which are asked for all they have.
     pub(super) plain: Vec<usize>,
     pub(super) failures: Failures,
+    /// By source, the session that carried its catalog.
+    pub(super) sessions: Vec<Option<Box<dyn Session>>>,
 }
 
 /// Fails unless all `assigned` blocks were `read`.
@@ -59,7 +61,8 @@ impl TenantFanout {
             return Ok(None);
         }
         let mut failures = self.failures(request.range)?;
-        let catalogs = self.ask_all(&mut failures, |select| select.catalog(request)).await?;
+        let offered = self.ask_all(&mut failures, |select| select.catalog_with_session(request));
+        let (catalogs, sessions): (Vec<_>, Vec<_>) = offered.await?.into_iter().map(Option::unzip).unzip();
         // The failure of the only source is an error under every policy, which the plain read reports.
         if let [None] = catalogs[..] {
             return Ok(None);
@@ -84,6 +87,7 @@ impl TenantFanout {
             division: Division::new(&offers),
             plain,
             failures,
+            sessions: sessions.into_iter().map(Option::flatten).collect(),
         }))
     }
 
@@ -126,7 +130,9 @@ impl TenantFanout {
             division,
             plain,
             mut failures,
+            sessions,
         } = plan;
+        drop(sessions);
         let open = async |source: usize, request: SelectRequest, assigned: &[String]| {
             let mut set = self.selects[source].select(request).await?;
             if assigned.is_empty() {

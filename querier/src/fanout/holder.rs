@@ -68,7 +68,7 @@ impl Holder {
             return Ok(());
         }
         let page = match &mut self.scan {
-            Scan::Local(scan) => scan.page(),
+            Scan::Local(scan) => scan.page()?,
             Scan::Remote(session, _) => decode(session.exchange(Command::List(()).into_bytes()).await?)?,
         };
         self.add(page)
@@ -107,7 +107,10 @@ impl Holder {
                 (series, fetched.partial)
             }
             Scan::Remote(..) => (Vec::new(), None),
-            Scan::Local(scan) => (scan.take(&[wanted.send, wanted.aggregate].concat())?, None),
+            Scan::Local(scan) => {
+                let positions = [wanted.send, wanted.aggregate].concat();
+                (scan.load(&positions).await?.into_requested(), None)
+            }
         };
         if series.len() != sent + if partial.is_some() { 0 } else { aggregated } {
             return Err(malformed());

@@ -3,7 +3,9 @@
 use super::TenantFanout;
 use crate::merge::OnFailure as _;
 use futures::future::BoxFuture;
-use model::select::{BucketView, Catalog, IdentifiedBatch, IdentifiedSet, SelectError, SelectRequest};
+use model::select::{
+    BucketView, Catalog, IdentifiedBatch, IdentifiedSet, Inventory, Listing, SelectError, SelectRequest,
+};
 use storage::merge::select_identified;
 
 impl TenantFanout {
@@ -84,6 +86,10 @@ impl IdentifiedSet for Chained {
             .iter()
             .map(|set| set.series_max())
             .fold(0, usize::saturating_add)
+    }
+
+    fn inventories(&mut self, listing: &Listing) -> Vec<Box<dyn Inventory>> {
+        self.sets.iter_mut().flat_map(|set| set.inventories(listing)).collect()
     }
 
     fn warnings(&self) -> Vec<String> {

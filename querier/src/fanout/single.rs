@@ -6,8 +6,8 @@ use model::{
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        BucketView, Catalog, ExemplarSeries, IdentifiedBatch, IdentifiedSet, LabelList, Listed, PushDown, Select,
-        SelectError, SelectRequest, Series, SeriesSet,
+        BucketView, Catalog, ExemplarSeries, IdentifiedBatch, IdentifiedSet, Inventory, LabelList, Listed, Listing,
+        PushDown, Select, SelectError, SelectRequest, Series, SeriesSet,
     },
     time::TimeRange,
 };
@@ -158,6 +158,10 @@ impl IdentifiedSet for Blamed<Box<dyn IdentifiedSet>> {
 
     fn series_max(&self) -> usize {
         self.set.series_max()
+    }
+
+    fn inventories(&mut self, listing: &Listing) -> Vec<Box<dyn Inventory>> {
+        self.set.inventories(listing)
     }
 
     fn warnings(&self) -> Vec<String> {

@@ -6,8 +6,8 @@ use model::{
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        BucketView, Catalog, ExemplarSeries, IdentifiedBatch, IdentifiedSet, LabelList, Listed, PushDown, Select,
-        SelectError, SelectRequest, Series, SeriesSet, Session,
+        BucketView, Catalog, ExemplarSeries, IdentifiedBatch, IdentifiedSet, Inventory, LabelList, Listed, Listing,
+        Offered, PushDown, Select, SelectError, SelectRequest, Series, SeriesSet, Session,
     },
     time::TimeRange,
 };
@@ -94,6 +94,13 @@ impl Select for Timed<Arc<dyn Select>> {
         self.0.time(self.1.catalog(request))
     }
 
+    fn catalog_with_session<'a>(&'a self, request: &'a SelectRequest) -> Pending<'a, Offered> {
+        Box::pin(async move {
+            let (catalog, session) = self.0.time(self.1.catalog_with_session(request)).await?;
+            Ok((catalog, session.map(|session| self.0.wrap(session) as _)))
+        })
+    }
+
     fn bucket_view(&self) -> Option<BucketView> {
         self.1.bucket_view()
     }
@@ -131,9 +138,9 @@ impl Session for Timed<Box<dyn Session>> {
     }
 }
 
-/// The two kinds of set differ only in their batches.
+/// The two kinds of set differ only in their batches, and in `$more`.
 macro_rules! timed_set {
-    ($set:ident, $batch:ty) => {
+    ($set:ident, $batch:ty, $($more:item)?) => {
         impl $set for Timed<Box<dyn $set>> {
             fn next(&mut self) -> BoxFuture<'_, Option<Result<$batch, SelectError>>> {
                 self.0.time(self.1.next())
@@ -150,9 +157,17 @@ macro_rules! timed_set {
             fn blocks(&self) -> Vec<String> {
                 self.1.blocks()
             }
+
+            $($more)?
         }
     };
 }
 
-timed_set!(SeriesSet, Vec<Series>);
-timed_set!(IdentifiedSet, IdentifiedBatch);
+timed_set!(SeriesSet, Vec<Series>,);
+timed_set!(
+    IdentifiedSet,
+    IdentifiedBatch,
+    fn inventories(&mut self, listing: &Listing) -> Vec<Box<dyn Inventory>> {
+        self.1.inventories(listing)
+    }
+);

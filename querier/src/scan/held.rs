@@ -1,29 +1,30 @@
-//! The series of a scan, held until the querier has said which of them it needs.
+//! What a scan holds between requests: a summary of each series, and the inventories from which to load them.
 
-use super::packed::Entry;
+use super::{loaded::Loaded, packed::Entry};
 use crate::guards::ClaimAccount;
-use model::{
-    identity::Identity,
-    label::Labels,
-    select::{Account, JoinReplicas, Origin, Samples, Select, SelectError, SelectRequest, Series},
+use model::select::{
+    Account, Contents, IdentifiedSet, Inventory, Listing, Origin, Select, SelectError, SelectRequest, Series, Summary,
 };
 use promql::engine::{Claim, Pool};
 use proto::thanos::session::{Page, malformed};
-use std::sync::Arc;
-use storage::{
-    chunk::{ENCODING_XOR, ENCODING_XOR2},
-    merge::select_identified,
-};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use std::{mem::take, sync::Arc};
+use storage::{chunk::digest, merge::select_identified};
+use tokio::task::yield_now;
 
 /// Entries per page, unless its last group has more.
 const PAGE_ENTRIES: usize = 1 << 15;
 
-/// The most series for which room is reserved before they arrive.
-const ROOM_SERIES_MAX: usize = 1 << 17;
+/// The most parts for which room is reserved before they arrive.
+const ROOM_PARTS_MAX: usize = 1 << 17;
 
-/// What a held series takes besides its labels and chunks.
-const SERIES_BYTES: usize = 208;
+/// Parts that are loaded before other tasks get the thread.
+const LOAD_PARTS: usize = 1024;
+
+/// What a listed part takes, here and in its inventory.
+const PART_BYTES: usize = size_of::<Part>() + 24;
+
+/// What a loaded series takes besides its labels and chunks.
+const SERIES_BYTES: usize = 160;
 
 /// What a scan is charged for existing, which bounds the number of idle sessions.
 const SCAN_BYTES: usize = 32 << 10;
@@ -32,17 +33,32 @@ const SCAN_BYTES: usize = 32 << 10;
 const BUCKET_BYTES_MAX: usize = 64 << 20;
 const SERIES_BYTES_MAX: u32 = 4 << 20;
 
-/// Selected series with their entries.
+/// What one head or block has of a series.
+struct Part {
+    /// The halves of [`Entry::group`], the upper one first, and [`Entry::member`].
+    key: [u64; 3],
+    /// With the size of the labels included.
+    contents: Contents,
+}
+
+/// The selected series of a source. Their parts are numbered through all inventories.
 pub(crate) struct HeldScan {
-    /// In the order of the source, which is that of their memory. `None` once taken.
-    series: Vec<Option<Series>>,
-    /// Sorted, each with its index in `series`.
-    entries: Vec<(Entry, u32)>,
-    /// How many entries were listed.
-    listed: usize,
+    /// Each with the number after its last part.
+    inventories: Vec<(Box<dyn Inventory>, u32)>,
+    parts: Vec<Part>,
+    /// The numbers of the parts, ascending by key and then by number.
+    order: Vec<u32>,
+    /// Where in `order` each listed series starts, and the last one ends.
+    starts: Vec<u32>,
     blocks: Vec<String>,
     warnings: Vec<String>,
-    _account: Arc<dyn Account>,
+    account: Arc<dyn Account>,
+    /// What is charged for the last load.
+    loaded_bytes: usize,
+}
+
+fn too_large() -> SelectError {
+    SelectError::Limit("the series are too large to hold".to_owned())
 }
 
 impl HeldScan {
@@ -54,183 +70,228 @@ impl HeldScan {
         pool: Arc<Pool>,
     ) -> Result<Self, SelectError> {
         let account: Arc<dyn Account> = Arc::new(ClaimAccount::new(Claim::new(vec![pool])));
+        account.hold(SCAN_BYTES)?;
         request.account = Some(account.clone());
+        let listing = Listing {
+            key,
+            replica_labels: replica_labels.into(),
+            shown: request.hints.labels.clone(),
+        };
+        let mut set = select_identified(source, &request, key).await?;
         let mut scan = Self {
-            series: Vec::new(),
-            entries: Vec::new(),
-            listed: 0,
+            inventories: Vec::new(),
+            // Reserved memory is not touched, and so costs nothing, until parts arrive.
+            parts: Vec::with_capacity(set.series_max().min(ROOM_PARTS_MAX)),
+            order: Vec::new(),
+            starts: vec![0],
             blocks: Vec::new(),
             warnings: Vec::new(),
-            _account: account.clone(),
+            account,
+            loaded_bytes: 0,
         };
-        scan.fill(source, &request, (key, replica_labels), &*account).await?;
-        (scan.entries).sort_unstable_by_key(|(entry, _)| (entry.group, entry.member));
+        for inventory in set.inventories(&listing) {
+            scan.list(inventory).await?;
+        }
+        let is_bucket = request.origin() == Some(Origin::Bucket);
+        let bytes_max = if is_bucket { BUCKET_BYTES_MAX } else { usize::MAX };
+        let held = HeldSeries::read(&mut *set, &listing, &*scan.account, bytes_max).await?;
+        scan.list(Box::new(held)).await?;
+        (scan.blocks, scan.warnings) = (set.blocks(), set.warnings());
+        scan.sort();
         Ok(scan)
     }
 
-    async fn fill(
-        &mut self,
-        source: &dyn Select,
-        request: &SelectRequest,
-        (key, replica_labels): (u64, &[String]),
-        account: &dyn Account,
-    ) -> Result<(), SelectError> {
-        let too_large = || SelectError::Limit("the series are too large to hold".to_owned());
-        account.hold(SCAN_BYTES)?;
-        let mut set = select_identified(source, request, key).await?;
-        // Reserved memory is not touched, and so costs nothing, until series arrive.
-        let room = set.series_max().min(ROOM_SERIES_MAX);
-        (self.series, self.entries) = (Vec::with_capacity(room), Vec::with_capacity(room));
-        let (mut held, mut replica) = (0, (Labels::empty(), Identity::default()));
-        while let Some(batch) = set.next().await {
-            let mut bytes = 0;
-            for (identity, series) in batch? {
-                let is_replica = |name: &str| replica_labels.iter().any(|label| label == name);
-                let own = series.labels.iter().filter(|(name, _)| is_replica(name));
-                if !replica_labels.is_empty() && !own.eq(replica.0.iter()) {
-                    replica.0 = series.labels.filtered(is_replica);
-                    replica.1 = Identity::of(&replica.0, key);
-                }
-                let mut entry = summarize(&*series.samples, key)?;
-                (entry.group, entry.member) = (identity.without(replica.1).to_bits(), replica.1.low);
-                entry.bytes = entry.bytes.saturating_add(series.labels.text_len() as u32);
-                if entry.bytes > SERIES_BYTES_MAX {
-                    return Err(too_large());
-                }
-                bytes += SERIES_BYTES + entry.bytes as usize;
-                let index = u32::try_from(self.series.len()).map_err(|_| too_large())?;
-                self.entries.push((entry, index));
-                self.series.push(Some(series));
+    async fn list(&mut self, mut inventory: Box<dyn Inventory>) -> Result<(), SelectError> {
+        let mut batch = Vec::new();
+        loop {
+            let goes_on = inventory.list(&mut batch)?;
+            self.account.hold(batch.len() * PART_BYTES)?;
+            self.parts
+                .extend(batch.drain(..).map(|Summary { labels, mut contents }| {
+                    let group = labels.identity.without(labels.replica).to_bits();
+                    let label_bytes = u32::try_from(labels.shown_bytes).unwrap_or(u32::MAX);
+                    contents.bytes = contents.bytes.saturating_add(label_bytes);
+                    let key = [(group >> 64) as u64, group as u64, labels.replica.low];
+                    Part { key, contents }
+                }));
+            if !goes_on {
+                break;
             }
-            account.hold(bytes)?;
-            held += bytes;
-            if held > BUCKET_BYTES_MAX && request.origin() == Some(Origin::Bucket) {
-                return Err(too_large());
-            }
+            yield_now().await;
         }
-        (self.blocks, self.warnings) = (set.blocks(), set.warnings());
+        let end = u32::try_from(self.parts.len()).map_err(|_| too_large())?;
+        self.inventories.push((inventory, end));
         Ok(())
     }
 
-    /// The next entries.
-    pub(crate) fn page(&mut self) -> Page {
-        let rest = &self.entries[self.listed..];
-        let last = rest.get(PAGE_ENTRIES - 1).map(|(entry, _)| entry.group);
-        let count = rest.partition_point(|(entry, _)| last.is_none_or(|last| entry.group <= last));
-        let mut entries = Vec::with_capacity(count * Entry::BYTES);
-        rest[..count].iter().for_each(|(entry, _)| entry.write(&mut entries));
-        self.listed += count;
-        Page {
-            entries: entries.into(),
-            is_last: self.listed == self.entries.len(),
-            blocks: std::mem::take(&mut self.blocks),
-            warnings: std::mem::take(&mut self.warnings),
+    /// Sorts words of a key's prefix and a number, which is several times faster than sorting the parts.
+    fn sort(&mut self) {
+        let word = |(number, part): (u64, &Part)| part.key[0] >> 32 << 32 | number;
+        let mut words: Vec<u64> = (0..).zip(&self.parts).map(word).collect();
+        words.sort_unstable();
+        for tied in words.chunk_by_mut(|a, b| a >> 32 == b >> 32) {
+            tied.sort_by_key(|word| self.parts[*word as u32 as usize].key);
         }
+        self.order = words.iter().map(|word| *word as u32).collect();
     }
 
-    /// Takes the series at these positions of the list.
-    pub(crate) fn take(&mut self, positions: &[u32]) -> Result<Vec<Series>, SelectError> {
-        let take = |position: &u32| {
-            let (_, index) = self.entries.get(*position as usize)?;
-            self.series[*index as usize].take()
-        };
-        positions.iter().map(take).collect::<Option<_>>().ok_or_else(malformed)
+    /// The next entries.
+    pub(crate) fn page(&mut self) -> Result<Page, SelectError> {
+        let mut start = self.starts.last().map_or(0, |start| *start as usize);
+        let (rest, part) = (&self.order[start..], |number: &u32| &self.parts[*number as usize]);
+        let mut entries = Vec::with_capacity(rest.len().min(PAGE_ENTRIES) * Entry::BYTES);
+        let mut last_group = None;
+        for numbers in rest.chunk_by(|a, b| part(a).key == part(b).key) {
+            let [high, low, member] = part(&numbers[0]).key;
+            let group = u128::from(high) << 64 | u128::from(low);
+            if last_group.replace(group) != Some(group) && entries.len() >= PAGE_ENTRIES * Entry::BYTES {
+                break;
+            }
+            let mut contents = Contents::default();
+            numbers.iter().for_each(|number| contents.add(part(number).contents));
+            if contents.bytes > SERIES_BYTES_MAX {
+                return Err(too_large());
+            }
+            let entry = Entry {
+                group,
+                member,
+                digest: contents.digest,
+                bytes: contents.bytes,
+                is_plain: !contents.has_other_than_floats,
+            };
+            entry.write(&mut entries);
+            start += numbers.len();
+            self.starts.push(start as u32);
+        }
+        Ok(Page {
+            entries: entries.into(),
+            is_last: start == self.order.len(),
+            blocks: take(&mut self.blocks),
+            warnings: take(&mut self.warnings),
+        })
     }
 
-    /// Splits positions into their groups and orders these as the source did, which is faster to evaluate. Also returns the
-    /// size of their series.
-    pub(crate) fn groups<'p>(&self, positions: &'p [u32]) -> Result<(Vec<&'p [u32]>, usize), SelectError> {
-        if positions
-            .iter()
-            .any(|position| *position as usize >= self.entries.len())
-        {
+    /// The numbers of the parts of the series at a position of the list.
+    fn numbers(&self, position: u32) -> Result<&[u32], SelectError> {
+        let [start, end] = *(self.starts.get(position as usize..))
+            .and_then(<[u32]>::first_chunk)
+            .ok_or_else(malformed)?;
+        Ok(&self.order[start as usize..end as usize])
+    }
+
+    /// The sizes of the groups in positions that [`Self::load`] has accepted.
+    pub(super) fn group_sizes(&self, positions: &[u32]) -> impl Iterator<Item = usize> {
+        let first = |position: &u32| self.order[self.starts[*position as usize] as usize];
+        let group = move |position: &u32| &self.parts[first(position) as usize].key[..2];
+        positions.chunk_by(move |a, b| group(a) == group(b)).map(<[u32]>::len)
+    }
+
+    /// Loads the series at these positions of the list. They are charged until the next load.
+    pub(crate) async fn load(&mut self, positions: &[u32]) -> Result<Loaded, SelectError> {
+        if positions.len() >= self.starts.len() {
             return Err(malformed());
         }
-        let at = |position: &u32| &self.entries[*position as usize];
-        let groups = positions.chunk_by(|a, b| at(a).0.group == at(b).0.group);
-        let mut groups: Vec<(u32, &[u32])> = groups.map(|group| (at(&group[0]).1, group)).collect();
-        groups.sort_unstable_by_key(|(index, _)| *index);
-        let bytes = positions.iter().map(|position| at(position).0.bytes as usize).sum();
-        Ok((groups.into_iter().map(|(_, group)| group).collect(), bytes))
-    }
-
-    /// The labels of the series at a position that [`Self::groups`] has accepted, unless it was taken.
-    pub(crate) fn labels(&self, position: u32) -> Option<&Labels> {
-        let (_, index) = self.entries[position as usize];
-        self.series[index as usize].as_ref().map(|series| &series.labels)
-    }
-
-    /// Like [`Self::take`] for one position that [`Self::groups`] has accepted.
-    pub(crate) fn take_one(&mut self, position: u32) -> Option<Series> {
-        self.series[self.entries[position as usize].1 as usize].take()
-    }
-}
-
-/// The entry of a series, without its identity.
-fn summarize(samples: &dyn Samples, key: u64) -> Result<Entry, SelectError> {
-    let mut entry = Entry {
-        group: 0,
-        member: 0,
-        digest: 0,
-        bytes: 16,
-        is_plain: true,
-    };
-    if let Some((at, value)) = samples.lone_float() {
-        let sample = u128::from(at as u64) << 64 | u128::from(value.to_bits());
-        entry.digest = xxh3_64_with_seed(&sample.to_le_bytes(), key);
-        return Ok(entry);
-    }
-    samples.for_each_chunk(&mut |chunk| {
-        let digest = xxh3_64_with_seed(&chunk.data, key ^ u64::from(chunk.encoding));
-        entry.digest = entry.digest.wrapping_add(digest);
-        entry.bytes = (entry.bytes).saturating_add(u32::try_from(chunk.data.len() + 16).unwrap_or(u32::MAX));
-        entry.is_plain &= matches!(chunk.encoding, ENCODING_XOR | ENCODING_XOR2);
-    })?;
-    Ok(entry)
-}
-
-/// Makes one series of the HA replicas in a group.
-pub(crate) struct Replicas {
-    labels: Arc<[String]>,
-    join: JoinReplicas,
-    is_projected: bool,
-    /// The labels of the previous series, with and without replica labels. Projected labels mostly repeat.
-    last: (Labels, Labels),
-}
-
-impl Replicas {
-    pub(crate) fn new(labels: Arc<[String]>, join: JoinReplicas, request: &SelectRequest) -> Self {
-        Self {
-            labels,
-            join,
-            is_projected: request.hints.labels.is_some(),
-            last: Default::default(),
+        // The number of each part, and the index of its series in `positions`.
+        let mut wanted: Vec<u64> = Vec::with_capacity(positions.len());
+        for (index, position) in (0..).zip(positions) {
+            let numbers = self.numbers(*position)?;
+            wanted.extend(numbers.iter().map(|number| u64::from(*number) << 32 | index));
         }
-    }
-
-    /// Empties `members`, of which there is at least one. Replicas are preferred in the order of all their labels, as in
-    /// a sorted read.
-    pub(crate) fn join(&mut self, members: &mut Vec<Series>) -> Result<Series, SelectError> {
-        members.sort_by(|a, b| a.labels.cmp(&b.labels));
-        let first = &members.first().ok_or_else(malformed)?.labels;
-        let has_same_names = |other: &Series| {
-            other
-                .labels
-                .iter()
-                .map(|pair| pair.0)
-                .eq(first.iter().map(|pair| pair.0))
+        wanted.sort_unstable();
+        if !wanted.is_sorted_by(|a, b| a >> 32 < b >> 32) {
+            return Err(malformed());
+        }
+        let size = |word: &u64| self.parts[(word >> 32) as usize].contents.bytes as usize;
+        let mut loaded = Loaded {
+            series: Vec::with_capacity(positions.len()),
+            indices: vec![u32::MAX; positions.len()],
+            bytes: wanted.iter().map(size).sum(),
         };
-        if self.is_projected && !members[1..].iter().all(has_same_names) {
-            let text = "the order of replicas with different label names depends on labels that were not read";
-            return Err(SelectError::Unavailable(text.to_owned()));
+        self.account.release(self.loaded_bytes);
+        self.loaded_bytes = loaded.bytes + wanted.len() * SERIES_BYTES;
+        self.account.hold(self.loaded_bytes)?;
+        let (mut rest, mut first, mut batch) = (&wanted[..], 0, Vec::new());
+        let mut later = Vec::new();
+        for (inventory, end) in &mut self.inventories {
+            let own;
+            (own, rest) = rest.split_at(rest.partition_point(|word| word >> 32 < u64::from(*end)));
+            for words in own.chunks(LOAD_PARTS) {
+                let numbers: Vec<u32> = words.iter().map(|word| (word >> 32) as u32 - first).collect();
+                inventory.load(&numbers, &mut batch)?;
+                if batch.len() != words.len() {
+                    return Err(malformed());
+                }
+                for (word, series) in words.iter().zip(batch.drain(..)) {
+                    match &mut loaded.indices[*word as u32 as usize] {
+                        index @ &mut u32::MAX => {
+                            *index = loaded.series.len() as u32;
+                            loaded.series.push(series);
+                        }
+                        index => later.push((*index, series.samples)),
+                    }
+                }
+                if words.len() == LOAD_PARTS {
+                    yield_now().await;
+                }
+            }
+            first = *end;
         }
-        if *first != self.last.0 {
-            let without = first.without(|name| self.labels.iter().any(|label| label == name));
-            self.last = (first.clone(), without);
+        loaded.add_parts(later);
+        Ok(loaded)
+    }
+}
+
+/// The inventory of a source that has none: its series, read whole.
+struct HeldSeries {
+    summaries: std::vec::IntoIter<Summary>,
+    /// `None` once loaded.
+    series: Vec<Option<Series>>,
+}
+
+impl HeldSeries {
+    async fn read(
+        set: &mut dyn IdentifiedSet,
+        listing: &Listing,
+        account: &dyn Account,
+        bytes_max: usize,
+    ) -> Result<Self, SelectError> {
+        let (mut summaries, mut all, mut held) = (Vec::new(), Vec::new(), 0);
+        while let Some(batch) = set.next().await {
+            let mut bytes = 0;
+            for (identity, series) in batch? {
+                let labels = listing.describe(&series.labels, identity);
+                let contents = digest::of_samples(&*series.samples, listing.key)?;
+                bytes += SERIES_BYTES + labels.shown_bytes + contents.bytes as usize;
+                summaries.push(Summary { labels, contents });
+                all.push(Some(series));
+            }
+            account.hold(bytes)?;
+            held += bytes;
+            if held > bytes_max {
+                return Err(too_large());
+            }
         }
-        Ok(Series {
-            labels: self.last.1.clone(),
-            samples: (self.join)(members.drain(..).map(|member| member.samples).collect()),
+        Ok(Self {
+            summaries: summaries.into_iter(),
+            series: all,
         })
+    }
+}
+
+impl Inventory for HeldSeries {
+    fn list(&mut self, out: &mut Vec<Summary>) -> Result<bool, SelectError> {
+        out.extend(self.summaries.by_ref().take(LOAD_PARTS));
+        if self.summaries.len() == 0 {
+            // Frees their memory.
+            self.summaries = Default::default();
+        }
+        Ok(self.summaries.len() > 0)
+    }
+
+    fn load(&mut self, numbers: &[u32], out: &mut Vec<Series>) -> Result<(), SelectError> {
+        for number in numbers {
+            out.push(self.series[*number as usize].take().ok_or_else(malformed)?);
+        }
+        Ok(())
     }
 }

@@ -91,7 +91,7 @@ impl Session for Served {
                     ))
                 }
                 (Command::Open(open), None) => encode(&self.open(open).await?),
-                (Command::List(()), Some(scan)) => encode(&scan.held.page()),
+                (Command::List(()), Some(scan)) => encode(&scan.held.page()?),
                 (Command::Fetch(fetch), Some(scan)) => encode(&scan.fetch(&fetch, &self.scans).await?),
                 _ => return Err(malformed()),
             };
@@ -112,7 +112,7 @@ impl Served {
             replicas = Some(Replicas::new(open.replica_labels.clone().into(), join, &request));
         }
         let mut held = HeldScan::open(&*source, request, (open.key, &open.replica_labels), pool.clone()).await?;
-        let page = held.page();
+        let page = held.page()?;
         self.open = Some(OpenScan {
             held,
             replicas,
@@ -124,39 +124,28 @@ impl Served {
 
 impl OpenScan {
     async fn fetch(&mut self, fetch: &Fetch, scans: &Scans) -> Result<Fetched, SelectError> {
-        let mut series = self.held.take(&fetch.send)?;
-        let (groups, bytes) = self.held.groups(&fetch.aggregate)?;
-        let labels = groups.iter().filter_map(|group| self.held.labels(group[0]));
-        let aggregation = self.aggregation.clone().filter(|_| !groups.is_empty());
-        let partial = match aggregation.filter(|aggregation| aggregation.pays_off(labels, bytes)) {
+        let mut series = self.held.load(&fetch.send).await?.into_requested();
+        let loaded = self.held.load(&fetch.aggregate).await?;
+        let labels = loaded.series.iter().map(|series| &series.labels);
+        let aggregation = self.aggregation.clone().filter(|_| !fetch.aggregate.is_empty());
+        let partial = match aggregation.filter(|aggregation| aggregation.pays_off(labels, loaded.bytes)) {
             Some(aggregation) => {
-                let partial = evaluate(aggregation, self.join(&groups)?, &scans.env).await?;
+                let joined = match &mut self.replicas {
+                    Some(replicas) => loaded.into_joined(self.held.group_sizes(&fetch.aggregate), replicas)?,
+                    None => loaded.series,
+                };
+                let partial = evaluate(aggregation, joined, &scans.env).await?;
                 scans.aggregated.inc_by(fetch.aggregate.len() as u64);
                 Some(partial.into())
             }
             None => {
-                series.extend(self.held.take(&fetch.aggregate)?);
+                series.extend(loaded.into_requested());
                 None
             }
         };
         scans.sent.inc_by(series.len() as u64);
         let series = write_series(&series)?;
         Ok(Fetched { series, partial })
-    }
-
-    /// One series for each group.
-    fn join(&mut self, groups: &[&[u32]]) -> Result<Vec<Series>, SelectError> {
-        let (mut series, mut members) = (Vec::with_capacity(groups.len()), Vec::new());
-        for group in groups {
-            for position in *group {
-                members.push(self.held.take_one(*position).ok_or_else(malformed)?);
-            }
-            match &mut self.replicas {
-                Some(replicas) => series.push(replicas.join(&mut members)?),
-                None => series.append(&mut members),
-            }
-        }
-        Ok(series)
     }
 }
 

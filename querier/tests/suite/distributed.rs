@@ -318,19 +318,12 @@ fn the_language_scripts_pass_through_push_down() {
         cluster,
         loaded: 0,
     };
-    let own = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("promql/tests/scripts");
-    let directory = std::env::var_os("NARTHEX_PROMQL_SCRIPTS").map_or(own, Into::into);
     let (mut passed, mut failures) = (0, Vec::new());
-    let paths = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-    // Narthex writes no chunks with start timestamps, so that script cannot be loaded into a ring.
-    for path in paths.filter(|path| !path.ends_with("starts.test")) {
-        let report = script::run_on("", &std::fs::read_to_string(&path).unwrap(), &mut ring);
-        failures.extend(
-            report
-                .failures
-                .iter()
-                .map(|failure| format!("{}: {failure}", path.display())),
-        );
+    // Narthex writes no chunks with start timestamps, so scripts that have them cannot be loaded into a ring.
+    for (name, text) in crate::common::scripts().filter(|(_, text)| !text.contains("@st")) {
+        ring.clear().unwrap();
+        let report = script::run_on("", &text, &mut ring);
+        failures.extend(report.failures.iter().map(|failure| format!("{name}: {failure}")));
         passed += report.passed;
     }
     assert!(failures.is_empty(), "{passed} passed, but:\n{}", failures.join("\n"));

@@ -229,14 +229,10 @@ fn the_promql_scripts_pass_through_both_frontends() {
         data,
         fronts,
     };
-    let own = concat!(env!("CARGO_MANIFEST_DIR"), "/promql/tests/scripts").to_owned();
-    for directory in [own].into_iter().chain(std::env::var("NARTHEX_MORE_SCRIPTS")) {
-        for entry in std::fs::read_dir(directory).unwrap() {
-            let path = entry.unwrap().path();
-            target.clear().unwrap();
-            let report = script::run_on("script", &std::fs::read_to_string(&path).unwrap(), &mut target);
-            assert!(report.is_success(), "{}: {:#?}", path.display(), report.failures);
-        }
+    for (name, text) in crate::common::scripts() {
+        target.clear().unwrap();
+        let report = script::run_on("script", &text, &mut target);
+        assert!(report.is_success(), "{name}: {:#?}", report.failures);
     }
     for front in &target.fronts {
         assert!(front.counter("cache_hits") > 500, "{}", front.counter("cache_hits"));

@@ -191,6 +191,11 @@ impl Inner {
         Arc::clone(&self.tombstones.read())
     }
 
+    /// The segment of a chunk; empty if it is missing.
+    pub(super) fn segment(&self, reference: &ChunkRef) -> &[u8] {
+        (self.segments.get(reference.segment() as usize)).map_or(&[], |segment| segment)
+    }
+
     pub(super) fn chunk(&self, reference: &ChunkRef) -> Result<ChunkFrame, FrameError> {
         let segment = self.segments.get(reference.segment() as usize);
         let frame = match segment {

@@ -80,6 +80,21 @@ pub enum FrameError {
 
 /// Takes out the chunk that begins at `offset` of `bytes`, sharing its memory.
 pub fn read_frame(bytes: &Bytes, offset: usize) -> Result<ChunkFrame, FrameError> {
+    let (content, sum, len) = split_frame(bytes, offset)?;
+    if crc32c::crc32c(content) != sum {
+        return Err(FrameError::Checksum);
+    }
+    let end = offset + len - 4;
+    Ok(ChunkFrame {
+        encoding: content[0],
+        data: bytes.slice(end + 1 - content.len()..end),
+        len,
+    })
+}
+
+/// The encoding byte and data of the chunk at `offset`, its stored checksum, unverified, and the length of its frame.
+#[inline]
+pub(super) fn split_frame(bytes: &[u8], offset: usize) -> Result<(&[u8], u32, usize), FrameError> {
     // A length has at most five bytes.
     const LENGTH_BYTES: usize = 5;
     let rest = bytes
@@ -100,15 +115,7 @@ pub fn read_frame(bytes: &Bytes, offset: usize) -> Result<ChunkFrame, FrameError
     let truncated = FrameError::Truncated { needed: total };
     let content = cursor.take(1 + len).ok_or(truncated.clone())?;
     let sum = cursor.be32().ok_or(truncated)?;
-    if crc32c::crc32c(content) != sum {
-        return Err(FrameError::Checksum);
-    }
-    let start = offset + prefix + 1;
-    Ok(ChunkFrame {
-        encoding: content[0],
-        data: bytes.slice(start..start + len),
-        len: total,
-    })
+    Ok((content, sum, total))
 }
 
 /// Writes chunks into as many segments as they need.

@@ -1,5 +1,7 @@
 //! Queries over one block. External labels are not added here.
 
+mod inventory;
+
 use super::{Block, Tombstones, open::Inner};
 use crate::{
     chunk::{decode_run, encode_samples},
@@ -7,13 +9,14 @@ use crate::{
     warnings::{A_CHUNK, Gaps},
 };
 use futures::future::BoxFuture;
+use inventory::BlockInventory;
 use model::{
     identity::Identity,
     matcher::Matcher,
     sample::SampleBuffer,
     select::{
-        Chunk, IdentifiedBatch, IdentifiedSet, LabelList, Samples, Select, SelectError, SelectRequest, Series,
-        SeriesSet,
+        Chunk, IdentifiedBatch, IdentifiedSet, Inventory, LabelList, Listing, Samples, Select, SelectError,
+        SelectRequest, Series, SeriesSet,
     },
     time::TimeRange,
 };
@@ -169,7 +172,7 @@ impl BlockSet {
                 .labels
                 .as_deref()
                 .filter(|_| key.is_some() || !request.sorted);
-            Some(scan.showing(&block.index, shown).identifying(key))
+            Some(scan.showing(&block.index, shown).identifying(key).without_next_chunks())
         } else {
             None
         };
@@ -266,6 +269,11 @@ impl IdentifiedSet for BlockSet {
 
     fn series_max(&self) -> usize {
         self.scan.as_ref().map_or(0, Scan::series_max)
+    }
+
+    fn inventories(&mut self, listing: &Listing) -> Vec<Box<dyn Inventory>> {
+        let scan = self.scan.take_if(|_| !self.labels_only && self.left == usize::MAX);
+        Vec::from_iter(scan.map(|scan| Box::new(BlockInventory::new(self, scan, listing)) as _))
     }
 
     fn warnings(&self) -> Vec<String> {

@@ -15,6 +15,7 @@ mod xor_writer;
 mod xor2;
 pub mod aggregate;
 pub mod windows;
+pub mod digest;
 
 pub use crate::merge::{distinct, elect, histogram_order, merge_samples, read_joined};
 pub(crate) use bits::{put_uvarint, put_varint};

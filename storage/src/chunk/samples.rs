@@ -30,6 +30,8 @@ pub struct ChunkSamples {
     chunks: Chunks,
     /// Where the chunks came from, for errors.
     origin: Arc<str>,
+    /// Whether the chunks point into a mapped file, and so take no memory.
+    is_mapped: bool,
 }
 
 impl ChunkSamples {
@@ -38,7 +40,20 @@ impl ChunkSamples {
     pub fn new(chunks: impl Into<Chunks>, origin: Arc<str>) -> Self {
         let mut chunks = chunks.into();
         chunks.sort_by_key(|chunk| chunk.min_time);
-        Self { chunks, origin }
+        Self {
+            chunks,
+            origin,
+            is_mapped: false,
+        }
+    }
+
+    /// Takes ascending chunks of a local block.
+    pub(crate) fn mapped(chunks: Chunks, origin: Arc<str>) -> Self {
+        Self {
+            chunks,
+            origin,
+            is_mapped: true,
+        }
     }
 }
 
@@ -81,7 +96,7 @@ impl Samples for ChunkSamples {
     }
 
     fn held_bytes(&self) -> usize {
-        let bytes = |chunk: &Chunk| size_of::<Chunk>() + chunk.data.len();
+        let bytes = |chunk: &Chunk| size_of::<Chunk>() + if self.is_mapped { 0 } else { chunk.data.len() };
         self.chunks.iter().map(bytes).sum()
     }
 }

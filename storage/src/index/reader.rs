@@ -9,7 +9,7 @@ use super::{
 use crate::cursor::Cursor;
 use model::{
     env::Mapped,
-    identity::{Identifier, Identity, SharedLabels},
+    identity::{Description, Identifier, SharedLabels},
     label::{Labels, LabelsBuilder},
     matcher::Matcher,
 };
@@ -214,8 +214,8 @@ impl<'a> SeriesReader<'a> {
     }
 
     /// What tells a series apart.
-    pub(super) fn identity(&self, series: &RawSeries, identifier: &mut Identifier) -> Result<Identity, IndexError> {
-        identifier.identify(&series.labels, |number| self.symbol(number, series))
+    pub(super) fn describe(&self, series: &RawSeries, identifier: &mut Identifier) -> Result<Description, IndexError> {
+        identifier.describe(&series.labels, |number| self.symbol(number, series))
     }
 
     /// Whether a series satisfies all of `matchers`.

@@ -2,7 +2,7 @@
 
 use super::{ChunkRef, Index, IndexError, Matching, RawSeries, SeriesBytes, reader::SeriesReader};
 use model::{
-    identity::{Identifier, Identity, SharedLabels},
+    identity::{Description, Identifier, Identity, SharedLabels},
     label::Labels,
     matcher::Matcher,
     time::TimeRange,
@@ -34,6 +34,8 @@ pub struct Scan {
     position: usize,
     shown: Option<Shown>,
     identifier: Option<Identifier>,
+    /// Whether [`FoundSeries::behind`] is looked up.
+    finds_next_chunks: bool,
 }
 
 /// The labels that are shown, where not all are.
@@ -69,6 +71,7 @@ impl Scan {
             position: 0,
             shown: None,
             identifier: None,
+            finds_next_chunks: true,
         }
     }
 
@@ -86,6 +89,38 @@ impl Scan {
     pub fn identifying(mut self, key: Option<u64>) -> Self {
         self.identifier = key.map(Identifier::new);
         self
+    }
+
+    /// The same without [`FoundSeries::behind`], which only readers of byte ranges need.
+    pub(crate) fn without_next_chunks(mut self) -> Self {
+        self.finds_next_chunks = false;
+        self
+    }
+
+    /// Continues with these series, which are known to match.
+    pub(crate) fn restart(&mut self, ids: impl Iterator<Item = u32>) {
+        (self.ids, self.rest, self.position) = (ids.collect(), Vec::new(), 0);
+    }
+
+    /// Examines up to `count` further candidates without building their labels. `visit` gets the id, description and
+    /// chunks of each that [`Self::next_batch`] would return.
+    pub(crate) fn describe(
+        &mut self,
+        index: &Index,
+        count: usize,
+        identifier: &mut Identifier,
+        mut visit: impl FnMut(u32, Description, &[ChunkRef]),
+    ) -> Result<(), IndexError> {
+        let (reader, mut series) = (index.series(), RawSeries::default());
+        for &id in self.ids[self.position..].iter().take(count) {
+            self.position += 1;
+            reader.read(id, &mut series)?;
+            let inside = overlapping(&series.chunks, self.range);
+            if !inside.is_empty() && reader.matches(&series, &self.rest)? {
+                visit(id, reader.describe(&series, identifier)?, &series.chunks[inside]);
+            }
+        }
+        Ok(())
     }
 
     /// How many series may still come at most.
@@ -139,7 +174,7 @@ impl Scan {
                 None => reader.labels(series)?,
             },
             identity: match &mut self.identifier {
-                Some(identifier) => reader.identity(series, identifier)?,
+                Some(identifier) => reader.describe(series, identifier)?.identity,
                 None => Identity::default(),
             },
             chunks: Vec::new(),
@@ -147,6 +182,7 @@ impl Scan {
         };
         if !self.labels_only {
             found.behind = match series.chunks.get(inside.end) {
+                _ if !self.finds_next_chunks => None,
                 Some(chunk) => Some(*chunk),
                 None => reader.chunk_behind(series),
             };

@@ -89,11 +89,23 @@ pub(super) fn first_chunk(bytes: &[u8]) -> Option<ChunkRef> {
     read_chunk(&mut cursor, None)
 }
 
+/// A symbol number. Most take one to three bytes, which are decoded without a call.
+#[inline(always)]
+fn read_symbol(cursor: &mut Cursor<'_>) -> Option<u32> {
+    let mut ahead = *cursor;
+    let (len, number) = match ahead.array().map(|bytes| bytes.map(u32::from)) {
+        Some([a @ ..0x80, _, _]) => (1, a),
+        Some([a, b @ ..0x80, _]) => (2, a & 0x7f | b << 7),
+        Some([a, b, c @ ..0x80]) => (3, a & 0x7f | (b & 0x7f) << 7 | c << 14),
+        _ => return u32::try_from(cursor.uvarint()?).ok(),
+    };
+    cursor.take(len).map(|_| number)
+}
+
 fn read_labels(cursor: &mut Cursor<'_>, series: &mut RawSeries) -> Option<()> {
     let mut previous = None;
     for _ in 0..cursor.uvarint()? {
-        let name = u32::try_from(cursor.uvarint()?).ok()?;
-        let value = u32::try_from(cursor.uvarint()?).ok()?;
+        let (name, value) = (read_symbol(cursor)?, read_symbol(cursor)?);
         if previous.is_some_and(|previous| previous >= name) {
             return None;
         }

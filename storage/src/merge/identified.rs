@@ -2,9 +2,12 @@
 
 use futures::future::BoxFuture;
 use model::{
-    identity::Identity,
+    identity::{Description, Identity},
     label::Labels,
-    select::{IdentifiedBatch, IdentifiedSet, Select, SelectError, SelectRequest, Series, SeriesSet},
+    select::{
+        IdentifiedBatch, IdentifiedSet, Inventory, Listing, Select, SelectError, SelectRequest, Series, SeriesSet,
+        Summary,
+    },
 };
 
 /// [`Select::select_identified`] for any source. One without identities is read with all labels.
@@ -62,27 +65,68 @@ impl IdentifiedSet for ByLabels {
 /// Adds labels whose names no series has.
 pub(super) struct WithLabels {
     set: Box<dyn IdentifiedSet>,
-    added: Labels,
+    added: Added,
     identity: Identity,
-    /// The labels of the previous series, before and after. Projected labels mostly repeat.
-    last: (Labels, Labels),
 }
 
 impl WithLabels {
-    pub(super) fn new(set: Box<dyn IdentifiedSet>, added: Labels, key: u64) -> Self {
+    pub(super) fn new(set: Box<dyn IdentifiedSet>, labels: Labels, key: u64) -> Self {
         Self {
             set,
-            identity: Identity::of(&added, key),
-            last: (Labels::empty(), added.clone()),
-            added,
+            identity: Identity::of(&labels, key),
+            added: Added {
+                last: (Labels::empty(), labels.clone()),
+                labels,
+            },
         }
     }
 
     fn add_to(&mut self, (identity, series): &mut (Identity, Series)) {
-        if series.labels != self.last.0 {
-            self.last = (series.labels.clone(), series.labels.overridden_by(&self.added));
+        *identity = identity.with(self.identity);
+        self.added.add_to(series);
+    }
+}
+
+#[derive(Clone)]
+struct Added {
+    labels: Labels,
+    /// The labels of the previous series, before and after. Projected labels mostly repeat.
+    last: (Labels, Labels),
+}
+
+impl Added {
+    fn add_to(&mut self, series: &mut Series) {
+        if self.labels.is_empty() {
+            return;
         }
-        (*identity, series.labels) = (identity.with(self.identity), self.last.1.clone());
+        if series.labels != self.last.0 {
+            self.last = (series.labels.clone(), series.labels.overridden_by(&self.labels));
+        }
+        series.labels = self.last.1.clone();
+    }
+}
+
+/// An inventory of a [`WithLabels`].
+struct InventoryWithLabels {
+    inventory: Box<dyn Inventory>,
+    added: Added,
+    description: Description,
+}
+
+impl Inventory for InventoryWithLabels {
+    fn list(&mut self, out: &mut Vec<Summary>) -> Result<bool, SelectError> {
+        let (start, goes_on) = (out.len(), self.inventory.list(out)?);
+        for summary in &mut out[start..] {
+            summary.labels = summary.labels.with(self.description);
+        }
+        Ok(goes_on)
+    }
+
+    fn load(&mut self, numbers: &[u32], out: &mut Vec<Series>) -> Result<(), SelectError> {
+        let start = out.len();
+        self.inventory.load(numbers, out)?;
+        out[start..].iter_mut().for_each(|series| self.added.add_to(series));
+        Ok(())
     }
 }
 
@@ -97,6 +141,17 @@ impl IdentifiedSet for WithLabels {
 
     fn series_max(&self) -> usize {
         self.set.series_max()
+    }
+
+    fn inventories(&mut self, listing: &Listing) -> Vec<Box<dyn Inventory>> {
+        let wrap = |inventory| -> Box<dyn Inventory> {
+            Box::new(InventoryWithLabels {
+                inventory,
+                added: self.added.clone(),
+                description: listing.describe(&self.added.labels, self.identity),
+            })
+        };
+        self.set.inventories(listing).into_iter().map(wrap).collect()
     }
 
     fn warnings(&self) -> Vec<String> {

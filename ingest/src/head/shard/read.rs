@@ -5,11 +5,11 @@ use crate::head::sealed::{ChunkInfo, Sealed};
 use bytes::Bytes;
 use model::{
     cpu::prefetch::prefetch,
-    select::Chunk,
+    select::{Chunk, Contents},
     time::{TimeRange, Timestamp},
 };
 use std::collections::HashSet;
-use storage::chunk::Chunks;
+use storage::chunk::{Chunks, digest};
 
 impl Shard {
     /// Appends the bytes of the open chunk, if there is one that reaches into `range`.
@@ -68,6 +68,34 @@ impl Shard {
     pub(crate) fn prefetch_spilled(&self, place: usize, range: TimeRange) {
         self.sealed_in(place, range)
             .for_each(|chunk| self.sealed.prefetch_in_file(chunk));
+    }
+
+    /// Prefetches the checksums that [`Self::contents`] will read.
+    pub(crate) fn prefetch_sums(&self, place: usize, range: TimeRange) {
+        self.sealed_in(place, range)
+            .for_each(|chunk| self.sealed.prefetch(chunk));
+    }
+
+    /// The contents of what [`Self::copy_chunks`] gives. Only histograms and late samples are copied for that.
+    pub(crate) fn contents(&self, place: usize, range: TimeRange, key: u64) -> Contents {
+        let (hot, mut contents) = (&self.hot[place], Contents::default());
+        if hot.flags != 0 || self.late.has_samples(place, range) {
+            let (mut open, mut chunks) = (Vec::new(), Chunks::new());
+            self.copy_open_in(place, range, &mut open);
+            self.copy_chunks(place, range, open.into(), &mut chunks);
+            chunks
+                .iter()
+                .for_each(|chunk| contents.add(digest::of_chunk(chunk, key)));
+            return contents;
+        }
+        for chunk in self.sealed_in(place, range) {
+            contents.add(chunk.outline(&self.sealed).contents(key));
+        }
+        if self.open_in(place, range).is_some() {
+            let first = self.cold[place].first_block;
+            contents.add(hot.outline(&self.blocks, first, key).contents(key));
+        }
+        contents
     }
 
     /// Whether the series has a sample in `range`, as far as its chunks tell.

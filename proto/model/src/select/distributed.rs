@@ -99,6 +99,9 @@ pub trait Session: Send {
     fn exchange(&mut self, request: Bytes) -> BoxFuture<'_, Result<Bytes, SelectError>>;
 }
 
+/// The catalog of a source if it has one, and an open session if the source is remote.
+pub type Offered = (Option<Catalog>, Option<Box<dyn Session>>);
+
 /// An aggregation of which the processes that hold the series may each compute a part.
 pub trait Aggregation: Send + Sync {
     /// Describes the aggregation to another process; `None` if it cannot be sent.

@@ -4,7 +4,7 @@ use super::{RemoteSelect, Shared};
 use bytes::Bytes;
 use futures::future::{BoxFuture, Either, select};
 use model::{
-    select::{Catalog, Resolution, SelectError, SelectRequest, Session},
+    select::{Catalog, Offered, Resolution, SelectError, SelectRequest, Session},
     tenant::Tenant,
     time::TimeRange,
 };
@@ -44,7 +44,7 @@ impl Shared {
     }
 
     /// The endpoint's catalog; `None` if it has none, as older versions do. Remembers the part of a bucket that it serves.
-    async fn catalog(self: &Arc<Self>, tenant: &Tenant, read: Read) -> Result<Option<Catalog>, SelectError> {
+    async fn catalog(self: &Arc<Self>, tenant: &Tenant, read: Read) -> Result<Offered, SelectError> {
         let mut session = RemoteSession::new(self.clone(), tenant.clone());
         let response = session.try_exchange(Command::Catalog(read).into_bytes()).await?;
         let response = response.map(decode::<CatalogResponse>).transpose()?;
@@ -53,7 +53,7 @@ impl Shared {
         for warning in catalog.iter_mut().flat_map(|catalog| &mut catalog.warnings) {
             *warning = self.told(warning);
         }
-        Ok(catalog)
+        Ok((catalog, Some(Box::new(session))))
     }
 
     /// Learns what a store gateway serves before any query does, so that another can replace it if it then fails.
@@ -66,12 +66,12 @@ impl Shared {
 }
 
 impl RemoteSelect {
-    pub(super) async fn remote_catalog(&self, request: &SelectRequest) -> Result<Option<Catalog>, SelectError> {
+    pub(super) async fn remote_catalog(&self, request: &SelectRequest) -> Result<Offered, SelectError> {
         let Some((info, _)) = self.scope(&request.matchers, request.range).await? else {
-            return Ok(Some(Catalog::default()));
+            return Ok((Some(Catalog::default()), None));
         };
         if !info.isolates_tenants {
-            return Ok(None);
+            return Ok((None, None));
         }
         let read = Read::new(request, self.resolution);
         self.endpoint.begin(self.endpoint.catalog(&self.tenant, read)).await

@@ -534,3 +534,11 @@ impl Fs for NoFs {
         no_files()
     }
 }
+
+/// The name and text of each PromQL test script in `NARTHEX_PROMQL_SCRIPTS`, or else of our own.
+pub fn scripts() -> impl Iterator<Item = (String, String)> {
+    let own = Path::new(env!("CARGO_MANIFEST_DIR")).join("promql/tests/scripts");
+    let directory = std::env::var_os("NARTHEX_PROMQL_SCRIPTS").map_or(own, Into::into);
+    let paths = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    paths.map(|path| (path.display().to_string(), std::fs::read_to_string(path).unwrap()))
+}

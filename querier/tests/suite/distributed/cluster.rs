@@ -20,7 +20,10 @@ use prometheus_client::registry::Registry;
 use promql::engine::{Cancel, Engine, Query, QueryError, QueryResult};
 use proto::{
     grpc::security::Security,
-    thanos::{Description, StoreService},
+    thanos::{
+        Description, StoreService,
+        session::{Command, Request, decode},
+    },
 };
 use querier::{Endpoint, EndpointSettings, Fanout, Policy, Reading, Scans, Source, Spare, endpoint::selectors_of};
 use std::{
@@ -230,12 +233,13 @@ impl SelectTenants for Part {
 }
 
 /// A session that fails as its node does.
-struct FaultySession(Box<dyn Session>, Arc<Node>, usize);
+struct FaultySession(Box<dyn Session>, Arc<Node>);
 
 impl Session for FaultySession {
     fn exchange(&mut self, request: Bytes) -> BoxFuture<'_, Result<Bytes, SelectError>> {
-        self.2 += 1;
-        match self.1.has(Fault::Down) || (self.1.has(Fault::FailsFetch) && self.2 > 1) {
+        let command = decode::<Request>(request.clone()).unwrap().command;
+        let is_fetch = matches!(command, Some(Command::Fetch(_)));
+        match self.1.has(Fault::Down) || (self.1.has(Fault::FailsFetch) && is_fetch) {
             true => Box::pin(async { Err(broken()) }),
             false => self.0.exchange(request),
         }
@@ -341,7 +345,7 @@ async fn serve(node: &Arc<Node>, scans: &Arc<Scans>) -> Endpoint {
     if node.serves_sessions {
         let (scans, node) = (scans.clone(), node.clone());
         service = service
-            .with_sessions(move |data, tenant| Box::new(FaultySession(scans.session(data, tenant), node.clone(), 0)));
+            .with_sessions(move |data, tenant| Box::new(FaultySession(scans.session(data, tenant), node.clone())));
     }
     tokio::spawn(async move {
         let (_ready, ready) = watch::channel(true);

@@ -1,0 +1,126 @@
+//! Lists the series of the head without copying their chunks or building their labels, and loads some of them.
+
+use super::{HeadScan, HeadSeries};
+use crate::{
+    head::{
+        lookup::Found,
+        projection::Projection,
+        shard::{FETCHED, place, shard_of},
+    },
+    select::BATCH_SERIES,
+};
+use model::{
+    identity::Identifier,
+    select::{Contents, Inventory, Listing, SelectError, Series, Summary},
+};
+use std::{collections::VecDeque, convert::Infallible, mem::take, sync::Arc};
+use storage::chunk::digest;
+
+pub(in crate::select) struct HeadInventory {
+    /// Finds the series without their labels while they are listed.
+    series: HeadSeries,
+    /// Takes its place in `series` with the first load.
+    projection: Option<Projection>,
+    identifier: Identifier,
+    /// The state of the index for which the identifier's symbols hold.
+    dropped: u64,
+    key: u64,
+    /// The listed series.
+    slots: Vec<u32>,
+}
+
+impl HeadInventory {
+    /// Takes over the series of `of`, none of which was read yet.
+    pub(in crate::select) fn new(of: &mut HeadSeries, listing: &Listing) -> Self {
+        let series = HeadSeries {
+            core: of.core.clone(),
+            scan: HeadScan {
+                core: of.core.clone(),
+                selection: take(&mut of.scan.selection),
+                candidates: take(&mut of.scan.candidates),
+                projection: Projection::new(Some(Arc::default())),
+            },
+            wanted: of.wanted.clone(),
+            found: VecDeque::new(),
+            ready: VecDeque::new(),
+            identities: Vec::new(),
+            pin: of.pin.clone(),
+        };
+        Self {
+            series,
+            projection: Some(of.scan.projection.without_identities()),
+            identifier: listing.identifier(),
+            dropped: 0,
+            key: listing.key,
+            slots: Vec::new(),
+        }
+    }
+
+    /// Appends those of some series in one shard that have samples.
+    fn digest<'f>(&self, near: &'f [Found], out: &mut Vec<(&'f Found, Contents)>) {
+        let Some(shard) = self.series.core.head.shard(near[0].slot) else {
+            return;
+        };
+        let (shard, wanted) = (shard.lock_behind(), &self.series.wanted);
+        let exists = |found: &Found| shard.series(place(found.slot), found.number).is_some();
+        if !near.iter().all(exists) {
+            // Rarely one has just left. The others are then taken singly.
+            drop(shard);
+            return (near.chunks(1).filter(|_| near.len() > 1)).for_each(|one| self.digest(one, out));
+        }
+        let ranges = wanted.fetch(&shard, near, |place, range| shard.prefetch_sums(place, range));
+        for (found, range) in near.iter().zip(ranges) {
+            let place = place(found.slot);
+            let contents = match (wanted.newest(&shard, place), range) {
+                (Some(sample), _) => digest::of_float(sample, self.key),
+                (None, Some(range)) => shard.contents(place, range, self.key),
+                (None, None) => Contents::default(),
+            };
+            if contents.bytes > 0 || shard.has_samples(place, wanted.range) {
+                out.push((found, contents));
+            }
+        }
+    }
+}
+
+impl Inventory for HeadInventory {
+    fn list(&mut self, out: &mut Vec<Summary>) -> Result<bool, SelectError> {
+        let found = self.series.scan.next(4 * BATCH_SERIES);
+        let mut sampled = Vec::with_capacity(found.len());
+        for run in found.chunk_by(|a, b| shard_of(a.slot) == shard_of(b.slot)) {
+            run.chunks(FETCHED).for_each(|near| self.digest(near, &mut sampled));
+        }
+        let (index, mut pairs) = (self.series.core.head.index.read(), Vec::new());
+        if std::mem::replace(&mut self.dropped, index.dropped()) != index.dropped() {
+            self.identifier.forget();
+        }
+        for near in sampled.chunks(FETCHED) {
+            index.prefetch(near.iter().map(|(found, _)| found.slot));
+            let exists = |(found, _): &&(&Found, Contents)| index.number(found.slot) == found.number;
+            for &(found, contents) in near.iter().filter(exists) {
+                pairs.clear();
+                index.append_pairs(found.slot, &mut pairs);
+                let Ok(labels) = (self.identifier).describe(&pairs, |symbol| Ok::<_, Infallible>(index.text(symbol)));
+                out.push(Summary { labels, contents });
+                self.slots.push(found.slot);
+            }
+        }
+        Ok(self.series.series_max() > 0)
+    }
+
+    fn load(&mut self, numbers: &[u32], out: &mut Vec<Series>) -> Result<(), SelectError> {
+        let (scan, end) = (&mut self.series.scan, out.len() + numbers.len());
+        if let Some(projection) = self.projection.take() {
+            scan.projection = projection;
+        }
+        // The selection skips a later series in the same slot.
+        scan.candidates = Vec::from_iter(numbers.iter().map(|number| self.slots[*number as usize])).into_iter();
+        while self.series.series_max() > 0 {
+            out.extend(self.series.take());
+        }
+        match out.len() == end {
+            true => Ok(()),
+            false => Err(SelectError::Unavailable("a listed series has left the head".to_owned())),
+        }
+    }
+}

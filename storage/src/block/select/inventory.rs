@@ -1,0 +1,126 @@
+//! Lists the series of a block without reading the data of their chunks, and loads some of them.
+//!
+//! Damage is always an error here, because another replica may have the same chunk intact.
+
+use super::{BATCH_SERIES, BlockSamples, BlockSet};
+use crate::{
+    block::{Tombstones, open::Inner, segment::split_frame},
+    chunk::{
+        ChunkSamples, Chunks,
+        digest::{self, Outline},
+        sample_count,
+    },
+    index::{ChunkRef, Scan},
+};
+use model::{
+    cpu::prefetch::prefetch,
+    identity::Identifier,
+    select::{Contents, Inventory, Listing, Samples as _, SelectError, Series, Summary},
+    time::TimeRange,
+};
+use std::sync::Arc;
+
+pub(super) struct BlockInventory {
+    block: Arc<Inner>,
+    tombstones: Arc<Tombstones>,
+    scan: Scan,
+    range: TimeRange,
+    identifier: Identifier,
+    key: u64,
+    /// The listed series.
+    ids: Vec<u32>,
+    origin: Arc<str>,
+}
+
+impl BlockInventory {
+    pub(super) fn new(set: &BlockSet, scan: Scan, listing: &Listing) -> Self {
+        Self {
+            block: set.block.clone(),
+            tombstones: set.tombstones.clone(),
+            scan: scan.identifying(None),
+            range: set.range,
+            identifier: listing.identifier(),
+            key: listing.key,
+            ids: Vec::new(),
+            origin: format!("block {}", set.block.meta.ulid).into(),
+        }
+    }
+
+    /// The samples of a series with tombstones.
+    fn remains(&self, id: u32, chunks: Vec<ChunkRef>) -> BlockSamples {
+        BlockSamples {
+            block: self.block.clone(),
+            tombstones: self.tombstones.clone(),
+            id,
+            chunks,
+        }
+    }
+
+    fn contents(&self, id: u32, chunks: &[ChunkRef]) -> Result<Contents, SelectError> {
+        if !self.tombstones.of(id).is_empty() {
+            return digest::of_samples(&self.remains(id, chunks.to_vec()), self.key);
+        }
+        let mut contents = Contents::default();
+        for chunk in chunks {
+            let frame = split_frame(self.block.segment(chunk), chunk.offset() as usize);
+            let (content, sum, _) = frame.map_err(|error| self.block.corrupt(error))?;
+            let (encoding, data) = (content[0], &content[1..]);
+            let outline = Outline {
+                range: chunk.range(),
+                encoding,
+                samples: sample_count(encoding, data).unwrap_or(0),
+                len: data.len(),
+                sum: sum.into(),
+            };
+            contents.add(outline.contents(self.key));
+        }
+        Ok(contents)
+    }
+}
+
+impl Inventory for BlockInventory {
+    fn list(&mut self, out: &mut Vec<Summary>) -> Result<bool, SelectError> {
+        let room = self.scan.series_max().min(BATCH_SERIES);
+        let (mut found, mut chunks) = (Vec::with_capacity(room), Vec::with_capacity(2 * room));
+        let (block, tombstones) = (&self.block, &self.tombstones);
+        let visit = |id, labels, own: &[ChunkRef]| {
+            let is_gone = |chunk: &ChunkRef| tombstones.cover(id, chunk.range().intersect(self.range));
+            if !tombstones.is_empty() && own.iter().all(is_gone) {
+                return;
+            }
+            for chunk in own {
+                // A chunk's header shares a cache line with the checksum of the chunk before it.
+                block
+                    .segment(chunk)
+                    .get(chunk.offset() as usize)
+                    .inspect(|byte| prefetch(*byte));
+            }
+            found.push((id, labels, chunks.len()..chunks.len() + own.len()));
+            chunks.extend_from_slice(own);
+        };
+        let described = (self.scan).describe(&block.index, BATCH_SERIES, &mut self.identifier, visit);
+        described.map_err(|error| block.corrupt(error))?;
+        for (id, labels, own) in found {
+            let contents = self.contents(id, &chunks[own])?;
+            out.push(Summary { labels, contents });
+            self.ids.push(id);
+        }
+        Ok(self.scan.series_max() > 0)
+    }
+
+    fn load(&mut self, numbers: &[u32], out: &mut Vec<Series>) -> Result<(), SelectError> {
+        (self.scan).restart(numbers.iter().map(|number| self.ids[*number as usize]));
+        let found = self.scan.next_batch(&self.block.index, numbers.len());
+        for found in found.map_err(|error| self.block.corrupt(error))? {
+            let chunks: Chunks = match self.tombstones.of(found.id) {
+                [] => (found.chunks.iter().map(|chunk| self.block.load(chunk))).collect::<Result<_, _>>()?,
+                _ => self.remains(found.id, found.chunks).chunks()?.into(),
+            };
+            out.push(Series {
+                labels: found.labels,
+                samples: Box::new(ChunkSamples::mapped(chunks, self.origin.clone())),
+            });
+        }
+        Ok(())
+    }
+}

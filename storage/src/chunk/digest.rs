@@ -1,0 +1,78 @@
+//! Digests by which replicas find out that they hold the same chunks.
+//!
+//! A sealed chunk is represented by its time span, length, sample count and stored CRC32C, so its data is not read. The
+//! digest is therefore the same in the head, in a local block and in the bucket.
+
+use super::{ENCODING_XOR, ENCODING_XOR2, checksum, sample_count};
+use model::{
+    select::{Chunk, Contents, Samples, SelectError},
+    time::{TimeRange, Timestamp},
+};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// What a chunk takes in a message besides its data, at most.
+const FRAMING_BYTES: usize = 24;
+
+/// What represents a chunk in a digest.
+#[derive(Debug, Clone, Copy)]
+pub struct Outline {
+    /// From its first to its last sample.
+    pub range: TimeRange,
+    /// Its encoding byte.
+    pub encoding: u8,
+    /// The number of its samples.
+    pub samples: u16,
+    /// The length of its data.
+    pub len: usize,
+    /// Its [`checksum`], or a hash of its data.
+    pub sum: u64,
+}
+
+impl Outline {
+    /// The contents of this one chunk.
+    #[inline]
+    pub fn contents(&self, key: u64) -> Contents {
+        let shape = (self.len as u64) << 24 | u64::from(self.samples) << 8 | u64::from(self.encoding);
+        let words = [self.range.min as u64, self.range.max as u64, shape, self.sum];
+        Contents {
+            digest: xxh3_64_with_seed(words.map(u64::to_le_bytes).as_flattened(), key),
+            bytes: u32::try_from(self.len + FRAMING_BYTES).unwrap_or(u32::MAX),
+            has_other_than_floats: !matches!(self.encoding, ENCODING_XOR | ENCODING_XOR2),
+        }
+    }
+}
+
+/// The contents of a chunk whose checksum is not at hand.
+pub fn of_chunk(chunk: &Chunk, key: u64) -> Contents {
+    let outline = Outline {
+        range: TimeRange::new(chunk.min_time, chunk.max_time),
+        encoding: chunk.encoding,
+        samples: sample_count(chunk.encoding, &chunk.data).unwrap_or(0),
+        len: chunk.data.len(),
+        sum: checksum(chunk.encoding, &chunk.data).into(),
+    };
+    outline.contents(key)
+}
+
+/// The contents of a single sample.
+#[inline]
+pub fn of_float((at, value): (Timestamp, f64), key: u64) -> Contents {
+    let outline = Outline {
+        range: TimeRange::new(at, at),
+        encoding: ENCODING_XOR,
+        samples: 1,
+        len: size_of::<(Timestamp, f64)>(),
+        sum: value.to_bits(),
+    };
+    outline.contents(key)
+}
+
+/// The contents of any series, by reading its chunks.
+pub fn of_samples(samples: &dyn Samples, key: u64) -> Result<Contents, SelectError> {
+    if let Some(sample) = samples.lone_float() {
+        return Ok(of_float(sample, key));
+    }
+    let mut contents = Contents::default();
+    samples.for_each_chunk(&mut |chunk| contents.add(of_chunk(chunk, key)))?;
+    Ok(contents)
+}
