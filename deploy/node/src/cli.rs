@@ -153,7 +153,17 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
     };
     let traces = traces::Export::start(&settings.tracing)?;
     banner::start_logging_with(&settings, traces.as_ref())?;
-    serve(role, effective(role, settings, &arguments))
+    let settings = effective(role, settings, &arguments);
+    drop(arguments);
+    serve(role, settings)
+}
+
+/// Returns to the system what this thread has freed. The allocator keeps that for the thread's next allocations, and the
+/// main thread makes almost none once the server runs.
+#[expect(unsafe_code, reason = "the allocator has only a C interface")]
+fn release_startup_memory() {
+    // SAFETY: any thread may call this at any time.
+    unsafe { libmimalloc_sys::mi_collect(true) }
 }
 
 fn warn(warnings: &[String]) {
@@ -277,6 +287,7 @@ async fn run_server(role: Role, settings: ServerSettings, env: Env) -> anyhow::R
         false => welcome,
     });
     stop_on_signal(stop.clone(), assembly.ruler.clone())?;
+    release_startup_memory();
     server::serve_rpc(
         rpc_listener,
         assembly.readiness(),
