@@ -41,6 +41,7 @@ pub struct Follower {
     document: watch::Receiver<Arc<Document>>,
     /// Consecutive rounds without a response. The task ends when this is dropped.
     silent: Arc<AtomicU32>,
+    peers: Arc<dyn Peers>,
 }
 
 impl Follower {
@@ -49,7 +50,7 @@ impl Follower {
         let (sender, document) = watch::channel(Arc::default());
         let silent = Arc::default();
         let network = Network {
-            peers,
+            peers: Arc::clone(&peers),
             clock,
             document: document.clone(),
         };
@@ -57,7 +58,16 @@ impl Follower {
             "cluster-follower",
             Box::pin(follow(network, seeds, sender, Arc::downgrade(&silent))),
         );
-        Self { document, silent }
+        Self {
+            document,
+            silent,
+            peers,
+        }
+    }
+
+    /// Its connections to the members.
+    pub fn peers(&self) -> &dyn Peers {
+        &*self.peers
     }
 
     /// The newest document; the one of epoch 0 before any was learnt.

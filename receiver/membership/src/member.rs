@@ -20,6 +20,7 @@ mod lifecycle;
 mod usage;
 
 pub use file::tenant_labels;
+pub(crate) use gossip::fetch_is_thin_repaired;
 
 use crate::{
     deletion,

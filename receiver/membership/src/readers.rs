@@ -3,7 +3,7 @@
 //! A response is complete while no more members fail than the write quorum tolerates, and fewer for under-replicated
 //! time ranges. Draining members are still read.
 
-use crate::member::{Membership, NO_RING, STALE_RING};
+use crate::member::{Membership, NO_RING, STALE_RING, fetch_is_thin_repaired};
 use cluster::{document::Document, follow::Follower, member::State};
 use model::{
     env::Env,
@@ -36,22 +36,27 @@ pub fn follow(
     stop: CancellationToken,
 ) -> watch::Receiver<bool> {
     let (told, first_round) = watch::channel(false);
-    let clock = env.clock.clone();
+    let task_env = env.clone();
     let checked = ring.clone();
     fanout.add_gap_check(move |range| checked.gaps(range));
-    ring.update(&set, &fanout);
+    ring.update(&set, &fanout, None);
     let follow = async move {
-        let mut changes = Changes::of(&ring);
+        let (mut changes, mut repaired_epoch) = (Changes::of(&ring), None);
         loop {
             // What changes from here on is seen in the next round, however long this one takes.
             changes.mark_unchanged();
-            let members = ring.update(&set, &fanout);
+            let members = ring.update(&set, &fanout, repaired_epoch);
             // A newcomer is asked from the moment on in which it takes samples, not some seconds later.
             tokio::select! { () = set.probe_all() => {}, () = changes.next() => continue, () = stop.cancelled() => return }
             if members > 0 {
                 told.send_replace(true);
             }
-            tokio::select! { () = clock.sleep(interval) => {}, () = changes.next() => {}, () = stop.cancelled() => return }
+            tokio::select! {
+                () = task_env.clock.sleep(interval) => {}
+                () = changes.next() => {}
+                Some(epoch) = ring.newly_repaired_epoch(repaired_epoch, &task_env) => repaired_epoch = Some(epoch),
+                () = stop.cancelled() => return,
+            }
         }
     };
     env.spawn.task("members", Box::pin(follow));
@@ -94,11 +99,12 @@ impl SelectTenants for Served {
 }
 
 /// How many members of this ring may fail while some other still has each sample.
-fn spare_of(document: &Document) -> Spare {
+fn spare_of(document: &Document, is_thin_repaired: bool) -> Spare {
     Spare {
         now: document.spare_since(i64::MAX) as usize,
         thin: document
             .thin
+            .filter(|_| !is_thin_repaired)
             .map(|thin| (thin.until_ms, document.spare_since(i64::MIN) as usize)),
     }
 }
@@ -115,14 +121,22 @@ fn spare_of_file(members: usize, factor: usize, thin_until: Timestamp) -> Spare 
 
 impl Ring {
     /// Makes the fan-out query the current members, and returns their number.
-    fn update(&self, set: &EndpointSet, fanout: &Fanout) -> usize {
+    fn update(&self, set: &EndpointSet, fanout: &Fanout, repaired_epoch: Option<u64>) -> usize {
         // Read first and cleared last, so that no query runs without both the members and the warning.
         let lack = self.lack();
-        let (others, spare) = self.members();
+        let (others, spare) = self.members(repaired_epoch);
         fanout.set_replicas_spare(spare);
         set.update(&others);
         fanout.set_lack(lack);
         others.len() + usize::from(matches!(self, Ring::Own(_)))
+    }
+
+    /// The epoch of a followed ring, if it is not `known` and a member reports its under-replicated samples as repaired.
+    async fn newly_repaired_epoch(&self, known: Option<u64>, env: &Env) -> Option<u64> {
+        let Ring::Other(follower) = self else { return None };
+        let document = follower.document();
+        let is_open = document.thin.is_some() && known != Some(document.epoch);
+        (is_open && fetch_is_thin_repaired(follower.peers(), &document, env).await).then_some(document.epoch)
     }
 
     /// Why a response over `range` may be incomplete even if every known member responds.
@@ -137,16 +151,17 @@ impl Ring {
 
     /// Addresses of the others that may have samples.
     pub fn others(&self) -> BTreeSet<String> {
-        self.members().0
+        self.members(None).0
     }
 
     /// Addresses of the members that can be read, this process left out, and how many of all may fail.
-    fn members(&self) -> (BTreeSet<String>, Spare) {
+    fn members(&self, repaired_epoch: Option<u64>) -> (BTreeSet<String>, Spare) {
         let membership = match self {
             Ring::Own(membership) => membership,
             Ring::Other(follower) => {
                 let document = follower.document();
-                return (readable(&document).collect(), spare_of(&document));
+                let spare = spare_of(&document, repaired_epoch == Some(document.epoch));
+                return (readable(&document).collect(), spare);
             }
         };
         let mut addresses: BTreeSet<String> = BTreeSet::new();
@@ -159,7 +174,7 @@ impl Ring {
         let mut spare = spare_of_file(addresses.len() + 1, factor, membership.file_thin_until());
         if let Some(document) = membership.document() {
             addresses.extend(readable(&document).filter(|address| *address != membership.address));
-            spare = spare_of(&document);
+            spare = spare_of(&document, membership.is_thin_repaired(&document));
         }
         (addresses, spare)
     }

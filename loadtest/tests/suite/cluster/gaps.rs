@@ -18,7 +18,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-const SERIES: usize = 60;
+pub(super) const SERIES: usize = 60;
 const LOST: &str = "no longer reads the disks";
 
 /// Retries until `attempt` succeeds.
@@ -32,12 +32,12 @@ pub(super) fn eventually<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
     }
 }
 
-fn server(cluster: &Cluster, number: usize) -> &Server {
+pub(super) fn server(cluster: &Cluster, number: usize) -> &Server {
     cluster.nodes[number].server.as_ref().expect("the node runs")
 }
 
 /// Writes [`SERIES`] series until they are acknowledged.
-fn write(server: &Server, name: &str) -> Result<()> {
+pub(super) fn write(server: &Server, name: &str) -> Result<()> {
     let series = |i: usize| AnySeries::new(&[("__name__", name), ("i", &i.to_string())], &[(now_ms(), 1.0)]);
     eventually(|| {
         let response = server.probe().push(&(0..SERIES).map(series).collect::<Vec<_>>())?;
@@ -47,7 +47,7 @@ fn write(server: &Server, name: &str) -> Result<()> {
 }
 
 /// The number of series in the first response that claims to be complete.
-fn count(server: &Server, name: &str) -> Result<usize> {
+pub(super) fn count(server: &Server, name: &str) -> Result<usize> {
     let answer = eventually(|| server.api().with("partial_response", "false").instant(name, now_ms()))?;
     Ok(answer.series.len())
 }
@@ -80,7 +80,7 @@ fn warns(server: &Server, phrase: &str) -> Result<()> {
     Ok(())
 }
 
-fn launch(dir: &Path, name: &str, role: &str) -> Result<Launch> {
+pub(super) fn launch(dir: &Path, name: &str, role: &str) -> Result<Launch> {
     std::fs::create_dir(dir.join(name))?;
     let mut launch = Launch::narthex(&dir.join(name))?;
     launch.arguments.insert(0, role.to_owned());
@@ -89,7 +89,7 @@ fn launch(dir: &Path, name: &str, role: &str) -> Result<Launch> {
         .with("--store.sync-interval=200ms"))
 }
 
-fn bucket_flag(dir: &Path) -> String {
+pub(super) fn bucket_flag(dir: &Path) -> String {
     format!(
         "--objstore.config={{type: FILESYSTEM, config: {{directory: {:?}}}}}",
         dir.join("bucket")
@@ -140,7 +140,7 @@ pub(super) fn wait_for_voters(cluster: &Cluster) -> Result<()> {
 }
 
 /// Waits until the first node has recorded the disks of all nodes.
-fn wait_for_records(cluster: &Cluster) -> Result<()> {
+pub(super) fn wait_for_records(cluster: &Cluster) -> Result<()> {
     eventually(|| {
         let records = std::fs::read_to_string(cluster.nodes[0].launch.data.join("ring-disks.json"))?;
         ensure!(

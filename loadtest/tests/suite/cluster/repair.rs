@@ -1,10 +1,36 @@
 //! A ring survives the replacement of every disk, if each waits for `narthex tools ring wait`.
 
 use crate::cluster::{
-    gaps::{eventually, file_ring, wait_for_voters},
-    ring::{Cluster, Load, under_load},
+    gaps::{
+        SERIES, bucket_flag, count, eventually, file_ring, launch, server, wait_for_records, wait_for_voters, write,
+    },
+    ring::{Cluster, Load, PATIENCE, under_load},
 };
 use anyhow::{Result, ensure};
+use loadtest::{clock::now_ms, http::Client, process::Server};
+
+/// Restarts a member on an empty disk.
+fn replace_disk(cluster: &mut Cluster, number: usize, by_consensus: bool) -> Result<()> {
+    if by_consensus {
+        wait_for_voters(cluster)?;
+    }
+    let id = cluster.nodes[number].ring()?["this"].clone();
+    cluster.kill(number)?;
+    std::fs::remove_dir_all(&cluster.nodes[number].launch.data)?;
+    if by_consensus {
+        let other = &cluster.nodes[(number + 1) % 3];
+        eventually(|| other.tools_ring(&["remove", &id.to_string(), "--force"]))?;
+        let join = format!("--cluster.join={}", other.grpc);
+        cluster.nodes[number].launch.arguments.push(join);
+    }
+    cluster.restart(number).map(drop)
+}
+
+/// A process that reads only the bucket.
+fn bucket_reader(cluster: &Cluster) -> Result<Server> {
+    let dir = cluster.dir.path();
+    launch(dir, "reader", "query")?.with(&bucket_flag(dir)).start()
+}
 
 fn replace_every_disk(mut cluster: Cluster, by_consensus: bool) -> Result<()> {
     let load = Load {
@@ -23,22 +49,15 @@ fn replace_every_disk(mut cluster: Cluster, by_consensus: bool) -> Result<()> {
         ensure!(refused.is_err_and(|error| error.to_string().contains("does not report")));
         let metrics = cluster.nodes[1].server.as_ref().unwrap().api().get("/metrics")?.text();
         ensure!(metrics.contains("narthex_ring_under_replicated 1"));
+        ensure!(
+            cluster.nodes[1]
+                .tools_ring(&["show"])?
+                .contains("under-replicated: member")
+        );
         cluster.restart(0)?;
         for number in [1, 2, 0] {
             wait(cluster)?;
-            if by_consensus {
-                wait_for_voters(cluster)?;
-            }
-            let id = cluster.nodes[number].ring()?["this"].clone();
-            cluster.kill(number)?;
-            std::fs::remove_dir_all(&cluster.nodes[number].launch.data)?;
-            if by_consensus {
-                let other = &cluster.nodes[(number + 1) % 3];
-                eventually(|| other.tools_ring(&["remove", &id.to_string(), "--force"]))?;
-                let join = format!("--cluster.join={}", other.grpc);
-                cluster.nodes[number].launch.arguments.push(join);
-            }
-            cluster.restart(number)?;
+            replace_disk(cluster, number, by_consensus)?;
         }
         wait(cluster).map(drop)
     })?;
@@ -65,4 +84,82 @@ fn a_ring_file_survives_the_replacement_of_every_disk() -> Result<()> {
     let cluster = file_ring(3, 3)?;
     cluster.nodes.iter().for_each(|node| cluster.balancer.add(node.http()));
     replace_every_disk(cluster, false)
+}
+
+#[test]
+fn a_member_may_be_down_without_a_warning_only_after_the_repair() -> Result<()> {
+    let mut cluster = Cluster::start(3, 3)?;
+    let join = format!("--cluster.join={}", cluster.nodes[0].grpc);
+    let querier = launch(cluster.dir.path(), "querier", "query")?.with(&join).start()?;
+    write(server(&cluster, 0), "m")?;
+    wait_for_records(&cluster)?;
+    replace_disk(&mut cluster, 2, true)?;
+    wait_for_voters(&cluster)?;
+    cluster.kill(1)?;
+    for reader in [server(&cluster, 0), &querier] {
+        eventually(|| {
+            ensure!(!reader.api().instant("m", now_ms())?.warnings.is_empty(), "no warning");
+            Ok(())
+        })?;
+    }
+    assert!(cluster.nodes[0].tools_ring(&["show"])?.contains("data before"));
+
+    cluster.restart(1)?;
+    cluster.nodes[0].tools_ring(&["wait", "--timeout=90s"])?;
+    cluster.kill(1)?;
+    for reader in [server(&cluster, 0), server(&cluster, 2), &querier] {
+        assert_eq!(count(reader, "m")?, SERIES);
+    }
+    assert!(!cluster.nodes[0].tools_ring(&["show"])?.contains("data before"));
+    Ok(())
+}
+
+#[test]
+fn a_repair_does_not_upload_deleted_series() -> Result<()> {
+    let mut cluster = Cluster::start(3, 3)?;
+    wait_for_records(&cluster)?;
+    write(server(&cluster, 0), "deleted")?;
+    write(server(&cluster, 0), "kept")?;
+    // Copies beyond the quorum may still be under way, and a deletion covers only what has arrived.
+    eventually(|| {
+        for number in 0..3 {
+            let metrics = server(&cluster, number).api().get("/metrics")?.text();
+            ensure!(
+                metrics.contains(&format!("narthex_ingest_series {}\n", 2 * SERIES)),
+                "{metrics}"
+            );
+        }
+        let mut client = Client::new(&cluster.nodes[0].launch.url, &[], PATIENCE);
+        let response = client.post("/api/v1/admin/tsdb/delete_series?match[]=deleted", "", b"")?;
+        ensure!(response.status == 204, "{}", response.text());
+        Ok(())
+    })?;
+    replace_disk(&mut cluster, 2, true)?;
+    cluster.nodes[0].tools_ring(&["wait", "--timeout=90s"])?;
+    for reader in [server(&cluster, 2), &bucket_reader(&cluster)?] {
+        assert_eq!((count(reader, "kept")?, count(reader, "deleted")?), (SERIES, 0));
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "waits a minute for the timer; run by `make cluster`"]
+fn a_lost_disk_and_missed_writes_are_repaired_without_a_request() -> Result<()> {
+    let (mut lost, mut missed) = (file_ring(3, 3)?, file_ring(3, 3)?);
+    write(server(&lost, 0), "m")?;
+    wait_for_records(&lost)?;
+    replace_disk(&mut lost, 2, false)?;
+    wait_for_records(&missed)?;
+    missed.kill(2)?;
+    write(server(&missed, 0), "m")?;
+    missed.restart(2)?;
+    let is_whole = |ring: &serde_json::Value| ring["under_replicated"] == serde_json::json!([]);
+    for cluster in [&lost, &missed] {
+        cluster.wait("the damage is known", |ring| !is_whole(ring))?;
+    }
+    for cluster in [&lost, &missed] {
+        cluster.wait("the repair has finished", is_whole)?;
+        assert_eq!(count(&bucket_reader(cluster)?, "m")?, SERIES);
+    }
+    Ok(())
 }

@@ -52,7 +52,7 @@ impl Membership {
     /// the newest sample that the disk held before it joined.
     async fn report(&self, has_bucket: bool, brought: Option<Timestamp>) {
         let mut changes = self.changes();
-        let (mut announced, mut missing, mut save_failed) = (None, 0, false);
+        let (mut announced, mut last_state, mut save_failed) = (None, (0, false), false);
         loop {
             changes.mark_unchanged();
             let member = self.storing_as();
@@ -70,6 +70,7 @@ impl Membership {
                     quorum: Rule::new(self.copies_and_nodes().0).accept_at().into(),
                     sole_until: brought,
                     repair: self.repair.progress.lock().clone(),
+                    uploaded_thin: *self.repair.uploaded_thin.lock(),
                     ..Disk::default()
                 };
                 self.gossip.publish(disk).await;
@@ -83,8 +84,12 @@ impl Membership {
             }
             save_failed = saved.is_err();
             self.has_gossiped.store(true, Ordering::Release);
-            let now_missing = self.gossip.disks.read().missing().count();
-            if std::mem::replace(&mut missing, now_missing) != now_missing {
+            let missing = self.gossip.disks.read().missing().count();
+            let state = (
+                missing,
+                self.document().is_some_and(|ring| self.is_thin_repaired(&ring)),
+            );
+            if std::mem::replace(&mut last_state, state) != state {
                 if let Some(gap) = self.gap(TimeRange::ALL) {
                     tracing::warn!("{gap}");
                 }

@@ -5,6 +5,7 @@
 //! A missing disk is *repaired*, and no longer counts, once all members have uploaded what they held when it went missing.
 
 use super::repair::Progress;
+use cluster::document::{Document, Thin};
 use model::time::{TimeRange, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,6 +42,9 @@ pub(super) struct Disk {
     pub(super) repaired: bool,
     #[serde(default)]
     pub(super) repair: Progress,
+    /// The ring's record of under-replicated samples when the owner's last repair upload began. It outlasts restarts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) uploaded_thin: Option<Thin>,
 }
 
 /// What an upload of all of a member's samples makes up for.
@@ -54,6 +58,21 @@ pub(super) struct Uploaded {
 
 /// Disks by their random id.
 pub(super) type Records = BTreeMap<u64, Disk>;
+
+/// Whether the samples that [`Document::thin`] describes are all in the bucket, so that it no longer applies.
+///
+/// The document itself keeps the record: a command to remove it would stop members of older versions.
+pub(super) fn is_thin_repaired(records: &Records, document: &Document) -> bool {
+    let (live, missing): (Vec<_>, Vec<_>) = records.values().partition(|disk| disk.missing_since.is_none());
+    let has_uploaded = |member: String| {
+        let disks = live.iter().filter(|disk| disk.member == member);
+        let newest = disks.max_by_key(|disk| disk.version);
+        newest.is_some_and(|disk| disk.uploaded_thin == document.thin)
+    };
+    document.thin.is_some()
+        && missing.iter().all(|disk| disk.repaired || disk.accepted)
+        && document.present().all(|member| has_uploaded(member.id.to_string()))
+}
 
 /// One node's view of all disks.
 #[derive(Debug, Default)]
@@ -89,6 +108,7 @@ impl Disks {
         if let Some(before) = self.records.get(&id).filter(|before| !before.drained) {
             let raised = (disk.quorum > before.quorum).then_some(now);
             disk.sole_until = disk.sole_until.max(before.sole_until).max(raised);
+            disk.uploaded_thin = disk.uploaded_thin.or(before.uploaded_thin);
         }
         self.records.insert(id, disk);
         self.evaluate(now);
@@ -259,6 +279,10 @@ impl Disks {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use cluster::{
+        document::{Command, Newcomer},
+        member::MemberId,
+    };
     use proptest::prelude::*;
 
     fn disk(member: &str, oldest: Timestamp, quorum: usize) -> Disk {
@@ -287,6 +311,53 @@ mod tests {
 
     fn warns(disks: &Disks, at: Timestamp) -> bool {
         disks.gap(TimeRange::new(at, at)).is_some()
+    }
+
+    #[test]
+    fn under_replication_ends_once_every_member_has_uploaded_after_its_last_cause() {
+        let id = |number| MemberId::new(number).unwrap();
+        let newcomer = |number, newest_ms| Newcomer {
+            id: id(number),
+            address: format!("n{number}:1"),
+            zone: String::new(),
+            weight: 100,
+            newest_ms,
+        };
+        let found = Command::Found {
+            member: newcomer(1, None),
+            replication_factor: 1,
+        };
+        let join = |document: &Document, number, newest_ms| {
+            let member = newcomer(number, Some(newest_ms));
+            document.apply(&Command::Join { member }).unwrap()
+        };
+        let document = join(&Document::default().apply(&found).unwrap(), 2, 500);
+        let mut disks = Disks::default();
+        disks.set_members([1, 2].map(|number| id(number).to_string()).into(), 100);
+        let mut publish = |disk_id, member, uploaded_thin| {
+            let disk = Disk {
+                uploaded_thin,
+                ..disk(&id(member).to_string(), 100, 2)
+            };
+            disks.publish(disk_id, disk, 100);
+            disks.records.clone()
+        };
+        assert!(!is_thin_repaired(&publish(1, 1, document.thin), &document));
+        assert!(!is_thin_repaired(&publish(2, 2, None), &document));
+        assert!(is_thin_repaired(&publish(2, 2, document.thin), &document));
+        let restarted = publish(2, 2, None);
+        assert!(is_thin_repaired(&restarted, &document));
+
+        let with_older_samples = join(&document, 3, 400);
+        assert_eq!(with_older_samples.thin, document.thin);
+        assert!(!is_thin_repaired(&restarted, &with_older_samples));
+        let mut later = document.clone();
+        later.thin.as_mut().unwrap().until_ms += 1;
+        assert!(!is_thin_repaired(&restarted, &later));
+        assert!(
+            !is_thin_repaired(&publish(3, 2, document.thin), &document),
+            "a disk is missing"
+        );
     }
 
     #[test]

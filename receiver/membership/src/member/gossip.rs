@@ -3,10 +3,11 @@
 //! The exchange needs no consensus, so it serves ring files too. Thanos receivers and older versions refuse the request
 //! and have no record.
 
-use super::disks::{Disk, Disks, Records};
+use super::disks::{Disk, Disks, Records, is_thin_repaired};
 use anyhow::Context;
 use bytes::Bytes;
 use cluster::{
+    document::Document,
     member::MemberId,
     peers::{Destination, Peers},
 };
@@ -102,15 +103,7 @@ impl Gossip {
     }
 
     async fn exchange_with(&self, address: String, request: Bytes, founder: Option<MemberId>) -> Option<String> {
-        let to = Destination {
-            id: None,
-            address: address.clone(),
-        };
-        let response = tokio::select! {
-            response = self.peers.send(to, request) => response.ok()?,
-            () = self.env.clock.sleep(TIMEOUT) => return None,
-        };
-        let report: Report = serde_json::from_slice(&response).ok()?;
+        let report = send(&*self.peers, address.clone(), request, &self.env).await?;
         let is_self = report.disk == self.id;
         self.merge(report, founder);
         is_self.then_some(address)
@@ -152,6 +145,29 @@ impl Gossip {
         *saved = current;
         Ok(())
     }
+}
+
+async fn send(peers: &dyn Peers, address: String, request: Bytes, env: &Env) -> Option<Report> {
+    let response = tokio::select! {
+        response = peers.send(Destination { id: None, address }, request) => response.ok()?,
+        () = env.clock.sleep(TIMEOUT) => return None,
+    };
+    serde_json::from_slice(&response).ok()
+}
+
+/// [`is_thin_repaired`] for a process outside the ring, by the records of a random member.
+pub(crate) async fn fetch_is_thin_repaired(peers: &dyn Peers, document: &Document, env: &Env) -> bool {
+    let request = Report {
+        disk: 0,
+        founder: None,
+        disks: Records::new(),
+    };
+    let request = Bytes::from(serde_json::to_vec(&request).expect("a report holds only plain values"));
+    let members: Vec<_> = document.present().collect();
+    let member = members.get(env.rng.next_u64() as usize % members.len().max(1));
+    let Some(member) = member else { return false };
+    let report = send(peers, member.address.clone(), request, env).await;
+    report.is_some_and(|report| report.founder == document.founder && is_thin_repaired(&report.disks, document))
 }
 
 /// The records without the versions and repair progress of live disks, which change every second.

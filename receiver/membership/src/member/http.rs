@@ -73,6 +73,9 @@ async fn shown_members(membership: &Membership) -> Value {
     };
     let status = group.status();
     let mut shown = serde_json::to_value(&*document).unwrap_or_default();
+    if let Some(fields) = shown.as_object_mut().filter(|_| membership.is_thin_repaired(&document)) {
+        fields.remove("thin");
+    }
     if let Some(members) = shown["members"].as_array_mut() {
         for (shown, member) in members.iter_mut().zip(&document.members) {
             shown["reachable"] = reachable(&member.address).into();

@@ -3,9 +3,16 @@
 //! No samples move between members. Any sample that is still on one disk is then in the bucket, where it needs no
 //! further copies. Progress travels in the [disk records](super::disks), so it needs no consensus.
 
-use super::{Membership, bucket::Shared, disks::Uploaded};
+use super::{
+    Membership,
+    bucket::Shared,
+    disks::{Uploaded, is_thin_repaired},
+};
 use crate::settings::RingSettings;
-use cluster::member::State;
+use cluster::{
+    document::{Document, Thin},
+    member::State,
+};
 use model::time::{TimeRange, Timestamp};
 use parking_lot::Mutex;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
@@ -23,6 +30,9 @@ const PERIOD_MIN: Duration = Duration::from_secs(30 * 60);
 
 /// The pause after a failed repair.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+/// In this time every writer has learned of a change of the ring.
+const PROPAGATION: Duration = Duration::from_secs(2);
 
 /// In this time every live member publishes its record again.
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(1500);
@@ -43,6 +53,8 @@ pub(super) struct Progress {
 /// The repair state of this process.
 pub(super) struct Repair {
     pub(super) progress: Mutex<Progress>,
+    /// See [`Disk::uploaded_thin`](super::disks::Disk::uploaded_thin).
+    pub(super) uploaded_thin: Mutex<Option<Thin>>,
     under_replicated: Gauge,
 }
 
@@ -53,6 +65,7 @@ impl Repair {
         registry.register("narthex_ring_under_replicated", help, under_replicated.clone());
         Self {
             progress: Mutex::default(),
+            uploaded_thin: Mutex::default(),
             under_replicated,
         }
     }
@@ -92,7 +105,7 @@ impl Membership {
 
     async fn repair_when_due(&self, sync_interval: Duration) {
         let (mut damage_seen, mut lost_seen) = ((0, self.monotonic()), (Vec::new(), self.monotonic()));
-        let mut last_repair: Option<Duration> = None;
+        let (mut last_repair, mut thin_seen) = (None::<Duration>, (None, self.monotonic()));
         loop {
             self.env.clock.sleep(INTERVAL).await;
             let (known, is_requested) = {
@@ -106,6 +119,13 @@ impl Membership {
             if lost_seen.0 != known.lost {
                 lost_seen = (known.lost.clone(), now);
             }
+            let thin = self.document().and_then(|document| document.thin);
+            if thin_seen.0 != thin {
+                thin_seen = (thin, now);
+            }
+            if thin.is_some() && now < thin_seen.1 + PROPAGATION {
+                continue;
+            }
             let done = self.repair.progress.lock().uploaded.clone();
             let is_lost = known.lost.iter().any(|disk| !done.lost.contains(disk)) && now >= lost_seen.1 + DELAY;
             let is_quiet = now >= damage_seen.1 + DELAY && last_repair.is_none_or(|last| now >= last + PERIOD_MIN);
@@ -115,7 +135,10 @@ impl Membership {
             let result = self.upload_early(sync_interval).await;
             let had_failed = std::mem::replace(&mut self.repair.progress.lock().has_failed, result.is_err());
             match result {
-                Ok(()) => (self.repair.progress.lock().uploaded, last_repair) = (known, Some(now)),
+                Ok(()) => {
+                    *self.repair.uploaded_thin.lock() = thin;
+                    (self.repair.progress.lock().uploaded, last_repair) = (known, Some(now));
+                }
                 Err(reason) => {
                     if !had_failed {
                         tracing::warn!(reason, "cannot restore the ring's redundancy yet; retrying");
@@ -140,6 +163,11 @@ impl Membership {
         tracing::info!(blocks = blocks.len(), "uploaded blocks early to restore redundancy");
         self.env.clock.sleep(sync_interval).await;
         Ok(())
+    }
+
+    /// See [`is_thin_repaired`].
+    pub(crate) fn is_thin_repaired(&self, document: &Document) -> bool {
+        is_thin_repaired(&self.gossip.disks.read().records, document)
     }
 
     /// Why redundancy is not whole, as far as this node knows.
