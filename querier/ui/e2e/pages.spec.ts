@@ -231,7 +231,7 @@ test("a reader sees only its tenant and no actions", async ({ page }) => {
   }
 });
 
-test("the cluster page finds a series and shows a dead node", async ({ page }) => {
+test("the cluster page finds a series and shows a dead node and under-replication", async ({ page }) => {
   await open(page, "#/cluster?tenant=acme");
   await page.getByLabel("Selector").fill('queue_length{id="7"}');
   await page.keyboard.press("Enter");
@@ -244,11 +244,14 @@ test("the cluster page finds a series and shows a dead node", async ({ page }) =
   await page.getByText("Configuration of this node").click();
   const dead = cluster.ring[2];
   dead?.process.kill("SIGKILL");
+  // Prometheus keeps writing, and the dead node misses its copies.
+  await expect(page.getByText("Some samples are under-replicated:")).toContainText(`member ${dead?.grpc} has not`);
   await expect(row(page, "unreachable")).toContainText(`${dead?.grpc}`);
   await expect(page.getByRole("region", { name: "Stores" })).toContainText(`down${dead?.grpc}`);
   await audit(page, "cluster");
   await page.getByRole("link", { name: "Overview" }).click();
   await expect(page.getByRole("link", { name: `Node ${dead?.grpc} does not respond.` })).toBeVisible();
+  await expect(page.getByRole("link", { name: "Some samples are under-replicated." })).toBeVisible();
   await expect(page.getByText("2 of 3 nodes up")).toBeVisible();
   await expect(page.locator(".stat").filter({ hasText: "Last upload" })).toContainText(" ago");
   await audit(page, "overview");

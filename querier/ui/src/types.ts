@@ -40,6 +40,7 @@ export interface NodeStatus {
 export interface Ring {
   replication_factor: number;
   incomplete: boolean;
+  under_replicated: string[];
   this: number | string;
   leader?: number | null;
   members: {

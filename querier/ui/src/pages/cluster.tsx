@@ -47,6 +47,9 @@ function Members({ ring, nodes }: { ring: Ring; nodes: NodeStatus[] }) {
         {zones.size > 0 && ` in ${plural(zones.size, "zone")}`}.
       </p>
       {ring.incomplete && <Notice tone="bad">Disks are missing, and acknowledged samples may be lost.</Notice>}
+      {ring.under_replicated.length > 0 && (
+        <Notice tone="warn">Some samples are under-replicated: {ring.under_replicated.join("; ")}.</Notice>
+      )}
       <Table
         label="Ring members"
         rows={ring.members}

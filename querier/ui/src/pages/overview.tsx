@@ -18,6 +18,9 @@ function problemsOf(senders: Senders, nodes: NodeStatus[], tenants: TenantUsage[
   if (ring?.incomplete) {
     const fix = "Start the nodes on their old disks, or run `narthex tools ring accept-loss`.";
     add("cluster", "Disks are missing, and acknowledged samples may be lost.", fix);
+  } else if (ring?.under_replicated.length) {
+    const fix = "Take no other node out until the repair has finished. `narthex tools ring wait` starts it now.";
+    add("cluster", "Some samples are under-replicated.", fix);
   }
   const away = ring?.members.filter((member) => !member.reachable && member.state !== "GONE") ?? [];
   const down = new Set([...away.map((member) => member.address), ...nodes.filter((n) => n.error).map((n) => n.node)]);
