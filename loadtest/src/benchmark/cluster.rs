@@ -66,7 +66,10 @@ impl<'a> Cluster<'a> {
         let role = if nodes == 1 { "" } else { "receive" };
         let launches = (0..nodes).map(|number| cluster.launch(role, number));
         let launches = launches.collect::<anyhow::Result<Vec<_>>>()?;
-        let join = format!("--cluster.join={}", Vec::from_iter(launches.iter().map(grpc)).join(","));
+        let join = format!(
+            "--cluster.join={}",
+            Vec::from_iter(launches.iter().map(Launch::grpc_address)).join(",")
+        );
         for launch in launches {
             let ring = launch.clone().with(&join).with("--cluster.replication-factor=3");
             cluster.servers.push(if nodes == 1 { launch } else { ring }.spawn()?);
@@ -189,17 +192,10 @@ impl<'a> Cluster<'a> {
     /// Replaces all processes with a store gateway and a querier.
     fn serve_from_bucket(&mut self) -> anyhow::Result<()> {
         self.servers = vec![self.launch("store", 0)?.start()?];
-        let endpoint = format!("--endpoint={}", grpc(self.servers[0].launch()));
+        let endpoint = format!("--endpoint={}", self.servers[0].launch().grpc_address());
         self.servers.push(self.launch("query", 1)?.with(&endpoint).start()?);
         Ok(())
     }
-}
-
-fn grpc(launch: &Launch) -> &str {
-    let mut arguments = launch.arguments.iter();
-    arguments
-        .find_map(|argument| argument.strip_prefix("--grpc.address="))
-        .unwrap_or_default()
 }
 
 fn wait_for(what: &str, is_done: impl Fn() -> anyhow::Result<bool>) -> anyhow::Result<()> {

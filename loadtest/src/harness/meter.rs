@@ -65,6 +65,14 @@ pub fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
     Ok(time.into())
 }
 
+/// Bytes of a process's heap and stacks, resident or swapped out. Unlike its resident memory, this does not shrink when
+/// the kernel evicts pages of mapped files.
+pub fn anonymous_memory(pid: u32) -> anyhow::Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let resident = named_number(&status, "RssAnon:").with_context(|| format!("process {pid} has exited"))?;
+    Ok((resident + named_number(&status, "VmSwap:").unwrap_or(0)) * 1024)
+}
+
 /// Bytes of memory that programs can still have.
 pub fn available_memory() -> anyhow::Result<u64> {
     let path = "/proc/meminfo";

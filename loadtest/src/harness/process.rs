@@ -173,6 +173,13 @@ impl Launch {
         own.as_ref().unwrap_or(&self.url).join(self.write_path)
     }
 
+    /// The gRPC address of a Narthex process; empty for other programs.
+    pub fn grpc_address(&self) -> &str {
+        let mut arguments = self.arguments.iter();
+        let address = arguments.find_map(|argument| argument.strip_prefix("--grpc.address="));
+        address.unwrap_or_default()
+    }
+
     /// The command line, for messages and reports: the program without its folder, and DIR for the folder of this run.
     pub fn command_line(&self) -> String {
         let program = self.binary.file_name().unwrap_or_default().display();
