@@ -15,7 +15,7 @@ RELEASED := 35140cd
 # Tests compile in a quarter of the time so. Cargo keeps our crates apart from those of other verbs, which compile them once more.
 QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 
-.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard protocols speed gate model crash s3s buckets fuzz
+.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard protocols speed gate model crash s3s buckets fuzz parsers soak repair
 
 help: ## list the verbs
 	@grep -hE '^[a-z0-9]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9]+):.*## /\1\t/' | expand -t 10
@@ -81,6 +81,9 @@ dashboard: build ## CPU of refreshing a 24-hour dashboard with the result cache,
 rules: build ## CPU and memory of 1,000 rules over 100,000 series beside Prometheus (PROMETHEUS names another than Debian's; ten minutes)
 	$(CARGO) run --release -p loadtest --example rules -- $(PROMETHEUS)
 
+repair: build ## CPU and memory of restoring a lost disk's redundancy, relative to ingestion at three copies (two minutes)
+	$(CARGO) run --release -p loadtest --example repair
+
 gate: ## instructions per sample in each stage of the hot paths; fails at +2 % over loadtest/gate.txt
 	./loadtest/gate
 
@@ -102,6 +105,13 @@ interop: build ## Narthex with real Thanos components (NARTHEX_PEERS names a fol
 fuzz: ## queries mutilated by the hundred thousand; where cargo-fuzz is, also five minutes with coverage to guide it
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-40} $(CARGO) test --release -p promql --test suite anything::
 	if command -v cargo-fuzz >/dev/null; then ./fuzz/run query -max_total_time=300 -max_len=400 -timeout=20; fi
+
+parsers: ## coverage-guided fuzzing of the parsers of network and disk bytes, ten minutes each (needs cargo-fuzz; 90 minutes)
+	for target in snappy write request_line messages wal index chunk; do \
+		./fuzz/run $$target -max_total_time=600 -timeout=20 -print_final_stats=1 || exit 1; done
+
+soak: build ## a whole cluster through 60 block cycles; fails on a lost sample or on growing memory, descriptors or disk (needs libfaketime; an hour)
+	$(CARGO) run --release -p loadtest --example soak
 
 model: ## ten thousand random lives of an ingester against a map (an hour or less)
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-10000} $(CARGO) test --release -p ingest --test model

@@ -7,10 +7,14 @@ mod thanos {
     pub(crate) mod series;
     mod message;
 }
+#[path = "../../querier/src/scan/packed.rs"]
+mod packed;
 #[path = "../samples.rs"]
 mod samples;
 #[path = "../seeds.rs"]
 mod seeds;
+#[path = "../sessions.rs"]
+mod sessions;
 
 use model::push::{WriteBatch, WriteOutcome};
 use proto::{
@@ -45,7 +49,7 @@ fn seeds() -> Vec<Vec<u8>> {
         }),
         &mut outcome,
     );
-    vec![
+    let mut seeds = vec![
         [&[0], &pushed.message[..]].concat(),
         outcome,
         [&[2], &write_request("tenant", 1, Vec::new())[..]].concat(),
@@ -53,7 +57,9 @@ fn seeds() -> Vec<Vec<u8>> {
         b"\x03\x0a\x06\x0a\x01a\x12\x01b\x12\x0a\x08\x01\x10\x02\x1a\x04\x12\x02\x00\x00".to_vec(),
         // A query with a matcher.
         b"\x04\x0a\x0c\x08\x01\x10\x02\x1a\x06\x12\x01a\x1a\x01b".to_vec(),
-    ]
+    ];
+    seeds.extend(sessions::seeds().iter().map(|seed| [&[5], &seed[..]].concat()));
+    seeds
 }
 
 /// The ingester indexes the columns by these ends without checking them.
@@ -78,7 +84,7 @@ fn read(bytes: &[u8]) {
     let Some((first, message)) = bytes.split_first() else {
         return;
     };
-    match first % 5 {
+    match first % 6 {
         0 => {
             if let Ok(ClientMessage::Push(request)) = push::read_client_message(message, WriteBatch::default()) {
                 check(&request.batch);
@@ -90,6 +96,7 @@ fn read(bytes: &[u8]) {
             &message.to_vec().into(),
             &mut Default::default(),
         )),
+        5 => drop(sessions::read(message)),
         _ => {
             if let Ok(request) = ReadRequest::decode(message) {
                 assert_eq!(ReadRequest::decode(&request.encode()), Ok(request));
