@@ -143,6 +143,7 @@ impl Replicator {
             .placement
             .tenant(&batch.tenant)
             .map_err(|error| not_now(error.to_string()))?;
+        self.shared.catalog.expire(self.shared.env.clock.now());
         let result = Round::new(&self.shared, view, placement, batch, received).run().await;
         self.shared.metrics.series.set(self.shared.catalog.len() as i64);
         result

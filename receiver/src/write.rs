@@ -236,7 +236,6 @@ impl Receiver {
         request: &WriteRequest,
     ) -> Ingested {
         let begun = self.env.clock.monotonic();
-        self.resolver.age(begun);
         let mut tally = Tally::default();
         let version = protocol.version(&request.headers);
         let result = match &version {
@@ -314,6 +313,7 @@ impl Receiver {
         let allowance = self.limits.allowance(&tenant, &self.settings.labels);
         self.admit_request(&tenant, &allowance, request.body.len())?;
         let received = self.env.clock.now();
+        self.resolver.age(Duration::from_millis(received.max(0) as u64));
         let mut reservation = Reservation::new(&self.budget);
         let mut scratch = self.scratch();
         let Scratch {

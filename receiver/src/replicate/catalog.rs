@@ -3,17 +3,17 @@
 //! A series gets an entry when it first comes with labels: where it belongs on the ring, and a few numbers, one for each taker that has
 //! taken it. Labels are not kept. An entry without the number of a taker that is to have the series makes the caller repeat it with labels.
 //!
-//! Memory is bounded by generations: a full one becomes the old one, the old one is forgotten, and what is used moves over, since its
+//! Memory is bounded by generations: one that is full or two hours old becomes the old one, the old one is forgotten, and what is used moves over, since its
 //! number is not known any more and it comes again with labels. Numbers carry their generation, so none ever means another series.
 
 use hashbrown::HashTable;
-use model::{env::Rng, label::Labels, push::SeriesRef, tenant::Tenant};
+use model::{env::Rng, label::Labels, push::SeriesRef, tenant::Tenant, time::Timestamp};
 use parking_lot::RwLock;
 use std::{
     collections::HashMap,
     sync::{
         Arc,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering},
     },
 };
 use xxhash_rust::xxh3::xxh3_128_with_secret;
@@ -29,6 +29,9 @@ const NONE: u64 = u64::MAX;
 
 /// Least room for numbers of far takers in an entry: three copies need two or three, one more is for substitutes.
 const STRIDE_MIN: usize = 4;
+
+/// The longest that a generation takes new series. Every series is sent with its labels again after two of these.
+const GENERATION_MS: u64 = 2 * 3_600_000;
 
 const SECRET_BYTES: usize = 192;
 
@@ -140,6 +143,14 @@ struct Generations {
     old: Option<Generation>,
 }
 
+impl Generations {
+    /// Starts a new generation, and returns the one that is forgotten.
+    fn rotate(&mut self, stride: usize) -> Option<Generation> {
+        let next = Generation::new(self.young.number.wrapping_add(1), stride);
+        self.old.replace(std::mem::replace(&mut self.young, next))
+    }
+}
+
 /// All series that this node has forwarded lately.
 pub(crate) struct Catalog {
     generations: RwLock<Generations>,
@@ -147,6 +158,8 @@ pub(crate) struct Catalog {
     entries_max: usize,
     /// Far takers that a series may have at a time.
     stride: AtomicUsize,
+    /// When [`Self::expire`] last started a generation, or was first called.
+    expired_at: AtomicI64,
 }
 
 /// The near taker, or a far one.
@@ -172,6 +185,7 @@ impl Catalog {
             secret,
             entries_max: entries_max.clamp(1, ENTRIES_MAX),
             stride: AtomicUsize::new(STRIDE_MIN),
+            expired_at: AtomicI64::new(Timestamp::MIN),
         })
     }
 
@@ -193,6 +207,22 @@ impl Catalog {
         self.stride.fetch_max(copies + 1, Ordering::Relaxed);
     }
 
+    /// Starts a new generation every [`GENERATION_MS`], so that series that have ended do not accumulate.
+    pub(crate) fn expire(&self, now: Timestamp) {
+        let last = self.expired_at.load(Ordering::Relaxed);
+        if now.abs_diff(last) < GENERATION_MS {
+            return;
+        }
+        let claim = self
+            .expired_at
+            .compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed);
+        if claim.is_ok() && last != Timestamp::MIN {
+            let forgotten = self.generations.write().rotate(self.stride.load(Ordering::Relaxed));
+            // Freed outside the lock.
+            drop(forgotten);
+        }
+    }
+
     /// Series kept.
     pub(crate) fn len(&self) -> usize {
         let generations = self.generations.read();
@@ -211,8 +241,7 @@ impl Catalog {
                 continue;
             }
             if generations.young.entries.len() >= self.entries_max || !fits {
-                let next = Generation::new(generations.young.number.wrapping_add(1), stride);
-                generations.old = Some(std::mem::replace(&mut generations.young, next));
+                generations.rotate(stride);
             }
             let young = &mut generations.young;
             let next_tenant = young.tenants.len() as u32;
@@ -346,6 +375,21 @@ mod tests {
             catalog.learn(Side::Far, [(number, far(life, 3))].into_iter());
         }
         assert_eq!(seen(&catalog, &a, number, 15), Some((5, None, Some(far(15, 3).0))));
+    }
+
+    #[test]
+    fn series_that_have_ended_are_forgotten_long_before_the_catalog_is_full() {
+        let (catalog, tenant) = (Catalog::new(&Seven, 1_000_000), Tenant::default());
+        let mut numbers = Vec::new();
+        for hour in 0..100 {
+            catalog.expire(hour as Timestamp * 3_600_000);
+            numbers.push(register(&catalog, &tenant, hour));
+            assert!(catalog.len() <= 4, "{} series after {hour} hours", catalog.len());
+            for (earlier, number) in numbers.iter().enumerate() {
+                let hash = seen(&catalog, &tenant, *number, 1).map(|(hash, ..)| hash);
+                assert_eq!(hash, (hour / 2 - earlier / 2 < 2).then_some(earlier as u64));
+            }
+        }
     }
 
     #[test]

@@ -40,7 +40,7 @@ pub(crate) struct Resolver {
     tables: Tables,
     /// Requests of tenants that there was no room for, since the last sweep.
     turned_away: AtomicUsize,
-    /// When the next sweep is due in any case, in seconds of the monotonic clock.
+    /// When the next sweep is due in any case, in seconds since 1970.
     next_sweep: AtomicU64,
     /// Whether there was one since the last that was due: two in a row would forget what is in use.
     swept: AtomicBool,
@@ -103,10 +103,10 @@ impl Resolver {
         }
     }
 
-    /// Tells what time it is on the monotonic clock, so that routes grow old.
+    /// Expires routes by the wall clock, as the head does its series. A clock that is set back causes a sweep.
     pub(crate) fn age(&self, now: Duration) {
         let (now, due) = (now.as_secs(), self.next_sweep.load(Ordering::Relaxed));
-        if now < due {
+        if now < due && due - now <= 2 * KEPT_FOR.as_secs() {
             return;
         }
         let next = now + KEPT_FOR.as_secs();
