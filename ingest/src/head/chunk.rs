@@ -98,6 +98,16 @@ pub(crate) struct Paused {
     pub(crate) trailing: u8,
 }
 
+/// The hash of the first words of an open chunk. Those never change, so a scan hashes only what was appended since the
+/// last one.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Hashed {
+    sum: u64,
+    /// The block of the last hashed word.
+    block: u32,
+    words: u8,
+}
+
 impl Hot {
     /// A series without samples.
     pub(crate) fn new(number: u64, tenant: u32) -> Self {
@@ -383,29 +393,39 @@ impl Hot {
         out.extend_from_slice(&self.register.to_be_bytes()[..tail]);
     }
 
-    /// The outline of the open chunk, whose first block is `first`, with a hash of its words as they lie in memory.
-    pub(crate) fn outline(&self, blocks: &Blocks, first: u32, key: u64) -> Outline {
-        let mix = |hash: u64, a: u64, b: u64| {
-            let product = u128::from(a ^ key) * u128::from(b ^ hash);
+    /// The outline of the open chunk, whose first block is `first`. Extends `hashed` to all its complete words.
+    pub(crate) fn outline(&self, blocks: &Blocks, first: u32, hashed: &mut Hashed) -> Outline {
+        let mix = |sum: u64, word: u64| {
+            let product = u128::from(sum ^ word ^ 0xa076_1d64_78bd_642f) * 0x9e37_79b9_7f4a_7c15;
             product as u64 ^ (product >> 64) as u64
         };
-        let mut sum = mix(key.rotate_left(32), self.register, 0x9e37_79b9_7f4a_7c15);
-        let (mut block, mut left) = (first, usize::from(self.words));
-        while left > 0 {
-            // The rest of the last block is left over from other chunks.
-            let words = &blocks.block(block)[..left.min(WORDS_PER_BLOCK)];
-            for pair in words.chunks(2) {
-                sum = mix(sum, pair[0], pair.get(1).copied().unwrap_or(0));
+        while hashed.words < self.words {
+            let index = usize::from(hashed.words) % WORDS_PER_BLOCK;
+            if index == 0 {
+                hashed.block = if hashed.words == 0 {
+                    first
+                } else {
+                    blocks.next[hashed.block as usize]
+                };
             }
-            left -= words.len();
-            block = blocks.next[block as usize];
+            hashed.sum = mix(hashed.sum, blocks.block(hashed.block)[index]);
+            hashed.words += 1;
         }
         Outline {
             range: TimeRange::new(self.open_begin(), self.last_at),
             encoding: ENCODING_XOR,
             samples: self.count,
             len: self.open_bytes(),
-            sum,
+            sum: mix(hashed.sum, self.register),
+        }
+    }
+
+    /// Prefetches what [`Self::outline`] will read.
+    pub(crate) fn prefetch_unhashed(&self, blocks: &Blocks, first: u32, hashed: &Hashed) {
+        match hashed.words {
+            0 => self.prefetch_open(blocks, first),
+            words if words < self.words => self.prefetch_end(blocks),
+            _ => {}
         }
     }
 

@@ -12,7 +12,7 @@ mod window;
 pub(crate) use known::{Lookup, is_same_histogram};
 
 use super::{
-    chunk::{Blocks, FLAG_FREE, FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS, Hot, NEVER, Paused},
+    chunk::{Blocks, FLAG_FREE, FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS, Hashed, Hot, NEVER, Paused},
     late::{LateSamples, LateValue},
     sealed::{ChunkInfo, Sealed, SealedChunks},
 };
@@ -78,6 +78,8 @@ pub(crate) struct Shard {
     pub(crate) hot: Vec<Hot>,
     cold: Vec<Cold>,
     blocks: Blocks,
+    /// By place. Empty until a distributed read lists series of this shard.
+    hashed: Vec<Hashed>,
     sealed: SealedChunks,
     /// Open chunks of series whose newest samples are histograms.
     histograms: HashMap<usize, HistogramChunk>,
@@ -92,6 +94,7 @@ impl Shard {
             hot: Vec::new(),
             cold: Vec::new(),
             blocks: Blocks::new(),
+            hashed: Vec::new(),
             sealed: SealedChunks::default(),
             histograms: HashMap::new(),
             late: LateSamples::counted(late_bytes),
@@ -278,6 +281,9 @@ impl Shard {
             .add(info, |out| hot.copy_open(&self.blocks, cold.first_block, out));
         hot.close(&mut self.blocks, cold.first_block);
         cold.push(sealed);
+        if let Some(hashed) = self.hashed.get_mut(place) {
+            *hashed = Hashed::default();
+        }
     }
 
     /// What the open chunk of a series is, if there is one.
@@ -373,6 +379,7 @@ impl Shard {
             .map_or(0, |last| last + 1);
         self.hot.truncate(len);
         self.cold.truncate(len);
+        self.hashed = Vec::new();
         if self.hot.capacity() > 2 * len {
             self.hot.shrink_to_fit();
             self.cold.shrink_to_fit();
@@ -422,6 +429,7 @@ impl Shard {
             .sum();
         self.hot.capacity() * size_of::<Hot>()
             + self.cold.capacity() * size_of::<Cold>()
+            + self.hashed.capacity() * size_of::<Hashed>()
             + lists
             + self.blocks.memory()
             + self.sealed.memory()

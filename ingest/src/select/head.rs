@@ -256,12 +256,7 @@ impl Wanted {
             give_way();
             let shard = shard.lock_behind();
             near.retain(|found: &Found| shard.series(place(found.slot), found.number).is_some());
-            let has_spilled = shard.has_spilled();
-            let ranges = self.fetch(&shard, &near, |place, range| {
-                if has_spilled {
-                    shard.prefetch_spilled(place, range);
-                }
-            });
+            let ranges = self.fetch(&shard, &near);
             let open = copy_open(&shard, &near, &ranges, &mut scratch);
             for ((found, range), open) in near.drain(..).zip(&ranges).zip(open) {
                 if let Some(samples) = self.samples(&shard, place(found.slot), *range, open) {
@@ -279,12 +274,7 @@ impl Wanted {
 
     /// Tells for some series of which time their chunks are needed, if any are, and has them fetched: the lists of all series first, then
     /// what those point to, so that the waits for memory happen at the same time.
-    fn fetch(
-        &self,
-        shard: &Shard,
-        near: &[Found],
-        prefetch_sealed: impl Fn(usize, TimeRange),
-    ) -> [Option<TimeRange>; FETCHED] {
+    fn fetch(&self, shard: &Shard, near: &[Found]) -> [Option<TimeRange>; FETCHED] {
         let mut ranges = [None; FETCHED];
         let places = near.iter().map(|found| place(found.slot));
         for (place, range) in places.clone().zip(&mut ranges) {
@@ -293,12 +283,15 @@ impl Wanted {
                 *range = Some(self.range);
             }
         }
+        let has_spilled = shard.has_spilled();
         for (place, range) in places.zip(&mut ranges) {
             let Some(range) = range else { continue };
             if self.newest_only {
                 *range = shard.newest_part(place, *range);
             }
-            prefetch_sealed(place, *range);
+            if has_spilled {
+                shard.prefetch_spilled(place, *range);
+            }
         }
         ranges
     }

@@ -2,8 +2,12 @@
 
 use super::{loaded::Loaded, packed::Entry};
 use crate::guards::ClaimAccount;
-use model::select::{
-    Account, Contents, IdentifiedSet, Inventory, Listing, Origin, Select, SelectError, SelectRequest, Series, Summary,
+use model::{
+    cpu::prefetch::prefetch,
+    select::{
+        Account, Contents, IdentifiedSet, Inventory, Listing, Origin, Select, SelectError, SelectRequest, Series,
+        Summary,
+    },
 };
 use promql::engine::{Claim, Pool};
 use proto::thanos::session::{Page, malformed};
@@ -19,6 +23,9 @@ const ROOM_PARTS_MAX: usize = 1 << 17;
 
 /// Parts that are loaded before other tasks get the thread.
 const LOAD_PARTS: usize = 1024;
+
+/// How many parts ahead a page prefetches.
+const PREFETCH_AHEAD: usize = 16;
 
 /// What a listed part takes, here and in its inventory.
 const PART_BYTES: usize = size_of::<Part>() + 24;
@@ -142,6 +149,11 @@ impl HeldScan {
         let mut entries = Vec::with_capacity(rest.len().min(PAGE_ENTRIES) * Entry::BYTES);
         let mut last_group = None;
         for numbers in rest.chunk_by(|a, b| part(a).key == part(b).key) {
+            // Parts are in the order of the source, and so are visited at random.
+            for number in self.order.iter().skip(start + PREFETCH_AHEAD).take(numbers.len()) {
+                prefetch(&part(number).key);
+                prefetch(&part(number).contents.bytes);
+            }
             let [high, low, member] = part(&numbers[0]).key;
             let group = u128::from(high) << 64 | u128::from(low);
             if last_group.replace(group) != Some(group) && entries.len() >= PAGE_ENTRIES * Entry::BYTES {

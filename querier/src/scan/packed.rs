@@ -30,10 +30,12 @@ impl Entry {
     pub(crate) const BYTES: usize = 36;
 
     pub(crate) fn write(&self, out: &mut Vec<u8>) {
-        out.extend(self.group.to_le_bytes());
-        out.extend(self.member.to_le_bytes());
-        out.extend(self.digest.to_le_bytes());
-        out.extend((self.bytes << 1 | u32::from(self.is_plain)).to_le_bytes());
+        let mut bytes = [0; Self::BYTES];
+        bytes[..16].copy_from_slice(&self.group.to_le_bytes());
+        bytes[16..24].copy_from_slice(&self.member.to_le_bytes());
+        bytes[24..32].copy_from_slice(&self.digest.to_le_bytes());
+        bytes[32..].copy_from_slice(&(self.bytes << 1 | u32::from(self.is_plain)).to_le_bytes());
+        out.extend_from_slice(&bytes);
     }
 
     /// The entry at the start of `bytes`.
@@ -55,8 +57,10 @@ impl Entry {
 
 /// Packs series: of each the ends and the text of its labels, then its chunks.
 pub(crate) fn write_series(all: &[Series]) -> Result<Bytes, SelectError> {
-    let mut out = Vec::new();
-    for series in all {
+    let size = |series: &Series| series.labels.text_len() + 4 * series.labels.len() + series.samples.held_bytes();
+    let mut out = Vec::with_capacity(all.iter().map(size).sum());
+    for (index, series) in all.iter().enumerate() {
+        all.get(index + 2).inspect(|ahead| ahead.samples.prefetch());
         let (text, ends) = series.labels.raw();
         put_uvarint(&mut out, ends.len() as u64);
         ends.iter().for_each(|end| put_uvarint(&mut out, (*end).into()));

@@ -9,6 +9,7 @@ mod symbols;
 mod candidates;
 mod postings;
 mod series;
+mod describer;
 mod reader;
 mod header;
 mod evaluate;
@@ -17,6 +18,7 @@ mod labels;
 mod writer;
 
 pub use candidates::{Candidates, candidates};
+pub use describer::Describer;
 pub use evaluate::Matching;
 pub use header::{EntryRange, HeaderPlan};
 pub(crate) use reader::SeriesReader;

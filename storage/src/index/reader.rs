@@ -2,6 +2,7 @@
 
 use super::{
     HEADER_BYTES, IndexError, MAGIC, SERIES_ALIGNMENT, Toc, VERSION,
+    describer::Describer,
     postings::{Postings, PostingsTable},
     series::{self, ChunkRef, RawSeries},
     symbols::{RecentSymbols, Symbols},
@@ -9,7 +10,7 @@ use super::{
 use crate::cursor::Cursor;
 use model::{
     env::Mapped,
-    identity::{Description, Identifier, SharedLabels},
+    identity::{Description, Identifier, Identity, SharedLabels},
     label::{Labels, LabelsBuilder},
     matcher::Matcher,
 };
@@ -214,8 +215,13 @@ impl<'a> SeriesReader<'a> {
     }
 
     /// What tells a series apart.
-    pub(super) fn describe(&self, series: &RawSeries, identifier: &mut Identifier) -> Result<Description, IndexError> {
-        identifier.describe(&series.labels, |number| self.symbol(number, series))
+    pub(super) fn identity(&self, series: &RawSeries, identifier: &mut Identifier) -> Result<Identity, IndexError> {
+        identifier.identify(&series.labels, |number| self.symbol(number, series))
+    }
+
+    /// What a scan lists of the labels of a series.
+    pub(super) fn describe(&self, series: &RawSeries, describer: &mut Describer) -> Result<Description, IndexError> {
+        describer.describe(&series.labels, |number| self.symbol(number, series))
     }
 
     /// Whether a series satisfies all of `matchers`.

@@ -1,13 +1,17 @@
 //! Walking the series that match, a batch at a time, so that a large answer needs no large memory.
 
-use super::{ChunkRef, Index, IndexError, Matching, RawSeries, SeriesBytes, reader::SeriesReader};
+use super::{ChunkRef, Describer, Index, IndexError, Matching, RawSeries, SeriesBytes, reader::SeriesReader};
 use model::{
+    cpu::prefetch::prefetch_all,
     identity::{Description, Identifier, Identity, SharedLabels},
     label::Labels,
     matcher::Matcher,
     time::TimeRange,
 };
 use std::ops::Range;
+
+/// How many series ahead entries are prefetched.
+const PREFETCH_AHEAD: usize = 8;
 
 /// A series that matches and has samples in the asked range.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -108,16 +112,17 @@ impl Scan {
         &mut self,
         index: &Index,
         count: usize,
-        identifier: &mut Identifier,
+        describer: &mut Describer,
         mut visit: impl FnMut(u32, Description, &[ChunkRef]),
     ) -> Result<(), IndexError> {
         let (reader, mut series) = (index.series(), RawSeries::default());
         for &id in self.ids[self.position..].iter().take(count) {
             self.position += 1;
+            self.prefetch(index);
             reader.read(id, &mut series)?;
             let inside = overlapping(&series.chunks, self.range);
             if !inside.is_empty() && reader.matches(&series, &self.rest)? {
-                visit(id, reader.describe(&series, identifier)?, &series.chunks[inside]);
+                visit(id, reader.describe(&series, describer)?, &series.chunks[inside]);
             }
         }
         Ok(())
@@ -147,12 +152,26 @@ impl Scan {
         while batch.len() < count {
             let Some(&id) = self.ids.get(self.position) else { break };
             self.position += 1;
+            self.prefetch(index);
             match self.look(id, &reader, &mut series) {
                 Ok(found) => batch.extend(found),
                 Err(error) => damaged(error)?,
             }
         }
         Ok(batch)
+    }
+
+    /// Prefetches the start of an entry that is read soon, if the index has its entries.
+    #[inline]
+    fn prefetch(&self, index: &Index) {
+        let entry = self
+            .ids
+            .get(self.position + PREFETCH_AHEAD)
+            .and_then(|id| index.entry(*id));
+        entry
+            .and_then(|entry| entry.get(..64))
+            .into_iter()
+            .for_each(prefetch_all);
     }
 
     /// The series `id`, if it belongs to the answer; reads it into `series`.
@@ -174,7 +193,7 @@ impl Scan {
                 None => reader.labels(series)?,
             },
             identity: match &mut self.identifier {
-                Some(identifier) => reader.describe(series, identifier)?.identity,
+                Some(identifier) => reader.identity(series, identifier)?,
                 None => Identity::default(),
             },
             chunks: Vec::new(),

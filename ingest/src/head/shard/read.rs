@@ -1,7 +1,10 @@
 //! What a question reads of a series: the chunks that reach into its time, and no others.
 
 use super::Shard;
-use crate::head::sealed::{ChunkInfo, Sealed};
+use crate::head::{
+    chunk::Hashed,
+    sealed::{ChunkInfo, Sealed},
+};
 use bytes::Bytes;
 use model::{
     cpu::prefetch::prefetch,
@@ -70,14 +73,26 @@ impl Shard {
             .for_each(|chunk| self.sealed.prefetch_in_file(chunk));
     }
 
-    /// Prefetches the checksums that [`Self::contents`] will read.
+    /// Prefetches the state of a series and the list of its sealed chunks.
+    pub(crate) fn prefetch_list(&self, place: usize) {
+        self.prefetch_hot(place);
+        self.hashed.get(place).inspect(|hashed| prefetch(*hashed));
+        let first = self.cold.get(place).and_then(|cold| cold.sealed.first());
+        first.inspect(|sealed| prefetch(*sealed));
+    }
+
+    /// Prefetches the checksums and words that [`Self::contents`] will read.
     pub(crate) fn prefetch_sums(&self, place: usize, range: TimeRange) {
+        if self.open_in(place, range).is_some() {
+            let hashed = self.hashed.get(place).copied().unwrap_or_default();
+            self.hot[place].prefetch_unhashed(&self.blocks, self.cold[place].first_block, &hashed);
+        }
         self.sealed_in(place, range)
             .for_each(|chunk| self.sealed.prefetch(chunk));
     }
 
     /// The contents of what [`Self::copy_chunks`] gives. Only histograms and late samples are copied for that.
-    pub(crate) fn contents(&self, place: usize, range: TimeRange, key: u64) -> Contents {
+    pub(crate) fn contents(&mut self, place: usize, range: TimeRange, key: u64) -> Contents {
         let (hot, mut contents) = (&self.hot[place], Contents::default());
         if hot.flags != 0 || self.late.has_samples(place, range) {
             let (mut open, mut chunks) = (Vec::new(), Chunks::new());
@@ -92,8 +107,11 @@ impl Shard {
             contents.add(chunk.outline(&self.sealed).contents(key));
         }
         if self.open_in(place, range).is_some() {
-            let first = self.cold[place].first_block;
-            contents.add(hot.outline(&self.blocks, first, key).contents(key));
+            if self.hashed.len() <= place {
+                self.hashed.resize(self.hot.len(), Hashed::default());
+            }
+            let outline = hot.outline(&self.blocks, self.cold[place].first_block, &mut self.hashed[place]);
+            contents.add(outline.contents(key));
         }
         contents
     }
@@ -138,6 +156,29 @@ mod tests {
     use super::*;
     use crate::head::chunk::Hot;
     use std::sync::Arc;
+
+    #[test]
+    fn earlier_scans_change_no_digest() {
+        // One shard is scanned at every sample, one at times, and each of the others once, over several chunks.
+        let filled = |count: i64, scan_every: i64| {
+            let mut shard = Shard::counting(Arc::default());
+            shard.insert(0, Hot::new(1, 0));
+            for step in 1..=count {
+                shard.append_float(0, step * 15_000, (step as f64 / 7.0).to_bits());
+                if step % scan_every == 0 {
+                    shard.contents(0, TimeRange::ALL, step as u64);
+                }
+            }
+            shard.contents(0, TimeRange::ALL, 7)
+        };
+        for count in 1..300 {
+            assert_eq!(
+                [filled(count, 1), filled(count, 37)],
+                [filled(count, i64::MAX); 2],
+                "{count}"
+            );
+        }
+    }
 
     #[test]
     fn one_moment_costs_one_chunk_and_no_room_for_others() {

@@ -9,20 +9,17 @@ use crate::{
     },
     select::BATCH_SERIES,
 };
-use model::{
-    identity::Identifier,
-    select::{Contents, Inventory, Listing, SelectError, Series, Summary},
-};
+use model::select::{Contents, Inventory, Listing, SelectError, Series, Summary};
 use std::{collections::VecDeque, convert::Infallible, mem::take, sync::Arc};
-use storage::chunk::digest;
+use storage::{chunk::digest, index::Describer};
 
 pub(in crate::select) struct HeadInventory {
     /// Finds the series without their labels while they are listed.
     series: HeadSeries,
     /// Takes its place in `series` with the first load.
     projection: Option<Projection>,
-    identifier: Identifier,
-    /// The state of the index for which the identifier's symbols hold.
+    describer: Describer,
+    /// The state of the index for which the describer's symbols hold.
     dropped: u64,
     key: u64,
     /// The listed series.
@@ -49,7 +46,7 @@ impl HeadInventory {
         Self {
             series,
             projection: Some(of.scan.projection.without_identities()),
-            identifier: listing.identifier(),
+            describer: Describer::new(listing),
             dropped: 0,
             key: listing.key,
             slots: Vec::new(),
@@ -61,20 +58,27 @@ impl HeadInventory {
         let Some(shard) = self.series.core.head.shard(near[0].slot) else {
             return;
         };
-        let (shard, wanted) = (shard.lock_behind(), &self.series.wanted);
-        let exists = |found: &Found| shard.series(place(found.slot), found.number).is_some();
-        if !near.iter().all(exists) {
-            // Rarely one has just left. The others are then taken singly.
-            drop(shard);
-            return (near.chunks(1).filter(|_| near.len() > 1)).for_each(|one| self.digest(one, out));
-        }
-        let ranges = wanted.fetch(&shard, near, |place, range| shard.prefetch_sums(place, range));
-        for (found, range) in near.iter().zip(ranges) {
+        let (mut shard, wanted) = (shard.lock_behind(), &self.series.wanted);
+        near.iter().for_each(|found| shard.prefetch_list(place(found.slot)));
+        // The range in which the chunks of each series are needed; `None` if it has left.
+        let mut ranges = [None; FETCHED];
+        for (found, range) in near.iter().zip(&mut ranges) {
             let place = place(found.slot);
-            let contents = match (wanted.newest(&shard, place), range) {
-                (Some(sample), _) => digest::of_float(sample, self.key),
-                (None, Some(range)) => shard.contents(place, range, self.key),
-                (None, None) => Contents::default(),
+            *range = shard.series(place, found.number).map(|_| wanted.range);
+            if let Some(range) = range.as_mut().filter(|_| wanted.newest(&shard, place).is_none()) {
+                if wanted.newest_only {
+                    *range = shard.newest_part(place, *range);
+                }
+                shard.prefetch_sums(place, *range);
+            }
+        }
+        for (found, range) in near.iter().zip(ranges) {
+            let (place, Some(range)) = (place(found.slot), range) else {
+                continue;
+            };
+            let contents = match wanted.newest(&shard, place) {
+                Some(sample) => digest::of_float(sample, self.key),
+                None => shard.contents(place, range, self.key),
             };
             if contents.bytes > 0 || shard.has_samples(place, wanted.range) {
                 out.push((found, contents));
@@ -92,7 +96,7 @@ impl Inventory for HeadInventory {
         }
         let (index, mut pairs) = (self.series.core.head.index.read(), Vec::new());
         if std::mem::replace(&mut self.dropped, index.dropped()) != index.dropped() {
-            self.identifier.forget();
+            self.describer.forget();
         }
         for near in sampled.chunks(FETCHED) {
             index.prefetch(near.iter().map(|(found, _)| found.slot));
@@ -100,7 +104,7 @@ impl Inventory for HeadInventory {
             for &(found, contents) in near.iter().filter(exists) {
                 pairs.clear();
                 index.append_pairs(found.slot, &mut pairs);
-                let Ok(labels) = (self.identifier).describe(&pairs, |symbol| Ok::<_, Infallible>(index.text(symbol)));
+                let Ok(labels) = (self.describer).describe(&pairs, |symbol| Ok::<_, Infallible>(index.text(symbol)));
                 out.push(Summary { labels, contents });
                 self.slots.push(found.slot);
             }

@@ -10,11 +10,11 @@ use crate::{
         digest::{self, Outline},
         sample_count,
     },
-    index::{ChunkRef, Scan},
+    cursor::Cursor,
+    index::{ChunkRef, Describer, Scan},
 };
 use model::{
     cpu::prefetch::prefetch,
-    identity::Identifier,
     select::{Contents, Inventory, Listing, Samples as _, SelectError, Series, Summary},
     time::TimeRange,
 };
@@ -25,7 +25,7 @@ pub(super) struct BlockInventory {
     tombstones: Arc<Tombstones>,
     scan: Scan,
     range: TimeRange,
-    identifier: Identifier,
+    describer: Describer,
     key: u64,
     /// The listed series.
     ids: Vec<u32>,
@@ -39,7 +39,7 @@ impl BlockInventory {
             tombstones: set.tombstones.clone(),
             scan: scan.identifying(None),
             range: set.range,
-            identifier: listing.identifier(),
+            describer: Describer::new(listing),
             key: listing.key,
             ids: Vec::new(),
             origin: format!("block {}", set.block.meta.ulid).into(),
@@ -89,7 +89,6 @@ impl Inventory for BlockInventory {
                 return;
             }
             for chunk in own {
-                // A chunk's header shares a cache line with the checksum of the chunk before it.
                 block
                     .segment(chunk)
                     .get(chunk.offset() as usize)
@@ -98,8 +97,16 @@ impl Inventory for BlockInventory {
             found.push((id, labels, chunks.len()..chunks.len() + own.len()));
             chunks.extend_from_slice(own);
         };
-        let described = (self.scan).describe(&block.index, BATCH_SERIES, &mut self.identifier, visit);
+        let described = (self.scan).describe(&block.index, BATCH_SERIES, &mut self.describer, visit);
         described.map_err(|error| block.corrupt(error))?;
+        // The lengths are in the cache by now, and tell where the checksums are.
+        for chunk in &chunks {
+            let end = Cursor::at(block.segment(chunk), chunk.offset().into()).and_then(|mut frame| {
+                frame.counted()?;
+                frame.take(size_of::<u32>())?.last()
+            });
+            end.inspect(|byte| prefetch(*byte));
+        }
         for (id, labels, own) in found {
             let contents = self.contents(id, &chunks[own])?;
             out.push(Summary { labels, contents });

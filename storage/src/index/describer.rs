@@ -1,0 +1,85 @@
+//! Describes the labels of consecutive series, which in a head or block mostly differ in one or two.
+
+use model::{
+    identity::{Description, Identifier},
+    select::Listing,
+};
+
+/// Derives each description from the previous one.
+pub struct Describer {
+    identifier: Identifier,
+    previous: Vec<(u32, u32)>,
+    description: Description,
+    /// The labels that only the previous series has, and only the current one.
+    changes: [Vec<(u32, u32)>; 2],
+}
+
+impl Describer {
+    /// Describes series as `listing` asks.
+    pub fn new(listing: &Listing) -> Self {
+        Self {
+            identifier: listing.identifier(),
+            previous: Vec::new(),
+            description: Description::default(),
+            changes: Default::default(),
+        }
+    }
+
+    /// Symbols stand for other texts from now on.
+    pub fn forget(&mut self) {
+        self.identifier.forget();
+        (self.previous, self.description) = Default::default();
+    }
+
+    /// Equal to [`Identifier::describe`].
+    #[inline]
+    pub fn describe<'t, E>(
+        &mut self,
+        pairs: &[(u32, u32)],
+        text: impl Fn(u32) -> Result<&'t str, E>,
+    ) -> Result<Description, E> {
+        if pairs.len() == self.previous.len() {
+            let [removed, added] = &mut self.changes;
+            removed.clear();
+            added.clear();
+            for (old, new) in self.previous.iter().zip(pairs).filter(|(old, new)| old != new) {
+                removed.push(*old);
+                added.push(*new);
+            }
+            let removed = self.identifier.describe(removed, &text)?;
+            let sum = self.description.with(self.identifier.describe(added, &text)?);
+            self.description = Description {
+                identity: sum.identity.without(removed.identity),
+                replica: sum.replica.without(removed.replica),
+                shown_bytes: sum.shown_bytes - removed.shown_bytes,
+            };
+        } else {
+            self.description = self.identifier.describe(pairs, &text)?;
+        }
+        self.previous.clear();
+        self.previous.extend_from_slice(pairs);
+        Ok(self.description)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn earlier_series_and_errors_change_no_description(
+            all in proptest::collection::vec(proptest::collection::btree_map(0u32..4, 0u32..6, 0..4), 1..20),
+            key: u64,
+        ) {
+            let text = |symbol: u32| ["a", "b", "cc", "ddd", "e"].get(symbol as usize).copied().ok_or(());
+            let [replica_labels, shown] = ["b", "cc"].map(|name| [name.to_owned()].into());
+            let listing = Listing { key, replica_labels, shown: Some(shown) };
+            let mut describer = Describer::new(&listing);
+            for pairs in all.into_iter().map(Vec::from_iter) {
+                prop_assert_eq!(describer.describe(&pairs, text), listing.identifier().describe(&pairs, text));
+            }
+        }
+    }
+}
