@@ -168,13 +168,11 @@ fn start(dir: &Path, clock: &Clock) -> Result<Vec<Server>> {
                 "--consistency-delay=0s",
                 "--delete-delay=2h",
             ],
-            "rule" => vec![
-                &*bucket,
-                &querier,
-                &rule_file,
-                "--eval-interval=3s",
-                "--rule.catch-up=0s",
-            ],
+            "rule" => [
+                &reader[..],
+                &[&querier, &rule_file, "--eval-interval=3s", "--rule.catch-up=0s"],
+            ]
+            .concat(),
             _ => vec![&*join, &endpoints[0], &endpoints[1], results],
         };
         servers.push(flags.into_iter().fold(launch, Launch::with).spawn()?);
