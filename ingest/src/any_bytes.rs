@@ -193,3 +193,33 @@ async fn records_may_hold_anything() {
         ingester.shutdown().await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_huge_series_number_does_not_make_new_series_collide_with_old_ones() {
+    let fs = MemoryFs::new();
+    let ingester = World::in_memory(&fs).open().await;
+    push(&ingester, &batch_of("old", &[(series(1), &[(NOW, 1.0)])])).await;
+    let mut log = records(&fs, FileKind::Segment);
+    ingester.shutdown().await;
+    // An out-of-order float of series 0 - 1, at time 0.
+    log.push((RecordKind::OutOfOrder, [&[1, 0, 0][..], &[0; 8]].concat()));
+    let fs = MemoryFs::new();
+    fs.create_dir(Path::new(WAL)).unwrap();
+    let mut segment = fs.create(&Path::new(WAL).join(FileKind::Segment.file_name(1))).unwrap();
+    segment.append(&file(FileKind::Segment, &log)).unwrap();
+
+    let world = World::in_memory(&fs);
+    let ingester = world.open().await;
+    for number in 1..=3 {
+        push(&ingester, &batch_of("new", &[(series(number), &[(NOW + 1, 2.0)])])).await;
+    }
+    let before = [content(&ingester, "old").await, content(&ingester, "new").await];
+    assert_eq!([before[0].len(), before[1].len()], [1, 3]);
+    ingester.shutdown().await;
+    drop(ingester);
+    let ingester = world.open_when_free().await;
+    assert_eq!(
+        [content(&ingester, "old").await, content(&ingester, "new").await],
+        before
+    );
+}

@@ -97,6 +97,16 @@ pub(crate) struct Committer {
     pub(crate) resolved: Vec<u32>,
 }
 
+impl Committer {
+    /// Keeps new series from getting `number` or a smaller one. Only a corrupt record holds a number that counting
+    /// cannot reach. It is ignored, because the counter would wrap around to the numbers of live series.
+    pub(crate) fn reserve_through(&mut self, number: u64) {
+        if number < 1 << 62 {
+            self.next_number = self.next_number.max(number + 1);
+        }
+    }
+}
+
 /// What is known about the samples of a tenant as a whole.
 #[derive(Debug, Clone)]
 pub(crate) struct TenantState {
@@ -364,7 +374,7 @@ impl Core {
         if is_new {
             self.settle_series(committer, tenant, number, slot);
         } else {
-            committer.next_number = committer.next_number.max(number.saturating_add(1));
+            committer.reserve_through(number);
         }
         slot
     }
@@ -379,7 +389,7 @@ impl Core {
         let mut hot = Hot::new(number, tenant);
         hot.is_replicated = self.is_replica;
         committer.shards[shard_of(slot)].lock().insert(place(slot), hot);
-        committer.next_number = committer.next_number.max(number.saturating_add(1));
+        committer.reserve_through(number);
         self.metrics.series.inc();
         self.metrics.series_created.inc();
         if let Some(state) = committer.tenants.get_mut(tenant as usize) {

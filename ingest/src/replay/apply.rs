@@ -112,7 +112,7 @@ impl<'a> Rebuild<'a> {
     /// Takes over what an image says about itself, and learns which samples are in blocks that the image does not know to be safe:
     /// they may still be in image or segments, and must not come into the head again.
     pub(crate) fn begin(&mut self, summary: &ImageSummary) -> io::Result<()> {
-        self.committer.next_number = self.committer.next_number.max(summary.next_number);
+        self.committer.reserve_through(summary.next_number.saturating_sub(1));
         for (tenant, until) in &summary.cut_until {
             self.tenant(tenant).cut_until = Some(*until);
         }
@@ -301,7 +301,7 @@ impl<'a> Rebuild<'a> {
 
     /// Samples of a number that is not known: its series record is lost. The number must never mean another series.
     fn unknown(&mut self, number: u64, samples: u64) {
-        self.committer.next_number = self.committer.next_number.max(number.saturating_add(1));
+        self.committer.reserve_through(number);
         self.rebuilt.dropped += samples;
     }
 
