@@ -312,7 +312,8 @@ fn check_growth(servers: &[Server], history: &[Vec<[f64; 3]>]) -> Result<()> {
 
 fn soak(dir: &Path, cycles: usize) -> Result<()> {
     // The servers' clock stays in the past, so that no object in the bucket looks old to them.
-    let first = (now_ms() / CYCLE_MS - cycles as i64 - 1) * CYCLE_MS + 7;
+    // It starts with a two-day range, so that each compared third has one round of downsampling.
+    let first = (now_ms() / CYCLE_MS - cycles as i64 - 1) / 24 * 24 * CYCLE_MS + 7;
     let clock = Clock(dir.join("clock"));
     clock.set(first)?;
     let servers = start(dir, &clock)?;
