@@ -1,6 +1,7 @@
 //! The gRPC side of a process: one listener for all that nodes say to each other, and for the standard health service
 //! (`grpc.health.v1.Health`), which load balancers and container platforms ask.
 
+pub mod network;
 pub mod security;
 pub mod trace_context;
 pub mod unary;
@@ -17,9 +18,9 @@ pub use unary as ask;
 
 pub use tonic::service::Routes;
 
-use futures::FutureExt;
-use security::Security;
-use std::{error::Error as StdError, future::Future, time::Duration};
+use futures::{FutureExt, Stream, StreamExt as _};
+use security::{Connection, Security};
+use std::{error::Error as StdError, future::Future, io, time::Duration};
 use tokio::net::TcpListener;
 use tonic::{
     Status,
@@ -51,6 +52,26 @@ pub async fn serve(
     security: &Security,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
+    serve_connections(security.accept(listener), ready, services, stop).await
+}
+
+/// [`serve`] on a [replacement network](network).
+pub async fn serve_sockets(
+    incoming: impl Stream<Item = io::Result<Box<dyn network::Socket>>> + Send + 'static,
+    ready: tokio::sync::watch::Receiver<bool>,
+    services: Routes,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Error> {
+    let incoming = incoming.map(|socket| socket.map(Connection::Other));
+    serve_connections(incoming, ready, services, stop).await
+}
+
+async fn serve_connections(
+    incoming: impl Stream<Item = io::Result<Connection>>,
+    ready: tokio::sync::watch::Receiver<bool>,
+    services: Routes,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Error> {
     let (reporter, health) = tonic_health::server::health_reporter();
     let follow_readiness = async {
         let mut ready = ready;
@@ -66,7 +87,6 @@ pub async fn serve(
             }
         }
     };
-    let incoming = security.accept(listener);
     let services = services.add_service(health).into_axum_router();
     let services = Routes::from(services.layer(axum::middleware::from_fn(snappy::middleware)));
     let server = Server::builder()

@@ -21,7 +21,7 @@ mod sidecar;
 mod check;
 
 pub(crate) use check::check;
-pub(crate) use compact::assemble_compactor;
+pub use compact::assemble_compactor;
 pub(crate) use frontend::assemble_frontend;
 pub(crate) use sidecar::assemble_sidecar;
 
@@ -35,7 +35,7 @@ use crate::{
         ui::{self, Serves},
     },
     server::{Front, auth::Web, grpc_tls, tenancy},
-    settings::{ServerSettings, Settings},
+    settings::{ServerSettings, Settings, bucket::Bucket},
 };
 use axum::Router;
 use config::{reload::SettingsFiles, role::Role};
@@ -119,6 +119,18 @@ pub async fn assemble_server(
     env: Env,
     stop: CancellationToken,
 ) -> anyhow::Result<Assembly> {
+    assemble_on_bucket(role, settings, addresses, env, None, stop).await
+}
+
+/// [`assemble_server`]; `bucket` replaces the one that the settings name, for simulations.
+pub async fn assemble_on_bucket(
+    role: Role,
+    settings: &ServerSettings,
+    addresses: Addresses,
+    env: Env,
+    bucket: Option<Bucket>,
+    stop: CancellationToken,
+) -> anyhow::Result<Assembly> {
     let mut registry = Registry::default();
     metrics::register(&mut registry, env.clock.now() as f64 / 1000.0);
     let files = SettingsFiles::new(env.clone(), stop.clone(), &mut registry);
@@ -149,7 +161,7 @@ pub async fn assemble_server(
     };
     let thanos_data = build.find_thanos_data()?;
     let local = build
-        .open_local()
+        .open_local(bucket)
         .map_err(|error| whose_folder(error, &settings.data_dir))?;
     build.import_thanos_data(thanos_data, &local).await?;
     let reading = build.open_reading(&local)?;

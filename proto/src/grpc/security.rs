@@ -3,6 +3,7 @@
 //! A [`Security`] is shared by the listener and by all who dial. Its keys may change at any time; connections that come about later
 //! use the new ones. Without keys everything is spoken in the clear.
 
+use super::network::{self, Socket};
 use futures::{Stream, StreamExt, future::Either, stream};
 use http::Uri;
 use hyper_util::{
@@ -102,6 +103,12 @@ impl Security {
     async fn dial(&self, uri: &Uri) -> io::Result<Connection> {
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let port = uri.port_u16().unwrap_or_default();
+        if let Some(dial) = network::installed() {
+            if self.0.read().client.is_some() {
+                return Err(io::Error::other("the replacement network has no TLS"));
+            }
+            return dial(host, port).await.map(Connection::Other);
+        }
         let stream = TcpStream::connect((host.as_str(), port)).await?;
         stream.set_nodelay(true)?;
         let Some(ClientKeys { config, server_name }) = self.0.read().client.clone() else {
@@ -209,6 +216,7 @@ fn advise(error: io::Error) -> io::Error {
 pub(crate) enum Connection {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
+    Other(Box<dyn Socket>),
 }
 
 impl Connected for Connection {
@@ -221,6 +229,7 @@ impl AsyncRead for Connection {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Connection::Plain(stream) => Pin::new(stream).poll_read(context, into),
+            Connection::Other(stream) => Pin::new(stream).poll_read(context, into),
             // In TLS 1.3 the other end may refuse our certificate after the handshake is over for us.
             Connection::Tls(stream) => Pin::new(stream).poll_read(context, into).map_err(advise),
         }
@@ -231,6 +240,7 @@ impl AsyncWrite for Connection {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Connection::Plain(stream) => Pin::new(stream).poll_write(context, bytes),
+            Connection::Other(stream) => Pin::new(stream).poll_write(context, bytes),
             Connection::Tls(stream) => Pin::new(stream).poll_write(context, bytes),
         }
     }
@@ -242,6 +252,7 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Connection::Plain(stream) => Pin::new(stream).poll_write_vectored(context, pieces),
+            Connection::Other(stream) => Pin::new(stream).poll_write_vectored(context, pieces),
             Connection::Tls(stream) => Pin::new(stream).poll_write_vectored(context, pieces),
         }
     }
@@ -249,6 +260,7 @@ impl AsyncWrite for Connection {
     fn is_write_vectored(&self) -> bool {
         match self {
             Connection::Plain(stream) => stream.is_write_vectored(),
+            Connection::Other(stream) => stream.is_write_vectored(),
             Connection::Tls(stream) => stream.is_write_vectored(),
         }
     }
@@ -256,6 +268,7 @@ impl AsyncWrite for Connection {
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Connection::Plain(stream) => Pin::new(stream).poll_flush(context),
+            Connection::Other(stream) => Pin::new(stream).poll_flush(context),
             Connection::Tls(stream) => Pin::new(stream).poll_flush(context),
         }
     }
@@ -263,6 +276,7 @@ impl AsyncWrite for Connection {
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Connection::Plain(stream) => Pin::new(stream).poll_shutdown(context),
+            Connection::Other(stream) => Pin::new(stream).poll_shutdown(context),
             Connection::Tls(stream) => Pin::new(stream).poll_shutdown(context),
         }
     }

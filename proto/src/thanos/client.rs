@@ -103,6 +103,9 @@ impl StoreClient {
     /// A client of `host:port`. Must be called inside of the runtime. Only what can be wrong with the address or the certificates is
     /// an error here.
     pub fn new(address: &str, tls: Option<&ClientTls>) -> Result<Self, String> {
+        if tls.is_none() && crate::grpc::network::installed().is_some() {
+            return Self::of_node(address, &Security::default());
+        }
         let scheme = if tls.is_some() { "https" } else { "http" };
         let endpoint = endpoint(scheme, address)?.tcp_nodelay(true);
         let endpoint = match tls {

@@ -79,7 +79,7 @@ impl Build<'_> {
 }
 
 /// Starts a compactor that runs until `stop`, and returns what its HTTP listener serves.
-pub(crate) fn assemble_compactor(
+pub fn assemble_compactor(
     settings: &ServerSettings,
     store: Arc<dyn ObjectStore>,
     address: SocketAddr,

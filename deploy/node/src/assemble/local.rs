@@ -41,7 +41,7 @@ impl Local {
 
 impl Build<'_> {
     /// Opens what the role keeps or reads by itself.
-    pub(super) fn open_local(&mut self) -> anyhow::Result<Local> {
+    pub(super) fn open_local(&mut self, given: Option<bucket::Bucket>) -> anyhow::Result<Local> {
         let (settings, env, registry) = (self.settings, &self.env, &mut self.registry);
         data_format::check(&*env.fs, &settings.data_dir)?;
         let mut local = Local {
@@ -55,9 +55,10 @@ impl Build<'_> {
         if !self.role.reads_bucket(configured) {
             return Ok(local);
         }
-        let bucket = match self.role.ingests() {
-            true => bucket::open(settings, env)?,
-            false => bucket::open_to_read(settings, env)?,
+        let bucket = match given {
+            Some(bucket) => bucket,
+            None if self.role.ingests() => bucket::open(settings, env)?,
+            None => bucket::open_to_read(settings, env)?,
         };
         let store = MeteredBucket::wrap(bucket.store, env.clock.clone(), registry);
         let gateway_settings = translate::gateway(settings, env)?;
