@@ -169,7 +169,7 @@ impl Group {
         registry: &mut Registry,
     ) -> BoxFuture<'_, Result<Self, GroupError>> {
         Box::pin(async move {
-            let config = raft_config(&settings)?;
+            let config = raft_config(&settings, &*env.rng)?;
             let opened = store::open(&settings.dir, Arc::clone(&env.spawn), &*env.rng).await?;
             let document = opened.published;
             let network = Network {
@@ -352,13 +352,18 @@ fn lasting_voters(membership: &Membership<MemberId, BasicNode>) -> BTreeSet<Memb
     membership.voter_ids().filter(lasts).collect()
 }
 
-fn raft_config(settings: &GroupSettings) -> Result<openraft::Config, GroupError> {
+fn raft_config(settings: &GroupSettings, rng: &dyn Rng) -> Result<openraft::Config, GroupError> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    // openraft would draw the timeout from a generator that no seed controls. A follower waits twice this long: once for
+    // the leader's lease, which is the maximum, and once for the election.
+    let election = settings
+        .election
+        .mul_f64(1.5 + 0.5 * (rng.next_u64() as f64 / u64::MAX as f64));
     let config = openraft::Config {
         cluster_name: "narthex".into(),
         heartbeat_interval: millis(settings.heartbeat),
-        election_timeout_min: millis(settings.election),
-        election_timeout_max: millis(settings.election).saturating_mul(2),
+        election_timeout_min: millis(election),
+        election_timeout_max: millis(election).saturating_add(1),
         install_snapshot_timeout: 20_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_AFTER),
         snapshot_max_chunk_size: SNAPSHOT_PIECE_BYTES,
