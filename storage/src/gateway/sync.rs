@@ -487,11 +487,15 @@ impl Shared {
     async fn renew_manifest(&self, ledger: &mut Ledger) {
         let blocks: Vec<Arc<ManifestBlock>> = ledger.known.values().cloned().collect();
         let tag = manifest_tag(&*self.bucket).await.ok().flatten();
-        if ledger
-            .manifest
-            .as_ref()
-            .is_some_and(|(seen, seen_tag)| *seen == blocks && Some(seen_tag) == tag.as_ref())
-        {
+        let seen_tag = ledger.manifest.as_ref().map(|(_, tag)| tag);
+        if tag.is_none() {
+            ledger.manifest = None;
+        } else if tag.as_ref() != seen_tag {
+            // Another gateway has written it, probably with the same blocks.
+            let stored = read_manifest(&*self.bucket).await.ok().flatten();
+            ledger.manifest = stored.map(|(manifest, tag)| (manifest.blocks, tag));
+        }
+        if ledger.manifest.as_ref().is_some_and(|(stored, _)| *stored == blocks) {
             return;
         }
         let manifest = Manifest {

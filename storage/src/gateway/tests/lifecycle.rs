@@ -249,3 +249,21 @@ fn a_rewritten_block_does_not_wait_for_the_consistency_delay() {
     world.sync();
     assert_eq!(world.timestamps(), [[2]]);
 }
+
+#[test]
+fn gateways_leave_a_manifest_alone_that_another_one_has_written() {
+    let world = World::with(|settings| settings.writes_manifest = true);
+    world.upload(1, 0, &TENANT, &[up("x", &[1])]);
+    let other = world.restarted();
+    let tag = || block_on(crate::bucket::manifest_tag(&*world.bucket)).unwrap();
+    world.sync();
+    other.sync();
+    let before = tag();
+    world.upload(2, 0, &TENANT, &[up("x", &[2])]);
+    world.sync();
+    let written = tag();
+    assert_ne!(written, before);
+    other.sync();
+    world.sync();
+    assert_eq!(tag(), written);
+}
