@@ -145,7 +145,6 @@ impl Ingester {
             error,
         };
         let wal_dir = dir.join("wal");
-        let is_new = env.fs.list(&dir).is_err();
         env.fs.create_dir(&wal_dir).map_err(io)?;
         let lock = env.fs.lock(&dir.join("lock")).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => OpenError::Locked { dir: dir.clone() },
@@ -158,10 +157,8 @@ impl Ingester {
             Some(name) => name.clone(),
             None => replica_label::name(&env, &dir),
         };
-        if is_new {
-            // The folder itself must survive as well. Who may not look into a folder above has not made it just now.
-            dir.ancestors().skip(1).for_each(|above| drop(env.fs.sync_dir(above)));
-        }
+        // Whoever created the directory may not have synced its name. A parent that cannot be opened is not new.
+        dir.ancestors().skip(1).for_each(|above| drop(env.fs.sync_dir(above)));
         let core = Arc::new(Core {
             head: Head::new(env.rng.next_u64()),
             salt: env.rng.next_u64() as u32,
@@ -300,6 +297,18 @@ impl Ingester {
     /// Blocks that had waited for their upload before are in the list as well.
     pub async fn cut_now(&self) -> Result<Vec<CutBlock>, CutError> {
         self.maintenance.cut_now().await
+    }
+
+    /// Uploads everything and deletes the local copies. A node that leaves its ring would otherwise keep samples that
+    /// later deletions do not reach.
+    pub async fn hand_over(&self) -> Result<(), CutError> {
+        self.maintenance
+            .hand_over()
+            .await
+            .map_err(|reason| CutError::Incomplete {
+                failures: vec![reason],
+                blocks: Vec::new(),
+            })
     }
 
     /// Where blocks go.

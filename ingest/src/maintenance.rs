@@ -17,7 +17,11 @@ use crate::{
     commit::delete,
     lock::Mutex,
     settings::SyncPolicy,
-    state::{Core, local_blocks::LocalBlock, millis, spill},
+    state::{
+        Core,
+        local_blocks::{BlockState, LocalBlock},
+        millis, spill,
+    },
     wal::{Wal, format::FileKind, tombstones::Deletion},
 };
 use cut::{CutBlock, Job};
@@ -165,6 +169,25 @@ impl Maintenance {
     pub(crate) async fn cut_now(self: &Arc<Self>) -> Result<Vec<CutBlock>, CutError> {
         let round = self.in_turn(async |this| this.round(true).await);
         round.await.map_err(CutError::NotReady)?
+    }
+
+    /// [`Self::cut_now`], and then deletes the local copies of all uploaded blocks.
+    pub(crate) async fn hand_over(self: &Arc<Self>) -> Result<(), String> {
+        let done = self.in_turn(async |this| {
+            // This also confirms that the bucket has every block.
+            this.round(true).await.map_err(|error| error.to_string())?;
+            let mut copies = this.core.blocks.all();
+            let is_spare = |state: BlockState| state.shipped.is_some() && state.absorbed && state.forgotten;
+            copies.retain(|local| is_spare(local.state()));
+            let core = Arc::clone(&this.core);
+            this.background("retention", move || local_retention::remove(&core, &copies))
+                .await;
+            match this.core.blocks.all().len() {
+                0 => Ok(()),
+                left => Err(format!("{left} local blocks cannot be deleted yet")),
+            }
+        });
+        done.await?
     }
 
     /// Deletes samples in head, log and local blocks, and tells when they are gone for good.

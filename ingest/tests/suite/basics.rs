@@ -546,3 +546,34 @@ async fn many_senders_push_at_once_under_each_policy() {
         ingester.shutdown().await;
     }
 }
+
+#[tokio::test]
+async fn a_directory_that_was_just_created_by_someone_else_survives_a_power_loss() {
+    use model::env::{Fs as _, memory::MemoryFs};
+    for seed in 0..16 {
+        let fs = MemoryFs::new();
+        fs.create_dir("/data".as_ref()).unwrap();
+        let mut world = World::in_memory(&fs);
+        let all = [(series(0), &[(NOW, 1.0)][..])];
+        let ingester = world.open().await;
+        push(&ingester, &batch(&all)).await;
+        world.next_process(&fs.power_loss(seed));
+        let restarted = world.open().await;
+        assert_eq!(content(&restarted, "default-tenant").await, expected(&all), "{seed}");
+    }
+}
+
+#[tokio::test]
+async fn after_a_handover_only_the_bucket_has_the_samples() {
+    let dir = tempfile::tempdir().unwrap();
+    let world = World::on_disk(dir.path());
+    let ingester = world.open().await;
+    push(&ingester, &batch(&[(series(0), &[(NOW, 1.0)])])).await;
+    ingester.hand_over().await.unwrap();
+    assert_eq!(storage::bucket::list_blocks(&*world.bucket).await.unwrap().len(), 1);
+    assert_eq!(content(&ingester, "default-tenant").await, expected(&[]));
+    ingester.shutdown().await;
+    drop(ingester);
+    let restarted = world.open_when_free().await;
+    assert_eq!(content(&restarted, "default-tenant").await, expected(&[]));
+}
