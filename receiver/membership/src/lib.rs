@@ -10,6 +10,7 @@ pub mod settings;
 pub mod deletion;
 pub mod member;
 pub mod readers;
+pub mod admin;
 pub mod limits;
 
 pub use member::Membership;

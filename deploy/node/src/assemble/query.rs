@@ -9,16 +9,15 @@ use crate::{
     },
 };
 use axum::{Router, middleware};
-use cluster::{follow::Follower, peers::MESSAGE_BYTES_MAX};
+use cluster::follow::Follower;
 use config::role::Role;
 use ingest::Labelled;
 use membership::{
     Membership,
-    deletion::Everywhere,
+    admin::RingAdmin,
     readers::{self, Ring},
 };
 use model::admin::Administer;
-use proto::grpc::unary::UnaryClient;
 use querier::{EndpointSet, EndpointSettings, Fanout, Policy, Querier, Scans, cluster::Cluster, frontend::Frontend};
 use receiver::replicate::transport::GrpcPeers;
 use std::sync::Arc;
@@ -142,13 +141,8 @@ impl Build<'_> {
         let ingester = local.ingester.clone().filter(|_| self.settings.web_enable_admin_api)?;
         let mut ingesters: Arc<dyn Administer> = Arc::new(Labelled(ingester));
         if let Some(membership) = membership {
-            let ring = Ring::Own(membership.clone());
-            ingesters = Arc::new(Everywhere {
-                own: ingesters,
-                others: Arc::new(move || ring.others()),
-                asker: Arc::new(UnaryClient::new(MESSAGE_BYTES_MAX, self.security.clone())),
-                env: self.env.clone(),
-            });
+            let (security, env) = (self.security.clone(), self.env.clone());
+            ingesters = Arc::new(RingAdmin::new(ingesters, membership.clone(), security, env));
         }
         Some(local.gateway.as_ref()?.deleting_after(ingesters))
     }

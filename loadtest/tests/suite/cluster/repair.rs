@@ -163,3 +163,20 @@ fn a_lost_disk_and_missed_writes_are_repaired_without_a_request() -> Result<()> 
     }
     Ok(())
 }
+
+#[test]
+fn a_node_that_does_not_know_its_ring_refuses_deletions() -> Result<()> {
+    let mut cluster = Cluster::start(2, 2)?;
+    cluster.kill(0)?;
+    cluster.kill(1)?;
+    let launch = &cluster.nodes[1].launch;
+    std::fs::remove_dir_all(&launch.data)?;
+    let _joining = launch.spawn()?;
+    eventually(|| {
+        let mut client = Client::new(&launch.url, &[], PATIENCE);
+        let response = client.post("/api/v1/admin/tsdb/delete_series?match[]=m", "", b"")?;
+        let is_refused = response.status == 503 && response.text().contains("has not joined a ring");
+        ensure!(is_refused, "{} {}", response.status, response.text());
+        Ok(())
+    })
+}

@@ -120,6 +120,15 @@ impl Membership {
             .collect()
     }
 
+    /// Addresses of former members that may still upload samples.
+    pub(crate) fn undrained_addresses(&self) -> Vec<String> {
+        let disks = self.gossip.disks.read();
+        let pending = disks
+            .missing()
+            .filter(|(disk, _)| !disk.accepted && disk.address != self.address);
+        pending.map(|(disk, _)| disk.address.clone()).collect()
+    }
+
     /// Exchanges disk records with up to `limit` peers and saves the result.
     pub(super) async fn share_disks(&self, limit: usize) -> anyhow::Result<()> {
         let peers = sample(self.peer_addresses(), limit, &self.env);
@@ -178,13 +187,16 @@ impl Membership {
         Ok(())
     }
 
-    /// Uploads the head and waits until readers have listed the bucket. The gate must be shut.
+    /// Uploads the head, waits until readers have listed the bucket, and deletes the local copies. The gate must be shut.
     pub(super) async fn upload_all(&self, sync_interval: Duration) -> Result<(), String> {
         // The second cut catches writes that had already passed the gate.
         for pause in [INTERVAL, sync_interval] {
             let blocks = self.ingester.cut_now().await.map_err(|error| error.to_string())?;
             tracing::info!(blocks = blocks.len(), "uploaded blocks before leaving the ring");
             self.env.clock.sleep(pause).await;
+        }
+        if self.gate.shut.load(Ordering::Acquire) {
+            self.ingester.hand_over().await.map_err(|error| error.to_string())?;
         }
         Ok(())
     }

@@ -119,7 +119,9 @@ impl Disks {
         // A router may serve several rings, and must not carry the disks of one into another.
         let from_member = records.get(&sender).is_some_and(|disk| self.is_member(&disk.member));
         for (id, disk) in records {
-            let is_ours = id == sender || self.is_member(&disk.member) || (from_member && disk.missing_since.is_some());
+            // Former members count towards the damage, on which all members must agree.
+            let is_former = disk.missing_since.is_some() || disk.drained;
+            let is_ours = id == sender || self.is_member(&disk.member) || (from_member && is_former);
             match self.records.get_mut(&id) {
                 Some(known) if disk.version > known.version => *known = disk,
                 Some(known) if disk.version == known.version => {
@@ -430,6 +432,19 @@ mod tests {
             300,
         );
         assert!(!warns(&disks, 150));
+    }
+
+    #[test]
+    fn a_new_member_agrees_on_the_damage_that_a_drained_one_reported() {
+        let (mut old, mut new) = (ring(2), Disks::default());
+        let mut drained = disk("c", 100, 2);
+        (drained.drained, drained.repair.missed_at) = (true, Some(150));
+        old.publish(2, drained, 200);
+        old.set_members(names("abd"), 200);
+        new.set_members(names("abd"), 200);
+        new.merge(0, old.records.clone(), 200);
+        assert_ne!(old.damage(), 0);
+        assert_eq!(new.damage(), old.damage());
     }
 
     #[test]

@@ -196,6 +196,10 @@ impl Membership {
         let changing = changing.filter(|member| member.state != State::Active);
         reasons.extend(changing.map(|member| format!("member {} is {}", member.address, member.state)));
         let (copies, nodes) = self.copies_and_nodes();
+        // Two members share one vote, and losing its holder would block all changes of the ring.
+        if nodes >= 3 && self.group.as_ref().is_some_and(|group| group.status().voters.len() < 3) {
+            reasons.push("the ring has fewer than three voters".to_owned());
+        }
         if nodes < copies || after.is_empty() {
             reasons.push(format!("the ring has {nodes} active members for {copies} copies"));
         }

@@ -1,0 +1,61 @@
+//! The admin API of a ring member.
+
+use crate::{deletion::Everywhere, member::Membership, readers::Ring};
+use cluster::peers::MESSAGE_BYTES_MAX;
+use futures::future::BoxFuture;
+use model::{
+    admin::{AdminError, Administer, Deleted},
+    env::Env,
+    matcher::Matcher,
+    tenant::Tenant,
+    time::TimeRange,
+};
+use proto::grpc::{security::Security, unary::UnaryClient};
+use std::sync::Arc;
+
+/// Forwards deletions to every node that may hold samples, and refuses them while it cannot tell which those are.
+pub struct RingAdmin {
+    membership: Arc<Membership>,
+    inner: Everywhere,
+}
+
+impl RingAdmin {
+    /// `own` administers this node.
+    pub fn new(own: Arc<dyn Administer>, membership: Arc<Membership>, security: Security, env: Env) -> Self {
+        let member = membership.clone();
+        let others = move || {
+            let mut addresses = Ring::Own(member.clone()).others();
+            addresses.extend(member.undrained_addresses());
+            addresses
+        };
+        let inner = Everywhere {
+            own,
+            others: Arc::new(others),
+            asker: Arc::new(UnaryClient::new(MESSAGE_BYTES_MAX, security)),
+            env,
+        };
+        Self { membership, inner }
+    }
+}
+
+impl Administer for RingAdmin {
+    fn delete_series<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+    ) -> BoxFuture<'a, Result<Deleted, AdminError>> {
+        match self.membership.hindrance() {
+            Some(reason) => Box::pin(std::future::ready(Err(AdminError::Unavailable(reason.to_owned())))),
+            None => self.inner.delete_series(tenant, selectors, range),
+        }
+    }
+
+    fn clean_tombstones<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<(), AdminError>> {
+        self.inner.clean_tombstones(tenant)
+    }
+
+    fn snapshot<'a>(&'a self, tenant: &'a Tenant, skip_head: bool) -> BoxFuture<'a, Result<String, AdminError>> {
+        self.inner.snapshot(tenant, skip_head)
+    }
+}
