@@ -15,7 +15,7 @@ RELEASED := 35140cd
 # Tests compile in a quarter of the time so. Cargo keeps our crates apart from those of other verbs, which compile them once more.
 QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 
-.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard protocols speed gate model crash s3s buckets fuzz parsers soak repair
+.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard protocols speed gate model crash s3s buckets fuzz parsers soak repair sim planted
 
 help: ## list the verbs
 	@grep -hE '^[a-z0-9]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9]+):.*## /\1\t/' | expand -t 10
@@ -112,6 +112,17 @@ parsers: ## coverage-guided fuzzing of the parsers of network and disk bytes, te
 
 soak: build ## a whole cluster through 60 block cycles; fails on a lost sample or on growing memory, descriptors or disk (needs libfaketime; an hour)
 	$(CARGO) run --release -p loadtest --example soak
+
+sim: ## 1,000 seeds of the cluster simulation (half an hour); with SEED=N, that seed with its log
+ifdef SEED
+	NARTHEX_SEED=$(SEED) NARTHEX_SIM_LOG=$${NARTHEX_SIM_LOG:-info,openraft=warn} \
+		$(CARGO) test --release -p sim --test simulation -- --exact one_seed --ignored --nocapture
+else
+	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-1000} $(CARGO) test --release -p sim --test simulation -- --nocapture
+endif
+
+planted: ## checks that the simulation catches bugs planted in a copy of the source
+	CARGO=$(CARGO) ./loadtest/sim/plant-bugs $(TARGET)/planted
 
 model: ## ten thousand random lives of an ingester against a map (an hour or less)
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-10000} $(CARGO) test --release -p ingest --test model

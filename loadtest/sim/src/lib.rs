@@ -1,3 +1,2 @@
-//! Whole-cluster simulation over the real assembly, and the tidy test.
-//!
-//! Today it holds the tidy test (`tests/tidy.rs`), which keeps crates and modules importing in one direction.
+//! Tests of the whole project: the cluster simulation (`tests/simulation`) and the tidy test (`tests/tidy.rs`), which
+//! keeps crates and modules importing in one direction.

@@ -1,0 +1,147 @@
+//! One host's connection to the shared bucket, with latency and errors.
+
+use crate::world;
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use object_store::{
+    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
+    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, memory::InMemory, path::Path,
+};
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Faults {
+    /// Half of the failed requests take effect.
+    pub(crate) error_percent: u64,
+    pub(crate) extra_delay_ms: u64,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Bucket {
+    pub(crate) objects: Arc<InMemory>,
+    /// In simulated wall time; [`InMemory`] uses the real one.
+    modified: Arc<Mutex<BTreeMap<Path, i64>>>,
+    pub(crate) faults: Arc<Mutex<Faults>>,
+}
+
+impl Bucket {
+    /// A connection with faults of its own.
+    pub(crate) fn connect(&self) -> Self {
+        Self {
+            faults: Arc::default(),
+            ..self.clone()
+        }
+    }
+
+    async fn call<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
+        let faults = *self.faults.lock();
+        let fails = world::percent(faults.error_percent);
+        world::sleep_ms(1..20 + faults.extra_delay_ms).await;
+        let response = if !fails || world::percent(50) {
+            Some(request.await)
+        } else {
+            None
+        };
+        world::sleep_ms(1..20 + faults.extra_delay_ms).await;
+        response.filter(|_| !fails).unwrap_or_else(|| {
+            Err(Error::Generic {
+                store: "simulation",
+                source: "503 Service Unavailable".into(),
+            })
+        })
+    }
+
+    fn written(&self, path: &Path) {
+        self.modified.lock().insert(path.clone(), world::now());
+        world::trace("object_written", path);
+    }
+
+    fn stamp(&self, object: &mut ObjectMeta) {
+        let modified = self.modified.lock()[&object.location];
+        object.last_modified = (UNIX_EPOCH + Duration::from_millis(modified as u64)).into();
+    }
+}
+
+impl fmt::Display for Bucket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("s3://simulation")
+    }
+}
+
+#[async_trait::async_trait]
+impl ObjectStore for Bucket {
+    async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
+        let put = async {
+            let result = self.objects.put_opts(path, payload, options).await;
+            result.inspect(|_| self.written(path))
+        };
+        self.call(put).await
+    }
+
+    async fn put_multipart_opts(&self, path: &Path, _: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
+        panic!("{path} is too large for the simulated bucket, which has no multipart uploads");
+    }
+
+    async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
+        let get = async {
+            let mut result = self.objects.get_opts(path, options).await?;
+            self.stamp(&mut result.meta);
+            Ok(result)
+        };
+        self.call(get).await
+    }
+
+    fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
+        let this = self.clone();
+        let delete = move |path: Path| {
+            let this = this.clone();
+            async move {
+                let delete = async {
+                    let is_block = path.filename() == Some("meta.json");
+                    world::trace(if is_block { "block_deleted" } else { "object_deleted" }, &path);
+                    object_store::ObjectStoreExt::delete(&*this.objects, &path).await
+                };
+                this.call(delete).await.map(|()| path)
+            }
+        };
+        paths.and_then(delete).boxed()
+    }
+
+    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        let (this, prefix) = (self.clone(), prefix.cloned());
+        let listed = async move {
+            let list = async {
+                let mut objects: Vec<_> = this.objects.list(prefix.as_ref()).try_collect().await?;
+                objects.iter_mut().for_each(|object| this.stamp(object));
+                Ok(stream::iter(objects).map(Ok))
+            };
+            this.call(list).await
+        };
+        stream::once(listed).try_flatten().boxed()
+    }
+
+    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
+        let list = async {
+            let mut listed = self.objects.list_with_delimiter(prefix).await?;
+            listed.objects.iter_mut().for_each(|object| self.stamp(object));
+            Ok(listed)
+        };
+        self.call(list).await
+    }
+
+    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
+        let copy = async {
+            let result = self.objects.copy_opts(from, to, options).await;
+            result.inspect(|()| self.written(to))
+        };
+        self.call(copy).await
+    }
+}

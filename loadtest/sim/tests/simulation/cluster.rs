@@ -1,0 +1,135 @@
+//! The machines of a run, their configuration, and their power switches.
+
+use crate::{
+    bucket::Bucket,
+    machine::{Crash, Machine, grpc_address},
+    world,
+};
+use node::role::Role;
+use serde_json::json;
+use std::{cell::RefCell, net::IpAddr, rc::Rc};
+
+pub(crate) const TENANTS: [&str; 2] = ["acme", "globex"];
+
+const RING_FILE: &str = "/etc/ring.json";
+
+const RULES: &str = "groups: [{name: all, interval: 10s, rules: [{record: recorded, expr: max(m)}]}]";
+
+/// Delays in wall time are [`world::WALL_SPEED`] times shorter on the timers' scale.
+const COMMON_FLAGS: &str = "--objstore.config=simulated --store.sync-interval=2s --store.ignore-deletion-marks-delay=20m \
+    --consistency-delay=10m --delete-delay=45m --wait-interval=5s --query.timeout=15s";
+
+const RECEIVER_FLAGS: &str =
+    "--cluster.replication-factor=3 --web.enable-admin-api --rule.tenant-dir=/etc/rules --rule.catch-up=0s";
+
+/// Only the loop that steps the simulation can do these.
+enum Switch {
+    Off(Crash),
+    On,
+}
+
+pub(crate) struct Cluster {
+    /// The receivers, then a querier, a store gateway and a compactor.
+    pub(crate) machines: Vec<Rc<Machine>>,
+    pub(crate) receivers: Vec<Rc<Machine>>,
+    /// The receivers that the operator wants in the ring.
+    pub(crate) members: RefCell<Vec<Rc<Machine>>>,
+    pub(crate) has_ring_file: bool,
+    pub(crate) bucket: Bucket,
+    switches: RefCell<Vec<(Rc<Machine>, Switch)>>,
+}
+
+impl Cluster {
+    /// Four receivers, of which three are members at first.
+    pub(crate) fn new(has_ring_file: bool) -> Self {
+        // A range reserved for documentation. The simulated runtimes cannot open real sockets.
+        let ip = |number| IpAddr::from([192, 0, 2, number]);
+        let list = |numbers: &[u8]| Vec::from_iter(numbers.iter().map(|&n| grpc_address(ip(n)).to_string())).join(",");
+        let (ring, querier) = match has_ring_file {
+            true => (
+                format!("--ring.file={RING_FILE}"),
+                [1, 2, 3, 4, 6].map(|n| format!("--endpoint={}", list(&[n]))).join(" "),
+            ),
+            false => {
+                let join = format!("--cluster.join={}", list(&[1, 2, 3]));
+                (join.clone(), format!("{join} --endpoint={}", list(&[6])))
+            }
+        };
+        let bucket = Bucket::default();
+        let machine = |number, role, flags: &str| {
+            let flags = format!("{COMMON_FLAGS} {flags}");
+            let is_used = |flag: &&str| role != Some(Role::Query) || !flag.starts_with("--objstore");
+            let flags = flags.split_whitespace().filter(is_used).map(str::to_owned).collect();
+            Rc::new(Machine::new(ip(number), role, flags, bucket.connect()))
+        };
+        let receiver = |number| machine(number, Some(Role::Receive), &format!("{RECEIVER_FLAGS} {ring}"));
+        let receivers = Vec::from([1, 2, 3, 4].map(receiver));
+        let others = [
+            machine(5, Some(Role::Query), &querier),
+            machine(6, Some(Role::Store), ""),
+            machine(7, None, ""),
+        ];
+        let cluster = Self {
+            machines: receivers.iter().cloned().chain(others).collect(),
+            members: RefCell::new(receivers[..3].to_vec()),
+            receivers,
+            has_ring_file,
+            bucket,
+            switches: RefCell::default(),
+        };
+        // With a ring file the fourth receiver is a router until it is listed.
+        cluster.receivers[3].is_parked.set(!has_ring_file);
+        for machine in &cluster.machines {
+            machine.is_on.set(!machine.is_parked.get());
+            cluster.configure(machine);
+        }
+        cluster
+    }
+
+    /// Writes the current configuration to a machine.
+    pub(crate) fn configure(&self, machine: &Machine) {
+        let members = Vec::from_iter(self.members.borrow().iter().map(|member| grpc_address(member.ip)));
+        let ring = json!([{"hashring": "default", "algorithm": "ketama", "endpoints": members}]);
+        machine.configure(RING_FILE, &ring.to_string());
+        for tenant in TENANTS {
+            machine.configure(&format!("/etc/rules/{tenant}/rules.yml"), RULES);
+        }
+    }
+
+    /// The machines in service that have one of the roles.
+    pub(crate) fn with_role(&self, roles: &[Role]) -> Vec<Rc<Machine>> {
+        let fits = |machine: &&Rc<Machine>| !machine.is_parked.get() && roles.iter().any(|&r| machine.role == Some(r));
+        self.machines.iter().filter(fits).cloned().collect()
+    }
+
+    pub(crate) fn crash(&self, machine: &Rc<Machine>, crash: Crash) {
+        let kind = match crash {
+            Crash::Kill => "kill",
+            Crash::PowerLoss => "power_loss",
+            Crash::DiskLoss => "disk_loss",
+        };
+        world::trace(kind, machine.ip);
+        machine.is_on.set(false);
+        self.switches.borrow_mut().push((machine.clone(), Switch::Off(crash)));
+    }
+
+    pub(crate) fn start(&self, machine: &Rc<Machine>) {
+        if !machine.is_parked.get() && !machine.is_on.replace(true) {
+            world::trace("start", machine.ip);
+            self.switches.borrow_mut().push((machine.clone(), Switch::On));
+        }
+    }
+
+    pub(crate) fn apply_switches(&self, sim: &mut turmoil::Sim<'_>) -> std::io::Result<()> {
+        for (machine, switch) in self.switches.take() {
+            match switch {
+                Switch::On => sim.bounce(machine.ip),
+                Switch::Off(crash) => {
+                    machine.crash(crash, || sim.crash(machine.ip))?;
+                    self.configure(&machine);
+                }
+            }
+        }
+        Ok(())
+    }
+}

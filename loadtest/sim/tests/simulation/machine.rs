@@ -1,0 +1,192 @@
+//! A simulated machine: its disk, its clock and the real assembly that runs on it.
+
+use crate::{bucket::Bucket, env, world};
+use anyhow::Context as _;
+use axum::{body::Body, extract::Request, http::StatusCode};
+use clap::{Args as _, FromArgMatches as _};
+use model::env::{Fs as _, memory::MemoryFs};
+use node::{
+    assemble::{Addresses, assemble_compactor, assemble_on_bucket},
+    role::Role,
+    settings::ServerSettings,
+};
+use std::{
+    cell::{Cell, RefCell},
+    net::{IpAddr, SocketAddr},
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::AtomicI64},
+    time::Duration,
+};
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+use tower::ServiceExt as _;
+
+const GRPC_PORT: u16 = 10901;
+
+/// How long a client waits for a response.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(crate) type Response = (StatusCode, String);
+
+type Call = (Request, oneshot::Sender<Response>);
+
+/// What a crash leaves of the disk.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Crash {
+    Kill,
+    PowerLoss,
+    DiskLoss,
+}
+
+pub(crate) struct Machine {
+    pub(crate) ip: IpAddr,
+    /// `None` for the compactor.
+    pub(crate) role: Option<Role>,
+    flags: Vec<String>,
+    pub(crate) fs: RefCell<MemoryFs>,
+    pub(crate) skew: Arc<AtomicI64>,
+    pub(crate) bucket: Bucket,
+    /// Whether it is meant to be on.
+    pub(crate) is_on: Cell<bool>,
+    pub(crate) has_exited: Cell<bool>,
+    /// Whether the operator has taken it out of service, so that no fault restarts it.
+    pub(crate) is_parked: Cell<bool>,
+    /// The HTTP listener. Requests do not cross the simulated network.
+    calls: RefCell<Option<mpsc::UnboundedSender<Call>>>,
+}
+
+pub(crate) fn grpc_address(ip: IpAddr) -> SocketAddr {
+    SocketAddr::new(ip, GRPC_PORT)
+}
+
+impl Machine {
+    pub(crate) fn new(ip: IpAddr, role: Option<Role>, flags: Vec<String>, bucket: Bucket) -> Self {
+        Self {
+            ip,
+            role,
+            flags,
+            fs: RefCell::default(),
+            skew: Arc::default(),
+            bucket,
+            is_on: Cell::new(false),
+            has_exited: Cell::new(false),
+            is_parked: Cell::new(false),
+            calls: RefCell::default(),
+        }
+    }
+
+    /// Also a real directory below the working directory, because sled bypasses the simulated disk.
+    fn data_dir(&self) -> PathBuf {
+        self.ip.to_string().into()
+    }
+
+    /// Writes a configuration file durably, whatever the faults of the disk.
+    pub(crate) fn configure(&self, path: &str, text: &str) {
+        let (fs, path) = (self.fs.borrow(), Path::new(path));
+        if fs.size(path).is_err() {
+            fs.create_dir(path.parent().unwrap()).unwrap();
+            fs.create(path).unwrap();
+            fs.sync_all(path).unwrap();
+        }
+        fs.tamper(path, |bytes| *bytes = text.into()).unwrap();
+    }
+
+    /// `stop` drops the process. Nothing that it writes while being dropped reaches the disk.
+    pub(crate) fn crash(&self, crash: Crash, stop: impl FnOnce()) -> std::io::Result<()> {
+        self.calls.take();
+        self.has_exited.set(false);
+        self.fs.replace_with(|fs| match crash {
+            Crash::Kill => fs.kill(),
+            Crash::PowerLoss => fs.power_loss(world::random()),
+            Crash::DiskLoss => MemoryFs::new(),
+        });
+        let (ring, mut files) = (self.data_dir().join("ring"), Vec::new());
+        if ring.exists() && !matches!(crash, Crash::DiskLoss) {
+            read_files(&ring, &mut files)?;
+        }
+        stop();
+        if ring.exists() {
+            // Copies are also free of the lock of a database that was leaked.
+            std::fs::remove_dir_all(&ring)?;
+        }
+        for (path, bytes) in files {
+            std::fs::create_dir_all(path.parent().unwrap())?;
+            std::fs::write(path, bytes)?;
+        }
+        Ok(())
+    }
+
+    /// Runs the process until it crashes, unless it cannot start.
+    pub(crate) async fn run(&self) {
+        if self.is_on.get()
+            && let Err(error) = self.serve(&CancellationToken::new()).await
+        {
+            world::trace("start_failed", format_args!("{} {error:#}", self.ip));
+            self.has_exited.set(true);
+        }
+        // turmoil can crash only a host that is running.
+        std::future::pending().await
+    }
+
+    async fn serve(&self, stop: &CancellationToken) -> anyhow::Result<()> {
+        let env = env::env(self.fs.borrow().clone(), self.skew.clone());
+        let own = [
+            "narthex".to_owned(),
+            format!("--data.dir={}", self.data_dir().display()),
+        ];
+        let matches = ServerSettings::augment_args(clap::Command::new("narthex"))
+            .try_get_matches_from(own.iter().chain(&self.flags))
+            .unwrap();
+        let settings = ServerSettings::from_arg_matches(&matches).unwrap();
+        let (http, grpc) = (SocketAddr::new(self.ip, 10902), grpc_address(self.ip));
+        let store = Arc::new(self.bucket.clone());
+        let Some(role) = self.role else {
+            assemble_compactor(&settings, store, http, &env, stop)?;
+            return std::future::pending().await;
+        };
+        let shown = store.to_string();
+        let bucket = Some(node::settings::bucket::Bucket { store, shown });
+        let incoming = env::listen(GRPC_PORT).await?;
+        let assembly = assemble_on_bucket(role, &settings, Addresses { http, grpc }, env, bucket, stop.clone());
+        let assembly = assembly.await?;
+        let (ready, services) = (assembly.readiness(), assembly.services.clone());
+        let stopped = stop.clone().cancelled_owned();
+        tokio::spawn(proto::grpc::serve_sockets(incoming, ready, services, stopped));
+        let (sender, mut calls) = mpsc::unbounded_channel::<Call>();
+        self.calls.replace(Some(sender));
+        loop {
+            let (request, client) = calls.recv().await.context("the listener was closed")?;
+            tokio::spawn(respond(assembly.front.router.clone(), request, client));
+        }
+    }
+
+    /// `None` if the process is down, crashes meanwhile or does not respond in time.
+    pub(crate) async fn call(&self, request: Request) -> Option<Response> {
+        let (client, response) = oneshot::channel();
+        self.calls.borrow().as_ref()?.send((request, client)).ok()?;
+        tokio::time::timeout(CLIENT_TIMEOUT, response).await.ok()?.ok()
+    }
+}
+
+async fn respond(router: axum::Router, request: Request<Body>, mut client: oneshot::Sender<Response>) {
+    let response = async {
+        let (head, body) = router.oneshot(request).await.ok()?.into_parts();
+        let body = axum::body::to_bytes(body, usize::MAX).await.ok()?;
+        Some((head.status, String::from_utf8_lossy(&body).into_owned()))
+    };
+    tokio::select! {
+        Some(response) = response => drop(client.send(response)),
+        () = client.closed() => {}
+    }
+}
+
+fn read_files(dir: &Path, files: &mut Vec<(PathBuf, Vec<u8>)>) -> std::io::Result<()> {
+    for entry in std::fs::read_dir(dir)? {
+        let path = entry?.path();
+        match path.is_dir() {
+            true => read_files(&path, files)?,
+            false => files.push((path.clone(), std::fs::read(path)?)),
+        }
+    }
+    Ok(())
+}

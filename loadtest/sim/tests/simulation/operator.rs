@@ -1,0 +1,172 @@
+//! Changes of the ring, one at a time, by the procedures of `docs/guarantees.md`.
+
+use crate::{
+    cluster::Cluster,
+    machine::{Crash, Machine, grpc_address},
+    world,
+};
+use axum::{extract::Request, http::StatusCode};
+use serde_json::{Value, json};
+use std::{cell::RefCell, rc::Rc, time::Duration};
+
+pub(crate) struct Operator<'a> {
+    pub(crate) cluster: &'a Cluster,
+    /// Replaces a second disk without waiting for the repair of the first, which may lose samples.
+    pub(crate) is_reckless: bool,
+    /// Tells what a run that is stuck was waiting for.
+    pub(crate) last_response: RefCell<String>,
+}
+
+impl Operator<'_> {
+    /// Begins changes until `end`, and finishes the last one.
+    pub(crate) async fn run(&self, end: Duration) {
+        self.wait_for_redundancy().await;
+        loop {
+            world::sleep_ms(1000..30_000).await;
+            if world::elapsed() > end {
+                return;
+            }
+            let members = self.cluster.members.borrow().clone();
+            let member = world::pick(&members);
+            match world::between(0..5) {
+                0 => self.cut(&member).await,
+                1 | 2 if members.len() == 3 => self.add().await,
+                1 | 2 => self.drain(&member).await,
+                _ => {
+                    self.wait_for_redundancy().await;
+                    self.replace_disk(&member).await;
+                    if self.is_reckless {
+                        self.wait_for_voters().await;
+                        self.replace_disk(&world::pick(&members)).await;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Posts to members until one responds with a ring for which `is_done` holds.
+    async fn until(&self, change: &str, body: Value, is_done: impl Fn(&Value) -> bool) {
+        loop {
+            let member = world::pick(&self.cluster.members.borrow());
+            let request = match change {
+                "" => Request::get("/api/v1/cluster/ring"),
+                _ => Request::post(format!("/api/v1/cluster/ring/{change}")).header("content-type", "application/json"),
+            };
+            let response = member.call(request.body(body.to_string().into()).unwrap()).await;
+            tracing::info!(target: "sim", "ring {change} {body} at {}: {response:?}", member.ip);
+            self.last_response
+                .replace(format!("ring {change} at {}: {response:?}", member.ip));
+            if let Some((StatusCode::OK, text)) = response {
+                let ring: Value = serde_json::from_str(&text).unwrap();
+                if is_done(ring.get("data").unwrap_or(&ring)) {
+                    return;
+                }
+            }
+            world::sleep_ms(300..1500).await;
+        }
+    }
+
+    /// What `narthex tools ring wait` does.
+    pub(crate) async fn wait_for_redundancy(&self) {
+        let is_whole = |ring: &Value| {
+            // The warning about a loss is one of the reasons, and stays.
+            let lasting = usize::from(self.is_reckless && ring["incomplete"] == true);
+            ring["under_replicated"].as_array().unwrap().len() <= lasting
+        };
+        self.until("repair", json!({}), is_whole).await;
+        world::trace("redundancy_whole", "");
+    }
+
+    /// Losing a majority of the voters would need `narthex tools ring recover`.
+    async fn wait_for_voters(&self) {
+        let has_three = |ring: &Value| {
+            let members = ring["members"].as_array().into_iter().flatten();
+            members.filter(|m| m["voter"] == true && m["state"] == "ACTIVE").count() >= 3
+        };
+        if !self.cluster.has_ring_file {
+            self.until("replication-factor", json!({"replication_factor": 3}), has_three)
+                .await;
+        }
+    }
+
+    async fn cut(&self, member: &Machine) {
+        world::trace("early_cut", member.ip);
+        let request = Request::post("/api/v1/admin/cut").body(axum::body::Body::empty());
+        member.call(request.unwrap()).await;
+    }
+
+    /// Each machine gets the new file at another time.
+    async fn distribute_ring_file(&self) {
+        for machine in &self.cluster.receivers {
+            world::sleep_ms(0..2000).await;
+            self.cluster.configure(machine);
+        }
+        // Machines check the file every 2 s.
+        world::sleep_ms(3000..3001).await;
+    }
+
+    async fn add(&self) {
+        let members = self.cluster.members.borrow().clone();
+        let is_spare = |machine: &&Rc<Machine>| members.iter().all(|member| member.ip != machine.ip);
+        let spare = self.cluster.receivers.iter().find(is_spare).unwrap();
+        world::trace("member_added", spare.ip);
+        if self.cluster.has_ring_file {
+            self.cluster.members.borrow_mut().push(spare.clone());
+            return self.distribute_ring_file().await;
+        }
+        self.join(spare).await;
+    }
+
+    /// Starts a machine with an empty disk, and waits until it is a member.
+    async fn join(&self, machine: &Rc<Machine>) {
+        machine.is_parked.set(false);
+        self.cluster.start(machine);
+        self.until("", json!({}), |ring| is_listed(ring, machine, &["ACTIVE"]))
+            .await;
+        self.cluster.members.borrow_mut().push(machine.clone());
+    }
+
+    async fn drain(&self, member: &Rc<Machine>) {
+        world::trace("member_drained", member.ip);
+        self.cluster.members.borrow_mut().retain(|other| other.ip != member.ip);
+        if self.cluster.has_ring_file {
+            return self.distribute_ring_file().await;
+        }
+        self.take_out(member, "drain", false).await;
+        member.is_parked.set(true);
+        self.cluster.crash(member, Crash::DiskLoss);
+    }
+
+    /// Repeats a change until the member is gone. The response to one that took effect may be lost.
+    async fn take_out(&self, member: &Machine, change: &str, force: bool) {
+        let body = json!({"member": grpc_address(member.ip), "force": force});
+        let is_gone = |ring: &Value| !is_listed(ring, member, &["JOINING", "ACTIVE", "LEAVING"]);
+        // A member that lags may not know the member yet, so a change must be agreed on first.
+        let barrier = json!({"replication_factor": 3});
+        self.until("replication-factor", barrier.clone(), |_| true).await;
+        tokio::select! {
+            () = self.until(change, body, |_| false) => {}
+            () = self.until("replication-factor", barrier, is_gone) => {}
+        }
+    }
+
+    async fn replace_disk(&self, member: &Rc<Machine>) {
+        member.is_parked.set(true);
+        self.cluster.crash(member, Crash::DiskLoss);
+        world::sleep_ms(100..8000).await;
+        if self.cluster.has_ring_file {
+            member.is_parked.set(false);
+            return self.cluster.start(member);
+        }
+        self.cluster.members.borrow_mut().retain(|other| other.ip != member.ip);
+        self.take_out(member, "remove", true).await;
+        self.join(member).await;
+    }
+}
+
+/// Whether the ring has a member at a machine's address in one of the states.
+fn is_listed(ring: &Value, machine: &Machine, states: &[&str]) -> bool {
+    let address = grpc_address(machine.ip).to_string();
+    let fits = |member: &Value| member["address"] == address && states.iter().any(|state| member["state"] == *state);
+    ring["members"].as_array().into_iter().flatten().any(fits)
+}

@@ -1,0 +1,154 @@
+//! One run: load, faults and ring changes, and then the check that the cluster recovers.
+
+use crate::{
+    cluster::{Cluster, TENANTS},
+    env, faults,
+    machine::Crash,
+    operator::Operator,
+    system,
+    workload::{Outcome, Tenant, repeat},
+    world,
+};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use futures::{TryStreamExt as _, future::try_join_all};
+use node::role::Role;
+use object_store::{ObjectStore as _, ObjectStoreExt as _};
+use std::{fmt, rc::Rc, time::Duration};
+use tracing_subscriber::{EnvFilter, fmt::format::Writer};
+
+const TICK: Duration = Duration::from_millis(20);
+
+/// Faults and ring changes begin until this time.
+const FAULTS_END: Duration = Duration::from_secs(120);
+
+/// The cluster must have recovered by this time.
+const DEADLINE: Duration = Duration::from_secs(400);
+
+/// Returns the report of a run that kept all guarantees.
+pub(crate) fn run(seed: u64) -> Result<String> {
+    world::seed(seed);
+    system::isolate(!seed);
+    let compute = rayon::ThreadPoolBuilder::new().num_threads(1).use_current_thread();
+    compute.build_global()?;
+    let mut sim = turmoil::Builder::new()
+        .rng_seed(seed)
+        .tick_duration(TICK)
+        .max_message_latency(Duration::from_millis(60))
+        .simulation_duration(DEADLINE * 2)
+        .tcp_capacity(4096)
+        .enable_random_order()
+        .build();
+    let cluster = Rc::new(Cluster::new(seed % 3 == 2));
+    for machine in cluster.machines.iter().cloned() {
+        sim.host(machine.ip, move || {
+            let machine = machine.clone();
+            async move {
+                machine.run().await;
+                Ok(())
+            }
+        });
+    }
+    let driven = cluster.clone();
+    sim.client(std::net::IpAddr::from([192, 0, 2, 100]), async move {
+        let operator = Operator {
+            cluster: &driven,
+            is_reckless: seed % 5 == 4,
+            last_response: Default::default(),
+        };
+        let outcome = tokio::select! {
+            outcome = drive(&operator) => outcome,
+            () = restart_exited(&driven) => Err(anyhow!("no recovery in time; {}", operator.last_response.borrow())),
+        };
+        outcome.map_err(|error| format!("at {:?}: {error:#}", world::elapsed()).into())
+    });
+    let outcome = loop {
+        match sim.step() {
+            Ok(false) => world::set_elapsed(sim.elapsed()),
+            end => break end,
+        }
+        cluster.apply_switches(&mut sim)?;
+    };
+    // Sockets cannot be dropped outside a host.
+    std::mem::forget(sim);
+    outcome.map(|_| world::report()).map_err(|error| anyhow!("{error}"))
+}
+
+pub(crate) fn set_up_process() -> Result<()> {
+    // tokio would swallow the panic of a task.
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        print(panic);
+        std::process::exit(1);
+    }));
+    let elapsed: fn(&mut Writer<'_>) -> fmt::Result = |line| write!(line, "{:7.2}", world::elapsed().as_secs_f64());
+    tracing_subscriber::fmt()
+        .with_env_filter(EnvFilter::new(std::env::var("NARTHEX_SIM_LOG").unwrap_or("off".into())))
+        .with_timer(elapsed)
+        .with_ansi(false)
+        .init();
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    Ok(proto::grpc::network::install(env::dial)?)
+}
+
+/// Acts as the service manager until the [`DEADLINE`].
+async fn restart_exited(cluster: &Cluster) {
+    while world::elapsed() < DEADLINE {
+        world::sleep_ms(1000..1001).await;
+        for machine in cluster.machines.iter().filter(|machine| machine.has_exited.get()) {
+            cluster.crash(machine, Crash::Kill);
+            cluster.start(machine);
+        }
+    }
+}
+
+async fn drive(operator: &Operator<'_>) -> Result<()> {
+    let (cluster, is_reckless) = (operator.cluster, operator.is_reckless);
+    let tenants = Vec::from_iter((0..TENANTS.len()).map(|number| Tenant::new(cluster, number)));
+    let pause_max = world::pick(&[6000, 15_000, 40_000]);
+    tokio::try_join!(
+        try_join_all(tenants.iter().map(|tenant| tenant.run(FAULTS_END))),
+        repeat(0..pause_max, FAULTS_END, async || {
+            faults::inject(cluster).await;
+            Ok(())
+        }),
+        async {
+            operator.run(FAULTS_END).await;
+            Ok(())
+        },
+    )?;
+    operator.wait_for_redundancy().await;
+    for machine in cluster.with_role(&[Role::Receive, Role::Query]) {
+        for (tenant, counts) in tenants.iter().flat_map(|tenant| [(tenant, false), (tenant, true)]) {
+            let deadline = world::elapsed() + Duration::from_secs(45);
+            loop {
+                match tenant.query(&machine, counts).await? {
+                    Outcome::Complete { recorded } => break ensure!(counts || recorded > 0, "no rule was recorded"),
+                    Outcome::Incomplete(reason) if is_reckless && reason.contains("disk") => break,
+                    Outcome::Incomplete(reason) => {
+                        ensure!(world::elapsed() < deadline, "{} does not recover: {reason}", machine.ip);
+                    }
+                }
+                world::sleep_ms(500..501).await;
+            }
+        }
+    }
+    // A run that has not come this far would prove little.
+    while !has_compacted_block(cluster).await? || world::count("block_deleted") == 0 {
+        world::sleep_ms(2000..2001).await;
+        let machine = world::pick(&cluster.with_role(&[Role::Receive, Role::Query]));
+        try_join_all(tenants.iter().map(|tenant| tenant.query(&machine, false))).await?;
+    }
+    Ok(())
+}
+
+async fn has_compacted_block(cluster: &Cluster) -> Result<bool> {
+    let objects = &cluster.bucket.objects;
+    let listed: Vec<_> = objects.list(None).try_collect().await?;
+    for meta in listed.iter().filter(|o| o.location.filename() == Some("meta.json")) {
+        let meta: serde_json::Value = serde_json::from_slice(&objects.get(&meta.location).await?.bytes().await?)?;
+        if meta["compaction"]["level"].as_u64().context("a block has no level")? > 1 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
