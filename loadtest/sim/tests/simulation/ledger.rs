@@ -107,7 +107,7 @@ impl Ledger {
                     continue;
                 }
                 ensure!(
-                    labels["series"] == sample.0.to_string() && at == sample.1,
+                    labels["series"].as_str() == Some(&sample.0.to_string()) && at == sample.1,
                     "sample {sample:?} is returned as {labels} at {at}"
                 );
                 ensure!(returned.insert(sample), "sample {sample:?} is returned twice");
