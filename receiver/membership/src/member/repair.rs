@@ -181,7 +181,7 @@ impl Membership {
     /// [`Self::under_replicated`], it requires fresh word from every member.
     pub(super) async fn request_repair(&self) -> anyhow::Result<Vec<String>> {
         self.share_disks(usize::MAX).await?;
-        let before = self.gossip.disks.read().versions();
+        let (before, earlier) = (self.gossip.disks.read().versions(), self.under_replicated());
         self.env.clock.sleep(HEARTBEAT_WAIT).await;
         self.share_disks(usize::MAX).await?;
         let after = self.gossip.disks.read().versions();
@@ -209,6 +209,7 @@ impl Membership {
             self.repair.progress.lock().requested = Some(damage);
         }
         reasons.extend(self.under_replicated());
-        Ok(reasons)
+        // Members save a finished repair with their next heartbeat. Until then a power loss would make them forget it.
+        Ok(if reasons.is_empty() { earlier } else { reasons })
     }
 }
