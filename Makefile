@@ -113,7 +113,7 @@ parsers: ## coverage-guided fuzzing of the parsers of network and disk bytes, te
 soak: build ## a whole cluster through 60 block cycles; fails on a lost sample or on growing memory, descriptors or disk (needs libfaketime; an hour)
 	$(CARGO) run --release -p loadtest --example soak
 
-sim: ## 1,000 seeds of the cluster simulation (half an hour); with SEED=N, that seed with its log
+sim: ## 1,000 seeds of the cluster simulation (half an hour on two cores); with SEED=N, that seed with its log
 ifdef SEED
 	NARTHEX_SEED=$(SEED) NARTHEX_SIM_LOG=$${NARTHEX_SIM_LOG:-info,openraft=warn} \
 		$(CARGO) test --release -p sim --test simulation -- --exact one_seed --ignored --nocapture
