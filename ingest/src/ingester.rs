@@ -157,7 +157,7 @@ impl Ingester {
             Some(name) => name.clone(),
             None => replica_label::name(&env, &dir),
         };
-        // Whoever created the directory may not have synced its name. A parent that cannot be opened is not new.
+        // The directory may exist without a durable name. Errors are ignored: an unreadable parent is not new.
         dir.ancestors().skip(1).for_each(|above| drop(env.fs.sync_dir(above)));
         let core = Arc::new(Core {
             head: Head::new(env.rng.next_u64()),

@@ -42,7 +42,7 @@ impl Outline {
     }
 }
 
-/// The contents of a chunk whose checksum is not at hand.
+/// The contents of a chunk whose checksum must be computed.
 pub fn of_chunk(chunk: &Chunk, key: u64) -> Contents {
     let outline = Outline {
         range: TimeRange::new(chunk.min_time, chunk.max_time),
