@@ -2,6 +2,8 @@
 //!
 //! The taker is the ingester itself. So what one node forwarded can never be forwarded again: there is no way to say it.
 
+mod numbers;
+
 use super::{
     batch_pool::Spares,
     raw::{Raw, unimplemented},
@@ -17,13 +19,10 @@ use futures::{
     ready,
     stream::FuturesUnordered,
 };
-use model::{
-    push::{Push, PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
-    tenant::Tenant,
-};
+use model::push::{Push, PushError, WriteBatch, WriteOutcome};
+use numbers::{NUMBERS_MAX, Numbered};
 use parking_lot::Mutex;
 use std::{
-    collections::HashMap,
     convert::Infallible,
     mem,
     panic::AssertUnwindSafe,
@@ -48,9 +47,6 @@ pub(super) const RING: &str = "narthex-ring";
 
 /// Messages of one session that are being taken at the same time. They share an fsync.
 const MESSAGES_MAX: usize = 64;
-
-/// Series that one session numbers, in some 400 MB at most. Then the session ends, and the next one begins anew.
-const NUMBERS_MAX: usize = 1 << 23;
 
 /// The service.
 #[derive(Clone)]
@@ -138,75 +134,6 @@ impl StreamingService<Bytes> for Open {
     }
 }
 
-/// Series by their number of the session.
-struct Numbered {
-    /// Most numbers that are given.
-    max: usize,
-    tenants: HashMap<Tenant, u32>,
-    /// Whose series, and the taker's number of it.
-    series: Vec<(u32, SeriesRef)>,
-    /// The other way round, so that a series which comes with labels again keeps its number.
-    numbers: HashMap<(u32, SeriesRef), u32>,
-}
-
-impl Numbered {
-    fn new(max: usize) -> Self {
-        Self {
-            max,
-            tenants: HashMap::new(),
-            series: Vec::new(),
-            numbers: HashMap::new(),
-        }
-    }
-
-    fn is_full(&self) -> bool {
-        self.series.len() >= self.max
-    }
-
-    fn tenant(&mut self, tenant: &Tenant) -> u32 {
-        let next = self.tenants.len() as u32;
-        *self.tenants.entry(tenant.clone()).or_insert(next)
-    }
-
-    /// Puts the taker's numbers in the place of the session's; gives the series whose number is not known.
-    fn resolve(&self, batch: &mut WriteBatch) -> Vec<u32> {
-        let tenant = self.tenants.get(&batch.tenant);
-        let mut unknown = Vec::new();
-        for (index, series) in batch.series.iter_mut().enumerate() {
-            let SeriesId::Known(number) = series.id else { continue };
-            match self.series.get(number.0 as usize) {
-                Some((owner, reference)) if Some(owner) == tenant => series.id = SeriesId::Known(*reference),
-                _ => unknown.push(index as u32),
-            }
-        }
-        unknown
-    }
-
-    /// Numbers the series that the taker gave numbers to.
-    fn number(&mut self, tenant: &Tenant, outcome: &mut WriteOutcome) {
-        if outcome.refs.is_empty() {
-            return;
-        }
-        let tenant = self.tenant(tenant);
-        // In the order of the batch, so that the numbers of series that travel together are neighbours.
-        outcome.refs.sort_unstable();
-        outcome.refs.retain_mut(|(_, reference)| {
-            let next = self.series.len();
-            let known = self.numbers.get(&(tenant, *reference)).copied();
-            if known.is_none() && next >= self.max {
-                return false;
-            }
-            let number = known.unwrap_or_else(|| {
-                self.series.push((tenant, *reference));
-                self.numbers.insert((tenant, *reference), next as u32);
-                next as u32
-            });
-            *reference = SeriesRef(u64::from(number));
-            true
-        });
-    }
-}
-
 /// A session, as the stream of what it says. It is driven by the connection's own task for this stream: a message is committed where it
 /// was read, and its answer written where it is known, without passing it from task to task.
 struct Session {
@@ -227,9 +154,7 @@ impl Session {
     /// Hears a message; gives what is to be said at once, if anything.
     fn hear(&mut self, message: &[u8]) -> Option<Result<Bytes, Status>> {
         if self.series.lock().is_full() {
-            tracing::info!(
-                "a push session reached {NUMBERS_MAX} series references; closing it so that a new one starts"
-            );
+            tracing::info!("a push session ran out of series references; closing it so that a new one starts");
             self.ended = true;
             self.under_way.clear();
             return None;
@@ -263,7 +188,7 @@ impl Session {
         let (taker, numbered) = (Arc::clone(&self.taker), Arc::clone(&self.series));
         let spares = Arc::clone(&self.spares);
         async move {
-            let unknown = numbered.lock().resolve(&mut batch);
+            let unknown = numbered.lock().resolve(&mut batch, received);
             let taken = take(&*taker, &batch, unknown, received, &numbered);
             // A fault in the taker costs this batch its answer, not the others their session.
             let result = AssertUnwindSafe(taken).catch_unwind().await;
@@ -347,47 +272,4 @@ async fn take(
     };
     outcome.unknown.extend(unknown);
     Ok(outcome)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use model::label::Labels;
-
-    #[test]
-    fn beyond_the_last_number_series_stay_without_one() {
-        let mut numbered = Numbered::new(3);
-        let tenant = Tenant::new("a").unwrap();
-        let refs = (0..5).map(|index| (index, SeriesRef(100 + u64::from(index)))).collect();
-        let mut outcome = WriteOutcome {
-            refs,
-            ..WriteOutcome::default()
-        };
-        numbered.number(&tenant, &mut outcome);
-        assert_eq!(
-            outcome.refs,
-            [0, 1, 2].map(|number| (number, SeriesRef(u64::from(number))))
-        );
-        assert!(numbered.is_full());
-        // One that has a number keeps it.
-        let mut again = WriteOutcome {
-            refs: vec![(7, SeriesRef(102)), (8, SeriesRef(103))],
-            ..WriteOutcome::default()
-        };
-        numbered.number(&tenant, &mut again);
-        assert_eq!(again.refs, [(7, SeriesRef(2))]);
-        let mut batch = WriteBatch {
-            tenant,
-            ..WriteBatch::default()
-        };
-        for id in [
-            SeriesId::Known(SeriesRef(2)),
-            SeriesId::Known(SeriesRef(3)),
-            SeriesId::New(Labels::default()),
-        ] {
-            batch.finish_series(id);
-        }
-        assert_eq!(numbered.resolve(&mut batch), [1]);
-        assert_eq!(batch.series[0].id, SeriesId::Known(SeriesRef(102)));
-    }
 }

@@ -1,0 +1,175 @@
+//! The numbers by which the client of a push session refers to series.
+//!
+//! A number is forgotten after two generations, so that ended series do not accumulate, and is never given again. A
+//! client that still uses it is told to send the labels.
+
+use model::{
+    push::{SeriesId, SeriesRef, WriteBatch, WriteOutcome},
+    tenant::Tenant,
+    time::Timestamp,
+};
+use std::{collections::HashMap, mem};
+
+/// Series that one generation numbers, in some 400 MB at most. Then the session ends, and the next one begins anew.
+pub(super) const NUMBERS_MAX: usize = 1 << 23;
+
+/// Numbers have 31 bits.
+const NUMBERS_END: usize = 1 << 31;
+
+/// A replicator sends the labels of every series again within this time anyway.
+const GENERATION_MS: u64 = 4 * 3_600_000;
+
+/// A tenant's index and the ingester's reference of a series.
+type Series = (u32, SeriesRef);
+
+/// Series by their number in the session.
+#[derive(Default)]
+pub(super) struct Numbered {
+    /// Most numbers that a generation gives.
+    max: usize,
+    tenants: HashMap<Tenant, u32>,
+    /// The series from number `first` on.
+    young: Vec<Series>,
+    /// The series just before `first`.
+    old: Vec<Series>,
+    first: usize,
+    /// The numbers of `young`, so that a series which comes with labels again keeps its number.
+    numbers: HashMap<Series, u32>,
+    /// When the young generation began, by the client's clock.
+    began: Option<Timestamp>,
+}
+
+impl Numbered {
+    pub(super) fn new(max: usize) -> Self {
+        Self { max, ..Self::default() }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.young.len() >= self.max || self.first + self.young.len() >= NUMBERS_END
+    }
+
+    fn expire(&mut self, now: Timestamp) {
+        if self.began.get_or_insert(now).abs_diff(now) >= GENERATION_MS {
+            self.first += self.young.len();
+            self.old = mem::take(&mut self.young);
+            self.numbers = HashMap::new();
+            self.began = Some(now);
+        }
+    }
+
+    fn get(&self, number: usize) -> Option<&Series> {
+        match number.checked_sub(self.first) {
+            Some(index) => self.young.get(index),
+            None => self.old.get((number + self.old.len()).checked_sub(self.first)?),
+        }
+    }
+
+    /// Replaces the session's numbers by the ingester's references. Returns the series whose number is unknown.
+    pub(super) fn resolve(&mut self, batch: &mut WriteBatch, received: Timestamp) -> Vec<u32> {
+        self.expire(received);
+        let tenant = self.tenants.get(&batch.tenant);
+        let mut unknown = Vec::new();
+        for (index, series) in batch.series.iter_mut().enumerate() {
+            let SeriesId::Known(number) = series.id else { continue };
+            match self.get(number.0 as usize) {
+                Some((owner, reference)) if Some(owner) == tenant => series.id = SeriesId::Known(*reference),
+                _ => unknown.push(index as u32),
+            }
+        }
+        unknown
+    }
+
+    /// Replaces the ingester's references by the session's numbers.
+    pub(super) fn number(&mut self, tenant: &Tenant, outcome: &mut WriteOutcome) {
+        if outcome.refs.is_empty() {
+            return;
+        }
+        let next = self.tenants.len() as u32;
+        let tenant = *self.tenants.entry(tenant.clone()).or_insert(next);
+        // In the order of the batch, so that the numbers of series that travel together are neighbours.
+        outcome.refs.sort_unstable();
+        outcome.refs.retain_mut(|(_, reference)| {
+            let known = self.numbers.get(&(tenant, *reference)).copied();
+            if known.is_none() && self.is_full() {
+                return false;
+            }
+            let number = known.unwrap_or_else(|| {
+                let next = (self.first + self.young.len()) as u32;
+                self.young.push((tenant, *reference));
+                self.numbers.insert((tenant, *reference), next);
+                next
+            });
+            *reference = SeriesRef(u64::from(number));
+            true
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::label::Labels;
+
+    #[test]
+    fn beyond_the_last_number_series_stay_without_one() {
+        let mut numbered = Numbered::new(3);
+        let tenant = Tenant::new("a").unwrap();
+        let refs = (0..5).map(|index| (index, SeriesRef(100 + u64::from(index)))).collect();
+        let mut outcome = WriteOutcome {
+            refs,
+            ..WriteOutcome::default()
+        };
+        numbered.number(&tenant, &mut outcome);
+        assert_eq!(
+            outcome.refs,
+            [0, 1, 2].map(|number| (number, SeriesRef(u64::from(number))))
+        );
+        assert!(numbered.is_full());
+        // One that has a number keeps it.
+        let mut again = WriteOutcome {
+            refs: vec![(7, SeriesRef(102)), (8, SeriesRef(103))],
+            ..WriteOutcome::default()
+        };
+        numbered.number(&tenant, &mut again);
+        assert_eq!(again.refs, [(7, SeriesRef(2))]);
+        let mut batch = WriteBatch {
+            tenant,
+            ..WriteBatch::default()
+        };
+        for id in [
+            SeriesId::Known(SeriesRef(2)),
+            SeriesId::Known(SeriesRef(3)),
+            SeriesId::New(Labels::default()),
+        ] {
+            batch.finish_series(id);
+        }
+        assert_eq!(numbered.resolve(&mut batch, 0), [1]);
+        assert_eq!(batch.series[0].id, SeriesId::Known(SeriesRef(102)));
+    }
+
+    #[test]
+    fn series_are_forgotten_after_two_generations_and_numbers_are_not_reused() {
+        let (mut numbered, tenant) = (Numbered::new(3), Tenant::default());
+        for generation in 0..10_u64 {
+            let mut batch = WriteBatch::default();
+            for number in 0..2 * generation {
+                batch.finish_series(SeriesId::Known(SeriesRef(number)));
+            }
+            let unknown = numbered.resolve(&mut batch, (generation * GENERATION_MS) as i64);
+            assert_eq!(unknown, Vec::from_iter(0..2 * generation.saturating_sub(1) as u32));
+            let known = batch.series[unknown.len()..].iter().map(|series| series.id.clone());
+            let expected = [1, 99 + generation].map(|reference| SeriesId::Known(SeriesRef(reference)));
+            assert!(generation == 0 || known.eq(expected));
+
+            // One series lives on, and one is new.
+            let mut outcome = WriteOutcome {
+                refs: vec![(0, SeriesRef(1)), (1, SeriesRef(100 + generation))],
+                ..WriteOutcome::default()
+            };
+            numbered.number(&tenant, &mut outcome);
+            let expected = [0, 1].map(|index| (index, SeriesRef(2 * generation + u64::from(index))));
+            assert_eq!(outcome.refs, expected);
+            assert!(!numbered.is_full());
+        }
+    }
+}
