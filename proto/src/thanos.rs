@@ -29,6 +29,9 @@ const TENANT_KEY: &str = "thanos-tenant";
 /// Metadata key that marks a call from a Narthex process.
 const NATIVE_KEY: &str = "narthex-client";
 
+/// Response metadata in which a ring member lists the members that it knows.
+pub const ROSTER_KEY: &str = "narthex-roster";
+
 /// The method of read sessions between Narthex processes. Their payloads are in [`session`].
 const SESSION_PATH: &str = "/narthex.v1.Reads/Session";
 

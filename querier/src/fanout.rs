@@ -104,6 +104,15 @@ impl Spare {
     }
 }
 
+/// Replicas that exist, but are not among the sources of a read. They count against [`Spare`] like failed ones.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Unqueried {
+    /// Those that may hold samples.
+    pub replicas: usize,
+    /// Those that count only if another replica fails.
+    pub arriving: usize,
+}
+
 /// Several sources that look like one. Sources may be changed while questions are answered.
 pub struct Fanout {
     groups: RwLock<Groups>,
@@ -143,12 +152,16 @@ struct Rules {
     /// Why answers are incomplete even when every source answers.
     lack: Arc<RwLock<Option<&'static str>>>,
     gap_checks: Arc<RwLock<Vec<GapCheck>>>,
+    replica_check: Arc<RwLock<Option<ReplicaCheck>>>,
     /// `None` where every source is asked for all it has.
     scans: Option<Arc<Scans>>,
 }
 
 /// Returns the reasons why data in a time range may be missing from every source.
 type GapCheck = Box<dyn Fn(TimeRange) -> Vec<String> + Send + Sync>;
+
+/// Takes the names of the replicated sources of a read, and of those among them that have not failed.
+type ReplicaCheck = Box<dyn Fn(&[&str], &[&str]) -> Unqueried + Send + Sync>;
 
 impl Rules {
     /// Why a response over `range` may be incomplete even if every source responds.
@@ -208,6 +221,12 @@ impl Fanout {
     /// error under [`Policy::Strict`].
     pub fn add_gap_check(&self, check: impl Fn(TimeRange) -> Vec<String> + Send + Sync + 'static) {
         self.rules.gap_checks.write().push(Box::new(check));
+    }
+
+    /// Sets the check for replicas that a read has left out. It runs once the sources have responded, with the names
+    /// of all replicated ones and of those that have not failed.
+    pub fn set_replica_check(&self, check: impl Fn(&[&str], &[&str]) -> Unqueried + Send + Sync + 'static) {
+        *self.rules.replica_check.write() = Some(Box::new(check));
     }
 
     /// Whether some data may be missing from every source.
@@ -328,6 +347,7 @@ impl TenantFanout {
                 }
             };
         }
+        failures.check_replicas()?;
         Ok(all)
     }
 
@@ -348,6 +368,7 @@ impl TenantFanout {
                 rules: self.rules.clone(),
                 oldest: range.min,
                 failed: Vec::new(),
+                unqueried: 0,
                 gaps,
             }),
         }

@@ -270,13 +270,10 @@ impl Build<'_> {
             false => router,
         };
         // From Thanos samples come over gRPC, placed already or not.
-        let thanos = membership
-            .as_deref()
-            .zip(receiver.clone())
-            .map(|(membership, receiver)| {
-                let near = receiver.beside(membership.near());
-                (membership, WriteableStore::new(receiver::thanos::taker(receiver, near)))
-            });
+        let thanos = membership.as_ref().zip(receiver.clone()).map(|(membership, receiver)| {
+            let near = receiver.beside(membership.near());
+            (membership, WriteableStore::new(receiver::thanos::taker(receiver, near)))
+        });
         let tracing = &self.settings.tracing;
         let front = Front {
             router: tenancy::guard(trace_requests(router, tracing), tenancy, &web, &self.env)?,

@@ -9,12 +9,13 @@ mod session;
 pub use session::SessionStream;
 
 use super::{
-    MESSAGE_BYTES_MAX, NATIVE_KEY, PLACEHOLDER_LABEL, TENANT_KEY, aggregate, convert,
+    MESSAGE_BYTES_MAX, NATIVE_KEY, PLACEHOLDER_LABEL, ROSTER_KEY, TENANT_KEY, aggregate, convert,
     message::{self as wire, SeriesResult},
     series::{self, WireSeries},
 };
 use crate::grpc::causes;
 use crate::grpc::security::Security;
+use bytes::Bytes;
 use http::uri::PathAndQuery;
 use model::{
     label::{Labels, LabelsBuilder},
@@ -24,10 +25,11 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
+use parking_lot::Mutex;
 use prost::Message;
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 use tonic::{
-    Request, Streaming,
+    Request, Response, Streaming,
     metadata::MetadataValue,
     transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity},
 };
@@ -97,6 +99,7 @@ pub struct EndpointInfo {
 #[derive(Debug, Clone)]
 pub struct StoreClient {
     channel: Channel,
+    roster: Arc<Mutex<Option<Bytes>>>,
 }
 
 impl StoreClient {
@@ -116,6 +119,7 @@ impl StoreClient {
         };
         Ok(Self {
             channel: endpoint.connect_lazy(),
+            roster: Arc::default(),
         })
     }
 
@@ -123,11 +127,25 @@ impl StoreClient {
     pub fn of_node(address: &str, security: &Security) -> Result<Self, String> {
         Ok(Self {
             channel: endpoint("http", address)?.connect_with_connector_lazy(security.connector()),
+            roster: Arc::default(),
         })
     }
 
+    /// The value of [`ROSTER_KEY`] in the last response.
+    pub fn roster(&self) -> Option<Bytes> {
+        self.roster.lock().clone()
+    }
+
+    /// Remembers the roster of a response, and returns its content.
+    fn received<A>(&self, response: Response<A>) -> A {
+        let roster = response.metadata().get(ROSTER_KEY);
+        // A copy, since the header shares the connection's read buffer.
+        *self.roster.lock() = roster.map(|roster| Bytes::copy_from_slice(roster.as_bytes()));
+        response.into_inner()
+    }
+
     /// Calls the [inspection service](crate::grpc::inspect) of a Narthex process.
-    pub async fn inspect(&self, payload: bytes::Bytes) -> Result<bytes::Bytes, crate::grpc::inspect::InspectError> {
+    pub async fn inspect(&self, payload: Bytes) -> Result<Bytes, crate::grpc::inspect::InspectError> {
         crate::grpc::inspect::call(self.channel.clone(), payload).await
     }
 
@@ -328,7 +346,7 @@ impl StoreClient {
         let codec = ProstCodec::<Q, A>::default();
         let answer = grpc.unary(request, PathAndQuery::from_static(path), codec).await;
         answer
-            .map(tonic::Response::into_inner)
+            .map(|response| self.received(response))
             .map_err(|status| convert::error_of(&status))
     }
 
@@ -343,7 +361,7 @@ impl StoreClient {
             .server_streaming(request, PathAndQuery::from_static(path), codec)
             .await;
         answer
-            .map(tonic::Response::into_inner)
+            .map(|response| self.received(response))
             .map_err(|status| convert::error_of(&status))
     }
 

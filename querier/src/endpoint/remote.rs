@@ -108,6 +108,11 @@ impl Endpoint {
         Ok(info.isolates_tenants.then(|| self.shared.client.clone()))
     }
 
+    /// The list of ring members in its last response; see [`StoreClient::roster`].
+    pub fn roster(&self) -> Option<bytes::Bytes> {
+        self.shared.client.roster()
+    }
+
     /// What it is and how it does.
     pub fn status(&self) -> EndpointStatus {
         let shared = &self.shared;

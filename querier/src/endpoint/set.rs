@@ -140,6 +140,11 @@ impl EndpointSet {
         self.held.lock().values().any(Endpoint::is_thanos)
     }
 
+    /// The endpoint at `address`.
+    pub fn endpoint(&self, address: &str) -> Option<Endpoint> {
+        self.held.lock().get(address).cloned()
+    }
+
     /// The endpoints, by address.
     pub fn endpoints(&self) -> Vec<Endpoint> {
         self.held.lock().values().cloned().collect()

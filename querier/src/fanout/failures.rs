@@ -18,6 +18,8 @@ pub(super) struct Failures {
     pub(super) oldest: Timestamp,
     /// Indices and errors, in the order of failing.
     pub(super) failed: Vec<(usize, SelectError)>,
+    /// Replicas that are not among the sources.
+    pub(super) unqueried: usize,
     /// What else makes the result incomplete.
     pub(super) gaps: Vec<String>,
     /// Warnings that sources gave outside their series.
@@ -31,7 +33,7 @@ impl Failures {
         let lost = || self.failed.iter().map(|(index, _)| index).chain(missing);
         if self.sources[index].replicated {
             let lost = lost().filter(|index| self.sources[**index].replicated).count();
-            return lost <= self.rules.spare.read().since(self.oldest);
+            return lost + self.unqueried <= self.rules.spare.read().since(self.oldest);
         }
         let Some(Some(BucketView { id, is_all: true })) = self.views.get(index) else {
             return false;
@@ -45,6 +47,38 @@ impl Failures {
     /// The failures that nothing makes up for.
     fn uncovered(&self) -> impl DoubleEndedIterator<Item = &(usize, SelectError)> {
         self.failed.iter().filter(|(index, _)| !self.is_tolerated(*index, &[]))
+    }
+
+    /// Fails under the strict policy if a failure is uncovered.
+    fn enforce(&self) -> Result<(), SelectError> {
+        let last = self.uncovered().next_back();
+        match last.filter(|_| self.rules.policy == Policy::Strict) {
+            Some((index, error)) => Err(named(&self.sources[*index].name, error.clone())),
+            None => Ok(()),
+        }
+    }
+
+    /// Accounts for the replicas that the responses have revealed to be missing from the sources.
+    pub(super) fn check_replicas(&mut self) -> Result<(), SelectError> {
+        let names = |is_left_out: &dyn Fn(usize) -> bool| {
+            let sources = self.sources.iter().enumerate();
+            let replicas = sources.filter(|(index, source)| source.replicated && !is_left_out(*index));
+            Vec::from_iter(replicas.map(|(_, source)| &*source.name))
+        };
+        let has_failed = |index: usize| self.failed.iter().any(|(failed, _)| *failed == index);
+        let unqueried = match &*self.rules.replica_check.read() {
+            Some(check) => check(&names(&|_| false), &names(&has_failed)),
+            None => return Ok(()),
+        };
+        self.unqueried = self.unqueried.max(unqueried.replicas + unqueried.arriving);
+        if unqueried.replicas > self.rules.spare.read().since(self.oldest) {
+            if self.rules.policy == Policy::Strict {
+                return Err(SelectError::Unavailable(UNKNOWN_MEMBERS.to_owned()));
+            }
+            self.gaps.push(UNKNOWN_MEMBERS.to_owned());
+            self.gaps.dedup();
+        }
+        self.enforce()
     }
 
     pub(super) fn answered(&self, index: usize) {
@@ -66,14 +100,7 @@ impl OnFailure for Failures {
         }
         tracing::debug!(source = &*source.name, %error, "source failed");
         self.failed.push((index, error));
-        match self
-            .uncovered()
-            .next_back()
-            .filter(|_| self.rules.policy == Policy::Strict)
-        {
-            Some((index, error)) => Err(named(&self.sources[*index].name, error.clone())),
-            None => Ok(()),
-        }
+        self.enforce()
     }
 
     fn warnings(&self) -> Vec<String> {
@@ -113,6 +140,9 @@ impl OnFailure for Failures {
 
 /// What an answer says that had to be made without sources: of a member before it has its ring, or of a querier without endpoints.
 const NOBODY_ASKED: &str = "no source was queried: no endpoint or ring member is known yet";
+
+/// The warning of a read whose list of ring members was out of date.
+const UNKNOWN_MEMBERS: &str = "the ring has members that this process has not discovered yet, or ring files differ";
 
 /// The error with the name of the source before it.
 pub(super) fn named(source: &str, error: SelectError) -> SelectError {

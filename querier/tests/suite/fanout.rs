@@ -14,6 +14,7 @@ use model::{
 use proptest::prelude::*;
 use querier::{
     Fanout, Policy, Source, Spare,
+    fanout::Unqueried,
     merge::{FailAlways, MergedSet},
     union::UnionSamples,
 };
@@ -427,21 +428,51 @@ async fn an_unsorted_source_is_found_out() {
     );
 }
 
+/// Three replicas, of which one may fail and the first `failing` do.
+fn replicas(failing: usize) -> Fanout {
+    let fanout = Fanout::new(vec![]);
+    let sources = (0..3).map(|index| {
+        let memory = if index < failing {
+            Memory::failing(refused())
+        } else {
+            source("x")
+        };
+        Source::replica(&format!("node-{index}"), memory.shared())
+    });
+    fanout.set_sources(sources.collect(), 1);
+    fanout
+}
+
+#[tokio::test]
+async fn replicas_that_were_not_queried_count_as_failed() {
+    for (failing, unknown, arriving, is_complete) in [
+        (0, 1, 0, true),
+        (0, 0, 2, true),
+        (1, 0, 0, true),
+        (1, 0, 1, false),
+        (1, 1, 0, false),
+        (0, 2, 0, false),
+    ] {
+        let fanout = replicas(failing);
+        fanout.set_replica_check(move |queried, responded| {
+            assert_eq!(queried, ["node-0", "node-1", "node-2"]);
+            assert_eq!(responded, &queried[failing..]);
+            Unqueried {
+                replicas: unknown,
+                arriving,
+            }
+        });
+        let case = format!("{failing} failing, {unknown} unknown, {arriving} arriving");
+        assert_eq!(ask(&fanout).await.is_ok(), is_complete, "{case}");
+        let fanout = fanout.with_policy(Policy::Partial);
+        assert_eq!(ask(&fanout).await.unwrap().1.is_empty(), is_complete, "{case}");
+        let names = select(&fanout).label_names(vec![], TimeRange::ALL, 0).await.unwrap();
+        assert_eq!(names.warnings.is_empty(), is_complete, "{case}");
+    }
+}
+
 #[tokio::test]
 async fn as_many_replicas_may_fail_as_the_quorum_makes_up_for() {
-    let replicas = |failing: usize| {
-        let fanout = Fanout::new(vec![]);
-        let sources = (0..3).map(|index| {
-            let memory = if index < failing {
-                Memory::failing(refused())
-            } else {
-                source("x")
-            };
-            Source::replica(&format!("node-{index}"), memory.shared())
-        });
-        fanout.set_sources(sources.collect(), 1);
-        fanout
-    };
     assert_eq!(ask(&replicas(0)).await.unwrap(), (20, vec![]));
     assert_eq!(
         ask(&replicas(1)).await.unwrap(),

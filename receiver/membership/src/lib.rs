@@ -9,6 +9,7 @@
 pub mod settings;
 pub mod deletion;
 pub mod member;
+mod roster;
 pub mod readers;
 pub mod admin;
 pub mod limits;

@@ -1,9 +1,13 @@
 //! Registers the ring's members as replicated sources of the query fan-out.
 //!
 //! A response is complete while no more members fail than the write quorum tolerates, and fewer for under-replicated
-//! time ranges. Draining members are still read.
+//! time ranges. Draining members are still read. A member that only others know of yet counts as failed.
 
-use crate::member::{Membership, NO_RING, STALE_RING, fetch_is_thin_repaired};
+use crate::{
+    member::{Membership, NO_RING, STALE_RING, fetch_is_thin_repaired},
+    roster::Roster,
+};
+use axum::{Router, middleware::map_response, response::Response};
 use cluster::{document::Document, follow::Follower, member::State};
 use model::{
     env::Env,
@@ -11,7 +15,8 @@ use model::{
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
-use querier::{EndpointSet, Fanout, Spare};
+use proto::thanos::ROSTER_KEY;
+use querier::{EndpointSet, Fanout, Spare, fanout::Unqueried};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -39,6 +44,11 @@ pub fn follow(
     let task_env = env.clone();
     let checked = ring.clone();
     fanout.add_gap_check(move |range| checked.gaps(range));
+    let (checked, members) = (ring.clone(), Arc::downgrade(&set));
+    fanout.set_replica_check(move |queried, responded| match members.upgrade() {
+        Some(members) => checked.unqueried(&members, queried, responded),
+        None => Unqueried::default(),
+    });
     ring.update(&set, &fanout, None);
     let follow = async move {
         let (mut changes, mut repaired_epoch) = (Changes::of(&ring), None);
@@ -71,6 +81,17 @@ pub fn served(own: Fanout, membership: Option<&Arc<Membership>>) -> Arc<dyn Sele
     let checked = membership.clone();
     own.add_gap_check(move |range| Vec::from_iter(checked.gap(range)));
     Arc::new(Served { own, membership })
+}
+
+/// Adds this node's list of members to the responses of the StoreAPI `routes`.
+pub fn with_roster(routes: Router, membership: Arc<Membership>) -> Router {
+    let ring = Ring::Own(membership);
+    routes.layer(map_response(move |mut response: Response| {
+        if let Some(roster) = ring.roster().and_then(|roster| roster.to_string().parse().ok()) {
+            response.headers_mut().insert(ROSTER_KEY, roster);
+        }
+        std::future::ready(response)
+    }))
 }
 
 /// Fails while the node has no place in its ring: an empty disk at a member's address must not count as that member.
@@ -147,6 +168,33 @@ impl Ring {
             Ring::Other(follower) => (follower.is_stale().then_some(STALE_RING), None),
         };
         stale.map(str::to_owned).into_iter().chain(lost).collect()
+    }
+
+    /// The members as this process knows them; `None` if it is standalone.
+    fn roster(&self) -> Option<Roster> {
+        match self {
+            Ring::Other(follower) => Some(Roster::of_document(&follower.document())),
+            Ring::Own(membership) if membership.from_file => {
+                let placement = membership.replicator.placement()?;
+                Some(Roster::of_file(placement.nodes().iter().map(|node| &*node.address)))
+            }
+            Ring::Own(membership) => Some(Roster::of_document(&*membership.document()?)),
+        }
+    }
+
+    /// The members that a read has left out, according to this process and to the members of `set` that responded.
+    fn unqueried(&self, set: &EndpointSet, queried: &[&str], responded: &[&str]) -> Unqueried {
+        let Some(roster) = self.roster() else {
+            return Unqueried::default();
+        };
+        let own = match self {
+            Ring::Own(membership) => Some(&*membership.address),
+            Ring::Other(_) => None,
+        };
+        let reported = responded
+            .iter()
+            .filter_map(|&address| Some((address, set.endpoint(address)?.roster()?)));
+        roster.unqueried(queried.iter().copied().chain(own), reported)
     }
 
     /// Addresses of the others that may have samples.

@@ -65,7 +65,7 @@ impl Build<'_> {
 /// Everything that is answered over gRPC.
 pub(super) fn services_of(
     service: StoreService,
-    taking: Option<(&Membership, WriteableStore)>,
+    taking: Option<(&Arc<Membership>, WriteableStore)>,
     env: Env,
 ) -> anyhow::Result<Routes> {
     let store = proto::thanos::routes(service).layer(middleware::from_fn_with_state(env, query_runtime::stream));
@@ -73,6 +73,7 @@ pub(super) fn services_of(
     let services = match taking {
         Some((membership, thanos)) => {
             let services = membership.services().add_service(thanos);
+            let store = readers::with_roster(store, membership.clone());
             Routes::from(services.into_axum_router().merge(store))
         }
         None => Routes::from(store),

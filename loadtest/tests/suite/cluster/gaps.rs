@@ -347,3 +347,24 @@ fn a_store_with_a_stale_listing_warns_outside_its_known_blocks() -> Result<()> {
     assert_eq!(count(&querier, "m")?, 0);
     Ok(())
 }
+
+#[test]
+fn a_node_with_an_outdated_ring_file_warns_of_the_members_that_it_lacks() -> Result<()> {
+    let mut cluster = file_ring(3, 1)?;
+    write(server(&cluster, 1), "m")?;
+    let (current, outdated) = (
+        cluster.dir.path().join("ring.json"),
+        cluster.dir.path().join("old.json"),
+    );
+    let ring = json!([{"endpoints": [cluster.nodes[0].grpc, cluster.nodes[1].grpc]}]);
+    std::fs::write(&outdated, ring.to_string())?;
+    cluster.kill(0)?;
+    for argument in &mut cluster.nodes[0].launch.arguments {
+        *argument = argument.replace("ring.json", "old.json");
+    }
+    cluster.nodes[0].start()?;
+    eventually(|| warns(server(&cluster, 0), "has not discovered yet"))?;
+    std::fs::copy(current, outdated)?;
+    assert_eq!(count(server(&cluster, 0), "m")?, SERIES);
+    Ok(())
+}

@@ -28,7 +28,7 @@ impl StoreClient {
         match grpc.streaming(tagged(queued, tenant)?, path, codec).await {
             Ok(responses) => Ok(Some(SessionStream {
                 requests,
-                responses: responses.into_inner(),
+                responses: self.received(responses),
             })),
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
             Err(status) => Err(convert::error_of(&status)),

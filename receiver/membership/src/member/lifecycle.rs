@@ -224,8 +224,9 @@ impl Me {
             return true;
         }
         self.membership.gate.shut.store(false, Ordering::Release);
-        // With a quorum of one, a querier that does not know this node yet would miss its samples.
-        if Rule::new(self.membership.copies_and_nodes().0).accept_at() == 1 {
+        // A reader that does not know this node yet would have to warn. But a ring that lacks copies needs it now.
+        let (copies, nodes) = self.membership.copies_and_nodes();
+        if nodes >= copies || Rule::new(copies).accept_at() == 1 {
             self.membership.env.clock.sleep(2 * cluster::follow::ASK_EVERY).await;
             if self.state(&self.current.document()) != Some(State::Joining) {
                 return false;

@@ -1,0 +1,173 @@
+//! The list of members that a member sends with each StoreAPI response, so that a reader notices those it lacks.
+//!
+//! The format is `EPOCH;MEMBERS;ARRIVING`. Each list has 32-bit hashes of addresses, in hex and separated by commas: at
+//! most 4.5 kB for the 500 members of the largest consensus ring.
+
+use cluster::{
+    document::{Document, MEMBERS_MAX},
+    member::State,
+};
+use querier::fanout::Unqueried;
+use std::{collections::BTreeSet, fmt};
+use xxhash_rust::xxh3::xxh3_64;
+
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Roster {
+    /// 0 with a ring file.
+    epoch: u64,
+    members: BTreeSet<u32>,
+    /// Members that are too new to hold samples without the others. They matter only when another member fails.
+    arriving: BTreeSet<u32>,
+}
+
+fn hash(address: &str) -> u32 {
+    xxh3_64(address.as_bytes()) as u32
+}
+
+impl Roster {
+    pub(crate) fn of_document(document: &Document) -> Self {
+        // While a ring forms, every member receives every sample.
+        let takers = document.present().filter(|member| member.state != State::Joining);
+        let is_forming = takers.count() <= document.replication_factor as usize;
+        let mut roster = Self {
+            epoch: document.epoch,
+            ..Self::default()
+        };
+        for member in document.present() {
+            match is_forming || member.state == State::Joining {
+                true => roster.arriving.insert(hash(&member.address)),
+                false => roster.members.insert(hash(&member.address)),
+            };
+        }
+        roster
+    }
+
+    /// Covers the first [`MEMBERS_MAX`] addresses.
+    pub(crate) fn of_file<'a>(addresses: impl Iterator<Item = &'a str>) -> Self {
+        Self {
+            members: addresses.take(MEMBERS_MAX).map(hash).collect(),
+            ..Self::default()
+        }
+    }
+
+    fn parse(text: &[u8]) -> Option<Self> {
+        let list = |text: &str| -> Option<BTreeSet<u32>> {
+            let hashes = text.split_terminator(',');
+            hashes.map(|hash| u32::from_str_radix(hash, 16).ok()).collect()
+        };
+        let mut parts = str::from_utf8(text).ok()?.split(';');
+        Some(Self {
+            epoch: parts.next()?.parse().ok()?,
+            members: list(parts.next()?)?,
+            arriving: list(parts.next()?)?,
+        })
+    }
+
+    /// Counts the members that this roster or a `reported` one lists, and that are not among the `queried` addresses.
+    ///
+    /// A report is ignored if it is older than this roster, or does not list the address that it came from: that node
+    /// is configured with another ring, as the ingesters behind a router may be.
+    pub(crate) fn unqueried<'a>(
+        mut self,
+        queried: impl Iterator<Item = &'a str>,
+        reported: impl Iterator<Item = (&'a str, impl AsRef<[u8]>)>,
+    ) -> Unqueried {
+        let own = self.to_string();
+        for (address, text) in reported.filter(|(_, text)| text.as_ref() != own.as_bytes()) {
+            let Some(other) = Self::parse(text.as_ref()) else {
+                continue;
+            };
+            let sender = hash(address);
+            if other.epoch >= self.epoch && (other.members.contains(&sender) || other.arriving.contains(&sender)) {
+                self.members.extend(other.members);
+                self.arriving.extend(other.arriving);
+            }
+        }
+        for address in queried.map(hash) {
+            self.members.remove(&address);
+            self.arriving.remove(&address);
+        }
+        Unqueried {
+            replicas: self.members.len(),
+            arriving: self.arriving.difference(&self.members).count(),
+        }
+    }
+}
+
+impl fmt::Display for Roster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.epoch)?;
+        for list in [&self.members, &self.arriving] {
+            f.write_str(";")?;
+            list.iter().try_for_each(|hash| write!(f, "{hash:x},"))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster::member::{Member, MemberId};
+    use proptest::prelude::*;
+
+    /// A ring with three copies. Lower-case members are joining.
+    fn ring(epoch: u64, members: &str) -> Roster {
+        let member = |name: char| Member {
+            id: MemberId::FIRST,
+            address: name.to_uppercase().to_string(),
+            zone: String::new(),
+            weight: 100,
+            state: if name.is_lowercase() {
+                State::Joining
+            } else {
+                State::Active
+            },
+            since_epoch: 1,
+        };
+        Roster::of_document(&Document {
+            epoch,
+            replication_factor: 3,
+            members: members.chars().map(member).collect(),
+            ..Document::default()
+        })
+    }
+
+    /// What a reader that queried A, B and C lacks, if A reports `reported`.
+    fn lacking(own: Roster, reported: impl ToString) -> (usize, usize) {
+        let unqueried = own.unqueried(["A", "B", "C"].into_iter(), [("A", reported.to_string())].into_iter());
+        (unqueried.replicas, unqueried.arriving)
+    }
+
+    #[test]
+    fn a_reader_counts_the_members_that_a_newer_ring_adds() {
+        assert_eq!(lacking(ring(5, "ABC"), ring(5, "ABC")), (0, 0));
+        assert_eq!(lacking(ring(5, "ABC"), ring(8, "ABCDe")), (1, 1));
+        assert_eq!(lacking(ring(6, "ABCd"), ring(7, "ABCD")), (1, 0));
+        assert_eq!(lacking(ring(5, "ABC"), ring(8, "ABD")), (0, 1), "all hold every sample");
+        assert_eq!(
+            lacking(ring(7, "ABCD"), ring(5, "ABC")),
+            (1, 0),
+            "its own ring is newer"
+        );
+    }
+
+    #[test]
+    fn older_foreign_and_malformed_reports_are_ignored() {
+        let file = |addresses: &[&str]| Roster::of_file(addresses.iter().copied());
+        assert_eq!(lacking(ring(9, "ABC"), ring(8, "ABCD")), (0, 0));
+        assert_eq!(lacking(file(&["A", "B", "C"]), file(&["A", "B", "C", "D"])), (1, 0));
+        assert_eq!(lacking(file(&["A", "B", "C"]), file(&["localhost"])), (0, 0));
+        assert_eq!(lacking(ring(5, "ABC"), "9;xyz;"), (0, 0));
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+
+        #[test]
+        fn a_roster_is_parsed_as_it_was_written(epoch: u64, members: BTreeSet<u32>, arriving: BTreeSet<u32>) {
+            let roster = Roster { epoch, members, arriving };
+            prop_assert_eq!(Roster::parse(roster.to_string().as_bytes()), Some(roster));
+        }
+    }
+}
