@@ -1,6 +1,7 @@
 //! The command line: serving without a word, everything else as a subcommand.
 
 mod arguments;
+mod memory;
 #[cfg(test)]
 mod docs_tests;
 mod sidecar;
@@ -158,14 +159,6 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
     serve(role, settings)
 }
 
-/// Returns to the system what this thread has freed. The allocator keeps that for the thread's next allocations, and the
-/// main thread makes almost none once the server runs.
-#[expect(unsafe_code, reason = "the allocator has only a C interface")]
-fn release_startup_memory() {
-    // SAFETY: any thread may call this at any time.
-    unsafe { libmimalloc_sys::mi_collect(true) }
-}
-
 fn warn(warnings: &[String]) {
     for warning in warnings {
         tracing::warn!("{warning}");
@@ -242,16 +235,20 @@ fn start_threads() -> anyhow::Result<Runtime> {
         .thread_name(|number| format!("compute-{number}"))
         .build_global()
         .context("start the compute threads")?;
-    Builder::new_multi_thread()
+    let runtime = Builder::new_multi_thread()
         .event_interval(TASKS_BETWEEN_SOCKETS)
+        .on_thread_park(memory::collect_if_due)
         .enable_all()
         .build()
-        .context("start the runtime")
+        .context("start the runtime")?;
+    runtime.spawn(memory::collect_compute_threads());
+    Ok(runtime)
 }
 
 fn start_queries() -> anyhow::Result<Runtime> {
     Builder::new_multi_thread()
         .thread_name("query")
+        .on_thread_park(memory::collect_if_due)
         .enable_all()
         .build()
         .context("start the threads for queries")
@@ -287,7 +284,8 @@ async fn run_server(role: Role, settings: ServerSettings, env: Env) -> anyhow::R
         false => welcome,
     });
     stop_on_signal(stop.clone(), assembly.ruler.clone())?;
-    release_startup_memory();
+    // The main thread allocates almost nothing once the server runs.
+    memory::collect(true);
     server::serve_rpc(
         rpc_listener,
         assembly.readiness(),

@@ -1,0 +1,43 @@
+//! Makes threads give up the memory that they have freed.
+//!
+//! The allocator keeps freed pages with their thread until that thread collects them, which it does only while it
+//! allocates. An idle thread would keep the peak of every size class.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the allocator belongs to the process, not to the simulated part"
+)]
+
+use std::{
+    cell::Cell,
+    time::{Duration, Instant},
+};
+
+/// The least time between two collections by a runtime's worker.
+const WORKER_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Compute threads have to be woken for a collection.
+const COMPUTE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Collects the free pages of this thread. With `purge`, they return to the system at once.
+#[expect(unsafe_code, reason = "the allocator has only a C interface")]
+pub(super) fn collect(purge: bool) {
+    // SAFETY: any thread may call this at any time.
+    unsafe { libmimalloc_sys::mi_collect(purge) }
+}
+
+/// For a worker that is about to park.
+pub(super) fn collect_if_due() {
+    thread_local!(static LAST: Cell<Instant> = Cell::new(Instant::now()));
+    if LAST.get().elapsed() >= WORKER_INTERVAL {
+        collect(false);
+        LAST.set(Instant::now());
+    }
+}
+
+/// Never returns.
+pub(super) async fn collect_compute_threads() {
+    loop {
+        tokio::time::sleep(COMPUTE_INTERVAL).await;
+        rayon::spawn_broadcast(|_| collect(false));
+    }
+}
