@@ -7,9 +7,10 @@ use futures::{
 };
 use object_store::{
     CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
-    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, memory::InMemory, path::Path,
+    ObjectStoreExt as _, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, memory::InMemory, path::Path,
 };
 use parking_lot::Mutex;
+use serde_json::Value;
 use std::{
     collections::BTreeMap,
     fmt,
@@ -26,7 +27,7 @@ pub(crate) struct Faults {
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Bucket {
-    pub(crate) objects: Arc<InMemory>,
+    objects: Arc<InMemory>,
     /// In simulated wall time; [`InMemory`] uses the real one.
     modified: Arc<Mutex<BTreeMap<Path, i64>>>,
     pub(crate) faults: Arc<Mutex<Faults>>,
@@ -59,6 +60,29 @@ impl Bucket {
         })
     }
 
+    /// The `compaction` part of every `meta.json`.
+    pub(crate) async fn blocks(&self) -> BTreeMap<Path, Value> {
+        let listed: Vec<_> = self.objects.list(None).try_collect().await.unwrap();
+        let mut blocks = BTreeMap::new();
+        for object in listed.into_iter().filter(|object| is_meta(&object.location)) {
+            let bytes = self.objects.get(&object.location).await.unwrap().bytes().await.unwrap();
+            let meta: Value = serde_json::from_slice(&bytes).unwrap();
+            blocks.insert(object.location, meta["compaction"].clone());
+        }
+        blocks
+    }
+
+    /// No run has a retention or deletes all samples of a block, so other blocks must contain the sources of this one.
+    async fn check_block_deletion(&self, meta: &Path) {
+        let mut blocks = self.blocks().await;
+        let Some(deleted) = blocks.remove(meta) else { return };
+        let sources = |block: &Value| block["sources"].as_array().unwrap().clone();
+        let kept = Vec::from_iter(blocks.values().flat_map(sources));
+        let is_replaced = sources(&deleted).iter().all(|source| kept.contains(source));
+        assert!(is_replaced, "{meta} is deleted, but no other block has its samples");
+        world::trace("block_deleted", meta);
+    }
+
     fn written(&self, path: &Path) {
         self.modified.lock().insert(path.clone(), world::now());
         world::trace("object_written", path);
@@ -68,6 +92,10 @@ impl Bucket {
         let modified = self.modified.lock()[&object.location];
         object.last_modified = (UNIX_EPOCH + Duration::from_millis(modified as u64)).into();
     }
+}
+
+fn is_meta(path: &Path) -> bool {
+    path.filename() == Some("meta.json")
 }
 
 impl fmt::Display for Bucket {
@@ -105,9 +133,11 @@ impl ObjectStore for Bucket {
             let this = this.clone();
             async move {
                 let delete = async {
-                    let is_block = path.filename() == Some("meta.json");
-                    world::trace(if is_block { "block_deleted" } else { "object_deleted" }, &path);
-                    object_store::ObjectStoreExt::delete(&*this.objects, &path).await
+                    if is_meta(&path) {
+                        this.check_block_deletion(&path).await;
+                    }
+                    world::trace("object_deleted", &path);
+                    this.objects.delete(&path).await
                 };
                 this.call(delete).await.map(|()| path)
             }

@@ -9,10 +9,11 @@ use crate::{
     workload::{Outcome, Tenant, repeat},
     world,
 };
-use anyhow::{Context as _, Result, anyhow, ensure};
-use futures::{TryStreamExt as _, future::try_join_all};
+use anyhow::{Result, anyhow, ensure};
+use axum::{body::Body, extract::Request};
+use futures::future::try_join_all;
 use node::role::Role;
-use object_store::{ObjectStore as _, ObjectStoreExt as _};
+use serde_json::Value;
 use std::{fmt, rc::Rc, time::Duration};
 use tracing_subscriber::{EnvFilter, fmt::format::Writer};
 
@@ -23,6 +24,8 @@ const FAULTS_END: Duration = Duration::from_secs(120);
 
 /// The cluster must have recovered by this time.
 const DEADLINE: Duration = Duration::from_secs(400);
+
+const CACHE_HITS: &str = "narthex_frontend_cache_hits_total ";
 
 /// Returns the report of a run that kept all guarantees.
 pub(crate) fn run(seed: u64) -> Result<String> {
@@ -131,24 +134,22 @@ async fn drive(operator: &Operator<'_>) -> Result<()> {
                 world::sleep_ms(500..501).await;
             }
         }
+        let metrics = machine.call(Request::get("/metrics").body(Body::empty())?).await;
+        let hits = metrics.iter().flat_map(|(_, text)| text.lines());
+        if hits
+            .filter_map(|line| line.strip_prefix(CACHE_HITS))
+            .any(|count| count != "0")
+        {
+            world::trace("node_with_cache_hits", machine.ip);
+        }
     }
     // A run that has not come this far would prove little.
-    while !has_compacted_block(cluster).await? || world::count("block_deleted") == 0 {
+    operator.last_response.replace("waiting for compaction".to_owned());
+    let is_compacted = |block: &Value| block["level"].as_u64() > Some(1);
+    while !cluster.bucket.blocks().await.values().any(is_compacted) || world::count("block_deleted") == 0 {
         world::sleep_ms(2000..2001).await;
         let machine = world::pick(&cluster.with_role(&[Role::Receive, Role::Query]));
         try_join_all(tenants.iter().map(|tenant| tenant.query(&machine, false))).await?;
     }
     Ok(())
-}
-
-async fn has_compacted_block(cluster: &Cluster) -> Result<bool> {
-    let objects = &cluster.bucket.objects;
-    let listed: Vec<_> = objects.list(None).try_collect().await?;
-    for meta in listed.iter().filter(|o| o.location.filename() == Some("meta.json")) {
-        let meta: serde_json::Value = serde_json::from_slice(&objects.get(&meta.location).await?.bytes().await?)?;
-        if meta["compaction"]["level"].as_u64().context("a block has no level")? > 1 {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }

@@ -24,7 +24,8 @@ const RETRY_TIME: Duration = Duration::from_secs(15);
 /// Deletions leave out newer samples, since a write that arrives after a deletion survives it.
 const DELETION_AGE: i64 = 60 * MINUTE;
 
-const COUNT_STEP: i64 = 10 * MINUTE;
+/// Short enough that a run has many cells in the result cache.
+const COUNT_STEP: i64 = 2 * MINUTE;
 
 /// The result of a query that is consistent with the ledger.
 #[derive(Debug)]
@@ -155,7 +156,7 @@ impl<'a> Tenant<'a> {
 
     /// Reads all raw samples, or counts them by a range query, which the result cache may serve. Fails on a violation.
     pub(crate) async fn query(&self, machine: &Machine, counts: bool) -> Result<Outcome> {
-        let (started, end) = (world::elapsed(), world::now() + COUNT_STEP);
+        let (started, end) = (world::elapsed(), world::now() + 10 * MINUTE);
         let request = if counts {
             let query = ("query", format!("sum(count_over_time(m[{COUNT_STEP}ms]))"));
             let (start, step) = (("start", seconds(EPOCH)), ("step", seconds(COUNT_STEP)));
