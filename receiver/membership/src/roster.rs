@@ -1,14 +1,17 @@
 //! The list of members that a member sends with each StoreAPI response, so that a reader notices those it lacks.
 //!
-//! The format is `EPOCH;MEMBERS;ARRIVING`. Each list has 32-bit hashes of addresses, in hex and separated by commas: at
-//! most 4.5 kB for the 500 members of the largest consensus ring.
+//! The format is `EPOCH;MEMBERS;ARRIVING`. Each list has 32-bit keys, in hex and separated by commas: at most 4.5 kB for
+//! 500 members. A key is the hash of a member's id, which outlasts a change of address, or with a ring file of its address.
 
 use cluster::{
     document::{Document, MEMBERS_MAX},
     member::State,
 };
 use querier::fanout::Unqueried;
-use std::{collections::BTreeSet, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 use xxhash_rust::xxh3::xxh3_64;
 
 #[derive(Debug, Default, PartialEq)]
@@ -18,10 +21,12 @@ pub(crate) struct Roster {
     members: BTreeSet<u32>,
     /// Members that are too new to hold samples without the others. They matter only when another member fails.
     arriving: BTreeSet<u32>,
+    /// The keys of a consensus ring by address. Not sent.
+    keys: BTreeMap<String, u32>,
 }
 
-fn hash(address: &str) -> u32 {
-    xxh3_64(address.as_bytes()) as u32
+fn hash(bytes: impl AsRef<[u8]>) -> u32 {
+    xxh3_64(bytes.as_ref()) as u32
 }
 
 impl Roster {
@@ -34,9 +39,11 @@ impl Roster {
             ..Self::default()
         };
         for member in document.present() {
+            let key = hash(member.id.get().to_le_bytes());
+            roster.keys.insert(member.address.clone(), key);
             match is_forming || member.state == State::Joining {
-                true => roster.arriving.insert(hash(&member.address)),
-                false => roster.members.insert(hash(&member.address)),
+                true => roster.arriving.insert(key),
+                false => roster.members.insert(key),
             };
         }
         roster
@@ -60,13 +67,18 @@ impl Roster {
             epoch: parts.next()?.parse().ok()?,
             members: list(parts.next()?)?,
             arriving: list(parts.next()?)?,
+            keys: BTreeMap::new(),
         })
+    }
+
+    fn key(&self, address: &str) -> u32 {
+        self.keys.get(address).copied().unwrap_or_else(|| hash(address))
     }
 
     /// Counts the members that this roster or a `reported` one lists, and that are not among the `queried` addresses.
     ///
-    /// A report is ignored if it is older than this roster, or does not list the address that it came from: that node
-    /// is configured with another ring, as the ingesters behind a router may be.
+    /// A report is ignored if it is older than this roster, or does not list its sender: that node is configured
+    /// with another ring, as the ingesters behind a router may be.
     pub(crate) fn unqueried<'a>(
         mut self,
         queried: impl Iterator<Item = &'a str>,
@@ -77,15 +89,16 @@ impl Roster {
             let Some(other) = Self::parse(text.as_ref()) else {
                 continue;
             };
-            let sender = hash(address);
+            let sender = self.key(address);
             if other.epoch >= self.epoch && (other.members.contains(&sender) || other.arriving.contains(&sender)) {
                 self.members.extend(other.members);
                 self.arriving.extend(other.arriving);
             }
         }
-        for address in queried.map(hash) {
-            self.members.remove(&address);
-            self.arriving.remove(&address);
+        for address in queried {
+            let key = self.key(address);
+            self.members.remove(&key);
+            self.arriving.remove(&key);
         }
         Unqueried {
             replicas: self.members.len(),
@@ -112,9 +125,9 @@ mod tests {
     use proptest::prelude::*;
 
     /// A ring with three copies. Lower-case members are joining.
-    fn ring(epoch: u64, members: &str) -> Roster {
+    fn document(epoch: u64, members: &str) -> Document {
         let member = |name: char| Member {
-            id: MemberId::FIRST,
+            id: MemberId::new(name.to_ascii_uppercase().into()).unwrap(),
             address: name.to_uppercase().to_string(),
             zone: String::new(),
             weight: 100,
@@ -125,12 +138,16 @@ mod tests {
             },
             since_epoch: 1,
         };
-        Roster::of_document(&Document {
+        Document {
             epoch,
             replication_factor: 3,
             members: members.chars().map(member).collect(),
             ..Document::default()
-        })
+        }
+    }
+
+    fn ring(epoch: u64, members: &str) -> Roster {
+        Roster::of_document(&document(epoch, members))
     }
 
     /// What a reader that queried A, B and C lacks, if A reports `reported`.
@@ -153,6 +170,13 @@ mod tests {
     }
 
     #[test]
+    fn a_member_that_has_moved_is_not_a_new_one() {
+        let mut moved = document(6, "ABC");
+        moved.members[2].address = "elsewhere".to_owned();
+        assert_eq!(lacking(ring(5, "ABC"), Roster::of_document(&moved)), (0, 0));
+    }
+
+    #[test]
     fn older_foreign_and_malformed_reports_are_ignored() {
         let file = |addresses: &[&str]| Roster::of_file(addresses.iter().copied());
         assert_eq!(lacking(ring(9, "ABC"), ring(8, "ABCD")), (0, 0));
@@ -166,7 +190,7 @@ mod tests {
 
         #[test]
         fn a_roster_is_parsed_as_it_was_written(epoch: u64, members: BTreeSet<u32>, arriving: BTreeSet<u32>) {
-            let roster = Roster { epoch, members, arriving };
+            let roster = Roster { epoch, members, arriving, ..Roster::default() };
             prop_assert_eq!(Roster::parse(roster.to_string().as_bytes()), Some(roster));
         }
     }
