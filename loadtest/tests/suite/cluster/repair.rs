@@ -4,7 +4,7 @@ use crate::cluster::{
     gaps::{
         SERIES, bucket_flag, count, eventually, file_ring, launch, server, wait_for_records, wait_for_voters, write,
     },
-    ring::{Cluster, Load, PATIENCE, under_load},
+    ring::{Cluster, Load, Node, PATIENCE, under_load},
 };
 use anyhow::{Result, ensure};
 use loadtest::{clock::now_ms, http::Client, process::Server};
@@ -57,6 +57,13 @@ fn replace_every_disk(mut cluster: Cluster, by_consensus: bool) -> Result<()> {
         cluster.restart(0)?;
         for number in [1, 2, 0] {
             wait(cluster)?;
+            let ring = cluster.nodes[0].ring()?;
+            let members = ring["members"].as_array().into_iter().flatten();
+            let voters = members.filter(|member| member["voter"] == true).count();
+            ensure!(
+                !by_consensus || voters == 3,
+                "losing a disk now could block the ring: {ring}"
+            );
             replace_disk(cluster, number, by_consensus)?;
         }
         wait(cluster).map(drop)
@@ -112,6 +119,47 @@ fn a_member_may_be_down_without_a_warning_only_after_the_repair() -> Result<()> 
     }
     assert!(!cluster.nodes[0].tools_ring(&["show"])?.contains("data before"));
     Ok(())
+}
+
+#[test]
+fn a_repair_that_was_reported_survives_a_crash_of_all_members() -> Result<()> {
+    let mut cluster = file_ring(3, 3)?;
+    write(server(&cluster, 0), "m")?;
+    wait_for_records(&cluster)?;
+    replace_disk(&mut cluster, 2, false)?;
+    cluster.nodes[0].tools_ring(&["wait", "--timeout=90s"])?;
+    cluster.nodes.iter_mut().try_for_each(Node::kill)?;
+    cluster.nodes[0].start()?;
+    assert_eq!(cluster.nodes[0].ring()?["missing_disks"], serde_json::json!([]));
+    Ok(())
+}
+
+#[test]
+fn a_deletion_waits_for_a_former_member_that_still_has_samples() -> Result<()> {
+    let mut cluster = Cluster::start(3, 1)?;
+    wait_for_voters(&cluster)?;
+    write(server(&cluster, 0), "m")?;
+    wait_for_records(&cluster)?;
+    let id = cluster.nodes[2].ring()?["this"].to_string();
+    cluster.kill(2)?;
+    eventually(|| cluster.nodes[0].tools_ring(&["remove", &id, "--force"]))?;
+    cluster.wait("the disk is missing", |ring| {
+        ring["missing_disks"] != serde_json::json!([])
+    })?;
+    let url = cluster.nodes[0].launch.url.clone();
+    let delete = || {
+        let response = Client::new(&url, &[], PATIENCE).post("/api/v1/admin/tsdb/delete_series?match[]=m", "", b"")?;
+        ensure!(response.status == 204, "{}", response.text());
+        Ok(())
+    };
+    let refusal = delete().unwrap_err().to_string();
+    assert!(refusal.contains(&cluster.nodes[2].grpc), "{refusal}");
+    cluster.nodes[2].start()?;
+    eventually(delete)?;
+    eventually(|| {
+        ensure!(count(server(&cluster, 0), "m")? == 0, "deleted series are returned");
+        Ok(())
+    })
 }
 
 #[test]
