@@ -2,7 +2,7 @@
 
 use super::{
     Exemplars, Reference,
-    deployment::{Deployment, cut, grpc},
+    deployment::{Deployment, cut, eventually, grpc},
 };
 use anyhow::ensure;
 use loadtest::process::Server;
@@ -18,6 +18,7 @@ fn total<'a>(servers: impl IntoIterator<Item = &'a Server>, name: &str) -> anyho
     Ok(total)
 }
 
+const WINDOW_MS: i64 = 2 * 3_600_000;
 const AGGREGATED: &str = "narthex_scan_series_total{outcome=\"aggregated\"}";
 
 #[test]
@@ -43,6 +44,11 @@ fn push_down_agrees_with_one_head_with_holes_and_during_a_join() -> anyhow::Resu
     let mut newcomer = newcomer.with("--cluster.replication-factor=3").spawn()?;
     reference.check("during a join", &querier, Exemplars::Present)?;
     newcomer.wait_ready(std::time::Duration::from_secs(60))?;
+    eventually(|| {
+        let page = newcomer.api().get("/ring")?.text();
+        ensure!(page.matches("ACTIVE").count() == 4, "{page}");
+        Ok(())
+    })?;
     ring.push(newcomer);
     // Repeated under the new placement, the samples fill some holes and give the newcomer copies.
     for late in [false, true] {
@@ -58,7 +64,15 @@ fn push_down_agrees_with_one_head_with_holes_and_during_a_join() -> anyhow::Resu
     let querier = deployment.querier(1, &[&stores[0], &stores[1]])?;
     reference.check("two gateways", &querier, Exemplars::Absent)?;
     let shares = [total(&stores[..1], AGGREGATED)?, total(&stores[1..], AGGREGATED)?];
-    ensure!(shares[0] + shares[1] > 0.0, "nothing was pushed down to a gateway");
+    // The blocks of two windows may go to different gateways, and then neither holds a whole series.
+    let is_one_window = reference.data.start / WINDOW_MS == reference.data.end / WINDOW_MS;
+    ensure!(
+        !is_one_window || shares[0] + shares[1] > 0.0,
+        "nothing was pushed down to a gateway"
+    );
     stores.remove(usize::from(shares[1] > shares[0])).kill()?;
-    reference.check("one of two gateways", &querier, Exemplars::Absent)
+    reference.check("one of two gateways", &querier, Exemplars::Absent)?;
+    let aggregated = total(&stores, AGGREGATED)? - shares[0].min(shares[1]);
+    ensure!(aggregated > 0.0, "nothing was pushed down to the remaining gateway");
+    Ok(())
 }
