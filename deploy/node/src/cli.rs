@@ -1,7 +1,6 @@
 //! The command line: serving without a word, everything else as a subcommand.
 
 mod arguments;
-mod memory;
 #[cfg(test)]
 mod docs_tests;
 mod sidecar;
@@ -9,7 +8,7 @@ mod thanos;
 mod service;
 
 use crate::{
-    assemble, env,
+    assemble, env, memory,
     ops::{banner, traces},
     server,
     settings::{self, ServerSettings},

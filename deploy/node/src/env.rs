@@ -95,7 +95,10 @@ impl Spawn for TokioSpawn {
 
     fn blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         let name = name.to_owned();
-        let handle = self.here().spawn_blocking(work);
+        let handle = self.here().spawn_blocking(|| {
+            work();
+            crate::memory::collect_if_due();
+        });
         Box::pin(async move {
             if let Err(error) = handle.await {
                 tracing::error!(name, %error, "blocking task panicked or was cancelled");

@@ -3,6 +3,7 @@
 //! Only this crate parses the command line, binds sockets and provides the real clock, disk and network ([`env`]).
 //! A module imports only from those above it.
 
+mod memory;
 pub mod env;
 mod data_format;
 pub mod settings;

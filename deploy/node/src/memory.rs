@@ -12,30 +12,30 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The least time between two collections by a runtime's worker.
-const WORKER_INTERVAL: Duration = Duration::from_millis(200);
+/// The least time between two collections by a runtime's thread.
+const RUNTIME_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Compute threads have to be woken for a collection.
 const COMPUTE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Collects the free pages of this thread. With `purge`, they return to the system at once.
 #[expect(unsafe_code, reason = "the allocator has only a C interface")]
-pub(super) fn collect(purge: bool) {
+pub(crate) fn collect(purge: bool) {
     // SAFETY: any thread may call this at any time.
     unsafe { libmimalloc_sys::mi_collect(purge) }
 }
 
-/// For a worker that is about to park.
-pub(super) fn collect_if_due() {
+/// For a runtime's thread that is about to become idle.
+pub(crate) fn collect_if_due() {
     thread_local!(static LAST: Cell<Instant> = Cell::new(Instant::now()));
-    if LAST.get().elapsed() >= WORKER_INTERVAL {
+    if LAST.get().elapsed() >= RUNTIME_INTERVAL {
         collect(false);
         LAST.set(Instant::now());
     }
 }
 
 /// Never returns.
-pub(super) async fn collect_compute_threads() {
+pub(crate) async fn collect_compute_threads() {
     loop {
         tokio::time::sleep(COMPUTE_INTERVAL).await;
         rayon::spawn_broadcast(|_| collect(false));
