@@ -237,6 +237,7 @@ fn start_threads() -> anyhow::Result<Runtime> {
     let runtime = Builder::new_multi_thread()
         .event_interval(TASKS_BETWEEN_SOCKETS)
         .on_thread_park(memory::collect_if_due)
+        .thread_keep_alive(memory::BLOCKING_KEEP_ALIVE)
         .enable_all()
         .build()
         .context("start the runtime")?;
@@ -248,6 +249,7 @@ fn start_queries() -> anyhow::Result<Runtime> {
     Builder::new_multi_thread()
         .thread_name("query")
         .on_thread_park(memory::collect_if_due)
+        .thread_keep_alive(memory::BLOCKING_KEEP_ALIVE)
         .enable_all()
         .build()
         .context("start the threads for queries")

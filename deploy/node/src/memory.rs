@@ -18,6 +18,10 @@ const RUNTIME_INTERVAL: Duration = Duration::from_millis(200);
 /// Compute threads have to be woken for a collection.
 const COMPUTE_INTERVAL: Duration = Duration::from_secs(10);
 
+/// How long an idle blocking thread lives. Work goes to these threads in turn, so with tokio's ten seconds a light load
+/// keeps every thread of an earlier burst alive, each with a heap of its own.
+pub(crate) const BLOCKING_KEEP_ALIVE: Duration = Duration::from_secs(1);
+
 /// Collects the free pages of this thread. With `purge`, they return to the system at once.
 #[expect(unsafe_code, reason = "the allocator has only a C interface")]
 pub(crate) fn collect(purge: bool) {
