@@ -32,8 +32,8 @@ fn hash(bytes: impl AsRef<[u8]>) -> u32 {
 impl Roster {
     pub(crate) fn of_document(document: &Document) -> Self {
         // While a ring forms, every member receives every sample.
-        let takers = document.present().filter(|member| member.state != State::Joining);
-        let is_forming = takers.count() <= document.replication_factor as usize;
+        let owners = document.present().filter(|member| member.state != State::Joining);
+        let is_forming = owners.count() <= document.replication_factor as usize;
         let mut roster = Self {
             epoch: document.epoch,
             ..Self::default()
