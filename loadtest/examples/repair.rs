@@ -79,7 +79,8 @@ fn cpu_when_idle(servers: &[Server]) -> Result<f64> {
     loop {
         let before = cpu(servers)?;
         thread::sleep(Duration::from_secs(3));
-        if cpu(servers)? - before < 0.06 {
+        // Three idle members use about 0.07 s in this time.
+        if cpu(servers)? - before < 0.15 {
             return Ok(before);
         }
         ensure!(began.elapsed() < TIMEOUT, "the servers do not become idle");
