@@ -11,6 +11,7 @@ use crate::{
         AllTenants,
         stats::{self, HeadStats},
     },
+    series_admission::SeriesAdmission,
     settings::{IngestSettings, SyncPolicy, TenantLabels},
     state::{
         Core, ReplayState,
@@ -46,6 +47,7 @@ use storage::{block::BlockMeta, bucket::ObjectStore};
 use tokio::sync::watch;
 
 mod versions;
+mod series_limits;
 #[cfg(test)]
 mod tests;
 
@@ -161,6 +163,7 @@ impl Ingester {
         dir.ancestors().skip(1).for_each(|above| drop(env.fs.sync_dir(above)));
         let core = Arc::new(Core {
             head: Head::new(env.rng.next_u64()),
+            series_admission: SeriesAdmission::new(&env, registry),
             salt: env.rng.next_u64() as u32,
             extras: Mutex::new(Extras::default()),
             committer: Mutex::default(),
@@ -183,6 +186,7 @@ impl Ingester {
             rounds.run().await;
         };
         core.env.spawn.task("ingest", Box::pin(background));
+        series_limits::follow_head(&core);
         let tenants = AllTenants(Arc::clone(&core));
         Ok(Arc::new(Self {
             core,

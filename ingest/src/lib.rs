@@ -17,6 +17,7 @@ mod codec;
 mod lock;
 mod head;
 mod wal;
+mod series_admission;
 mod state;
 mod commit;
 mod select;

@@ -15,6 +15,7 @@ use crate::{
     },
     lock::Mutex,
     metrics::Metrics,
+    series_admission::SeriesAdmission,
     settings::{IngestSettings, TenantLabels, TenantWindow},
     wal::Wal,
 };
@@ -60,6 +61,7 @@ pub(crate) struct Core {
     pub(crate) retention: Mutex<Option<Arc<TenantWindow>>>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) head: Head,
+    pub(crate) series_admission: SeriesAdmission,
     pub(crate) extras: Mutex<Extras>,
     pub(crate) blocks: LocalBlocks,
     /// The commit lock.

@@ -132,7 +132,7 @@ pub async fn assemble_on_bucket(
     stop: CancellationToken,
 ) -> anyhow::Result<Assembly> {
     let mut registry = Registry::default();
-    metrics::register(&mut registry, env.clock.now() as f64 / 1000.0);
+    metrics::register_process(&mut registry, &env);
     let files = SettingsFiles::new(env.clone(), stop.clone(), &mut registry);
     let book = Arc::<LimitBook>::default();
     if let Some(path) = &settings.tenancy.limits_file {

@@ -8,7 +8,7 @@ mod thanos;
 mod service;
 
 use crate::{
-    assemble, env, memory,
+    assemble, budget, env, memory,
     ops::{banner, traces},
     server,
     settings::{self, ServerSettings},
@@ -257,7 +257,7 @@ fn start_queries() -> anyhow::Result<Runtime> {
 
 /// Serves until SIGTERM or SIGINT.
 async fn run_server(role: Role, settings: ServerSettings, env: Env) -> anyhow::Result<ExitCode> {
-    let stop = CancellationToken::new();
+    let (env, stop) = (budget::attach(env, &settings)?, CancellationToken::new());
     let listener = listen(settings.http_address, "--http.address").await?;
     let rpc_listener = listen(settings.grpc_address, "--grpc.address").await?;
     let address = listener.local_addr().context("read the listening address")?;
@@ -307,7 +307,7 @@ async fn run_server(role: Role, settings: ServerSettings, env: Env) -> anyhow::R
 
 /// Runs one pass, or with `--wait` keeps running until SIGTERM or SIGINT.
 async fn run_compactor(compact: Compact) -> anyhow::Result<ExitCode> {
-    let env = env::real(tokio::runtime::Handle::current());
+    let env = budget::attach(env::real(tokio::runtime::Handle::current()), &compact.pass.settings)?;
     if !compact.wait {
         return compact.pass.run(storage::compact::Scope::All, &env).await;
     }
@@ -324,7 +324,8 @@ async fn run_compactor(compact: Compact) -> anyhow::Result<ExitCode> {
 
 /// Serves until SIGTERM or SIGINT.
 async fn run_frontend(settings: ServerSettings) -> anyhow::Result<ExitCode> {
-    let (env, stop) = (env::real(tokio::runtime::Handle::current()), CancellationToken::new());
+    let env = budget::attach(env::real(tokio::runtime::Handle::current()), &settings)?;
+    let stop = CancellationToken::new();
     let listener = listen(settings.http_address, "--http.address").await?;
     let address = listener.local_addr().context("read the listening address")?;
     let (front, web) = assemble::assemble_frontend(&settings, address, &env, &stop)?;

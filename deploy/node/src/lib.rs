@@ -7,6 +7,7 @@ mod memory;
 pub mod env;
 mod data_format;
 pub mod settings;
+mod budget;
 pub mod server;
 pub mod ops;
 pub mod assemble;

@@ -29,6 +29,14 @@ pub(crate) fn collect(purge: bool) {
     unsafe { libmimalloc_sys::mi_collect(purge) }
 }
 
+/// Returns the memory that all threads have collected to the system. For a thread that does not allocate.
+#[expect(unsafe_code, reason = "the allocator has only a C interface")]
+pub(crate) fn purge() {
+    // SAFETY: any thread may call this, also repeatedly. The allocator collects only for threads that it knows.
+    unsafe { libmimalloc_sys::mi_thread_init() };
+    collect(true);
+}
+
 /// For a runtime's thread that is about to become idle.
 pub(crate) fn collect_if_due() {
     thread_local!(static LAST: Cell<Instant> = Cell::new(Instant::now()));

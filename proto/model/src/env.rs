@@ -3,7 +3,7 @@
 pub mod memory;
 pub mod testing;
 
-use crate::time::Timestamp;
+use crate::{memory::Budget, time::Timestamp};
 use futures::future::BoxFuture;
 use std::{io, ops::Deref, path::Path, sync::Arc, time::Duration};
 
@@ -18,6 +18,20 @@ pub struct Env {
     pub fs: Arc<dyn Fs>,
     /// Background work.
     pub spawn: Arc<dyn Spawn>,
+}
+
+impl Env {
+    /// The memory budget of the process.
+    pub fn memory(&self) -> &Arc<Budget> {
+        self.spawn.memory()
+    }
+
+    /// This environment with another memory budget.
+    #[must_use]
+    pub fn with_memory(self, budget: Arc<Budget>) -> Self {
+        let spawn = Arc::new(Budgeted(self.spawn, budget));
+        Self { spawn, ..self }
+    }
 }
 
 /// Tells the time.
@@ -59,6 +73,40 @@ pub trait Spawn: Send + Sync {
 
     /// Starts a thread of its own, for work that lives as long as the process. The work must end by itself when its owner is dropped.
     fn thread(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<()>;
+
+    /// The memory that all this work shares; unlimited by default. See [`Env::memory`].
+    fn memory(&self) -> &Arc<Budget> {
+        Budget::unlimited()
+    }
+}
+
+/// Adds a memory budget to a [`Spawn`].
+struct Budgeted(Arc<dyn Spawn>, Arc<Budget>);
+
+impl Spawn for Budgeted {
+    fn task(&self, name: &str, task: BoxFuture<'static, ()>) {
+        self.0.task(name, task);
+    }
+
+    fn question(&self, name: &str, task: BoxFuture<'static, ()>) {
+        self.0.question(name, task);
+    }
+
+    fn blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+        self.0.blocking(name, work)
+    }
+
+    fn background(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+        self.0.background(name, work)
+    }
+
+    fn thread(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {
+        self.0.thread(name, work)
+    }
+
+    fn memory(&self) -> &Arc<Budget> {
+        &self.1
+    }
 }
 
 /// Local files. Paths are absolute or relative to the working directory, like those of `std::fs`.

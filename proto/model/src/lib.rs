@@ -27,6 +27,7 @@ pub mod rules;
 pub mod cpu;
 pub mod slots;
 pub mod memory;
+pub mod limits;
 pub mod admission;
 pub mod env;
 

@@ -1,7 +1,11 @@
-//! Memory accounting: a shared counter with a limit, and reservations that are returned to it when dropped.
+//! Memory accounting: the [`Budget`] of a process, and [`Pool`]s for the limits of single components.
 //!
 //! Nothing here waits or allocates. The caller decides what happens at the limit: writes are rejected, queries fail, and
 //! the store gateway reads in smaller steps.
+
+mod budget;
+
+pub use budget::{Budget, Cache, Charge, Consumer, Demand, Exhausted};
 
 use std::sync::{
     Arc,

@@ -33,7 +33,7 @@ pub(crate) fn assemble_frontend(
     stop: &CancellationToken,
 ) -> anyhow::Result<(Front, Arc<Web>)> {
     let mut registry = Registry::default();
-    metrics::register(&mut registry, env.clock.now() as f64 / 1000.0);
+    metrics::register_process(&mut registry, env);
     let files = SettingsFiles::new(env.clone(), stop.clone(), &mut registry);
     let web = tenancy::open_web(&settings.tenancy, &files)?;
     let authenticates = web.access().protections.authenticates();

@@ -36,7 +36,7 @@ pub(crate) fn assemble_sidecar(
     stop: &CancellationToken,
 ) -> anyhow::Result<(Assembly, BoxFuture<'static, anyhow::Error>)> {
     let (flags, mut registry) = (&settings.sidecar, Registry::default());
-    metrics::register(&mut registry, env.clock.now() as f64 / 1000.0);
+    metrics::register_process(&mut registry, env);
     let files = SettingsFiles::new(env.clone(), stop.clone(), &mut registry);
     let (security, authenticates) = grpc_tls::open(Role::Store, settings, &files)?;
     warn_if_exposed(

@@ -3,7 +3,7 @@
 use super::{listen, stop_on_signal};
 use crate::{
     assemble::{self, Addresses},
-    env, server,
+    budget, env, server,
     settings::ServerSettings,
 };
 use std::process::ExitCode;
@@ -11,7 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Serves until SIGTERM or SIGINT, or until Prometheus turns out to have an unsafe set-up.
 pub(super) async fn run(settings: ServerSettings) -> anyhow::Result<ExitCode> {
-    let (env, stop) = (env::real(tokio::runtime::Handle::current()), CancellationToken::new());
+    let env = budget::attach(env::real(tokio::runtime::Handle::current()), &settings)?;
+    let stop = CancellationToken::new();
     let http = listen(settings.http_address, "--http.address").await?;
     let grpc = listen(settings.grpc_address, "--grpc.address").await?;
     let addresses = Addresses {

@@ -1,5 +1,7 @@
 //! Metrics of the process itself, under the names that every Prometheus client library uses.
 
+use crate::budget::BudgetMetrics;
+use model::env::Env;
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric},
@@ -73,6 +75,12 @@ pub fn register(registry: &mut Registry, started_at_seconds: f64) {
         .get_or_create(&vec![("version".to_owned(), env!("CARGO_PKG_VERSION").to_owned())])
         .set(1);
     registry.register("narthex_build_info", "Constant 1, labelled by version", build);
+}
+
+/// [`register`], and the memory budget of `env`.
+pub(crate) fn register_process(registry: &mut Registry, env: &Env) {
+    register(registry, env.clock.now() as f64 / 1000.0);
+    registry.register_collector(Box::new(BudgetMetrics(env.memory().clone())));
 }
 
 /// Reads /proc when asked, so that nothing runs in between.

@@ -1,12 +1,9 @@
 //! The flags of the query frontend, with Thanos's names where it has the same setting.
 
-use super::{
-    memory::Shares,
-    values::{duration, positive, some_time},
-};
+use super::values::{duration, positive, some_time};
 use clap::Args;
 use config::{Secret, parse_bytes};
-use model::env::Env;
+use model::{env::Env, memory::Consumer};
 use querier::frontend::FrontendSettings;
 use std::{path::PathBuf, time::Duration};
 
@@ -37,7 +34,7 @@ pub(crate) fn proxy_uses(name: &str) -> bool {
         "web.external-url",
         "web.route-prefix",
     ];
-    let prefixes = ["query-frontend.", "query-range.", "log.", "tenant."];
+    let prefixes = ["query-frontend.", "query-range.", "log.", "memory.limit", "tenant."];
     names.contains(&name) || (prefixes.iter().any(|prefix| name.starts_with(prefix)) && name != "tenant.series-label")
 }
 
@@ -126,7 +123,7 @@ impl FrontendFlags {
         settings.split_interval = self.split_interval;
         (settings.parallelism, settings.parts_max) = (self.query_parallelism, self.query_parallelism);
         settings.align_with_step = self.align_range_with_step;
-        let automatic = || (Shares::of_process(env).queries / 8).min(256 << 20);
+        let automatic = || (env.memory().share(Consumer::Caches) / 4).min(256 << 20);
         settings.cache_bytes = self.result_cache_bytes.map_or_else(automatic, |bytes| bytes as usize);
         settings.redis.clone_from(&self.redis_url);
         settings.foreign_ttl = self.foreign_ttl.unwrap_or_default();

@@ -1,45 +1,46 @@
-//! Derives default memory limits from the size of the machine or container.
+//! Finds the memory limit of the process: `--memory.limit`, or else the smallest limit that the system sets.
 
-use model::env::{Env, Fs};
+use model::env::Fs;
 use std::path::{Path, PathBuf};
-
-/// What the parts may take together, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Shares {
-    /// All queries: a quarter, up to what 200 million samples take.
-    pub(crate) queries: usize,
-    /// Requests to write that are in progress: an eighth, between what a few of the largest take and 256 MiB.
-    pub(crate) writes: usize,
-}
-
-/// Where a file tells no limit, there is none.
-const ENOUGH: u64 = u64::MAX;
 
 const MIB: u64 = 1 << 20;
 
-impl Shares {
-    /// The shares of this process.
-    pub(crate) fn of_process(env: &Env) -> Self {
-        Self::of(usable(&*env.fs))
-    }
+/// An idle process with a few requests in progress needs this much.
+const LIMIT_MIN: u64 = 64 * MIB;
 
-    fn of(memory: u64) -> Self {
-        let bytes = |share: u64| usize::try_from(share).unwrap_or(usize::MAX);
-        Self {
-            queries: bytes((memory / 4).clamp(16 * MIB, 3_200_000_000)),
-            writes: bytes((memory / 8).clamp(96 * MIB, 256 * MIB)),
-        }
+/// A memory limit and where it comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct MemoryLimit {
+    pub(crate) bytes: u64,
+    pub(crate) source: &'static str,
+}
+
+/// Parses `--memory.limit`.
+pub(super) fn parse_limit(text: &str) -> Result<u64, String> {
+    match config::parse_bytes(text)? {
+        bytes @ (0 | LIMIT_MIN..) => Ok(bytes),
+        _ => Err(format!(
+            "the limit must be at least {}MiB, or 0 for automatic",
+            LIMIT_MIN / MIB
+        )),
     }
 }
 
-/// Bytes that this process may use: the memory of the machine, or less where a control group (a container, a service) has a limit.
-fn usable(fs: &dyn Fs) -> u64 {
+/// The smallest of the machine's memory, the limits of the process's control groups and half of its address-space
+/// limit. The other half is for thread stacks, mapped files and the allocator's reserve.
+pub(crate) fn system_limit(fs: &dyn Fs) -> Option<MemoryLimit> {
     let text = |path: &Path| fs.read(path).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+    let limit = |source| move |bytes| MemoryLimit { bytes, source };
     let machine = text(Path::new("/proc/meminfo")).and_then(|text| total(&text));
+    let address_space = text(Path::new("/proc/self/limits")).and_then(|text| address_space(&text));
     let groups = text(Path::new("/proc/self/cgroup")).unwrap_or_default();
     // "max" stands for no limit.
-    let limits = limit_files(&groups).filter_map(|path| text(&path)?.trim().parse().ok());
-    limits.chain(machine).min().unwrap_or(ENOUGH)
+    let of_groups = limit_files(&groups).filter_map(|path| text(&path)?.trim().parse().ok());
+    of_groups
+        .map(limit("cgroup"))
+        .chain(machine.map(limit("machine")))
+        .chain(address_space.map(|bytes| bytes / 2).map(limit("address-space limit")))
+        .min()
 }
 
 /// The memory of the machine from `/proc/meminfo`, see proc_meminfo(5).
@@ -49,24 +50,32 @@ fn total(text: &str) -> Option<u64> {
     kib.checked_mul(1024)
 }
 
-/// The files with the limits of the groups that `/proc/self/cgroup` names and of those above them, see cgroups(7). Inside a container
-/// its own group is often at the top, whatever the name of the group says.
+/// The smaller soft limit of `ulimit -v` and `ulimit -d`, from `/proc/self/limits`.
+fn address_space(text: &str) -> Option<u64> {
+    let limits = text.lines().filter_map(|line| {
+        let rest = line
+            .strip_prefix("Max address space")
+            .or(line.strip_prefix("Max data size"))?;
+        rest.split_whitespace().next()?.parse().ok()
+    });
+    limits.min()
+}
+
+/// The files with the limits of the groups that `/proc/self/cgroup` names and of their ancestors, see cgroups(7).
+/// Inside a container its own group is often the root, whatever its name says.
 fn limit_files(groups: &str) -> impl Iterator<Item = PathBuf> {
     groups.lines().flat_map(|line| {
         let mut parts = line.splitn(3, ':').skip(1);
         let (controllers, group) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-        let found = match controllers {
-            "" => Some(("/sys/fs/cgroup", "memory.max")),
+        let (root, files): (_, &[&str]) = match controllers {
+            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
             _ if controllers.split(',').any(|controller| controller == "memory") => {
-                Some(("/sys/fs/cgroup/memory", "memory.limit_in_bytes"))
+                ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
             }
-            _ => None,
+            _ => ("", &[]),
         };
-        let group = Path::new(group.trim_start_matches('/'));
-        let above = group.ancestors();
-        found
-            .into_iter()
-            .flat_map(move |(root, file)| above.map(move |group| Path::new(root).join(group).join(file)))
+        let ancestors = Path::new(group.trim_start_matches('/')).ancestors();
+        ancestors.flat_map(move |group| files.iter().map(move |file| Path::new(root).join(group).join(file)))
     })
 }
 
@@ -75,44 +84,49 @@ mod tests {
     use super::*;
     use model::env::memory::MemoryFs;
 
-    fn files(files: &[(&str, &str)]) -> MemoryFs {
+    fn limit(files: &[(&str, &str)]) -> Option<(u64, &'static str)> {
         let fs = MemoryFs::default();
         for (path, text) in files {
             let path = Path::new(path);
             fs.create_dir(path.parent().unwrap()).unwrap();
             fs.create(path).unwrap().append(text.as_bytes()).unwrap();
         }
-        fs
+        system_limit(&fs).map(|limit| (limit.bytes, limit.source))
     }
 
     const MACHINE: (&str, &str) = ("/proc/meminfo", "MemTotal:        2000 kB\nMemFree:         1 kB\n");
 
     #[test]
-    fn the_least_limit_counts() {
-        assert_eq!(usable(&files(&[])), ENOUGH);
-        assert_eq!(usable(&files(&[MACHINE])), 2_048_000);
+    fn the_smallest_limit_counts() {
+        assert_eq!(limit(&[]), None);
+        assert_eq!(limit(&[MACHINE]), Some((2_048_000, "machine")));
         let service = ("/proc/self/cgroup", "0::/system.slice/narthex.service\n");
         let slice = ("/sys/fs/cgroup/system.slice/memory.max", "1000000\n");
         let own = ("/sys/fs/cgroup/system.slice/narthex.service/memory.max", "max\n");
-        assert_eq!(usable(&files(&[MACHINE, service, own])), 2_048_000);
-        assert_eq!(usable(&files(&[MACHINE, service, own, slice])), 1_000_000);
+        let high = ("/sys/fs/cgroup/system.slice/narthex.service/memory.high", "900000\n");
+        assert_eq!(limit(&[MACHINE, service, own]), Some((2_048_000, "machine")));
+        assert_eq!(limit(&[MACHINE, service, own, slice]), Some((1_000_000, "cgroup")));
+        assert_eq!(limit(&[MACHINE, service, own, slice, high]), Some((900_000, "cgroup")));
         // Version 1, seen from inside of a container.
         let container = (
             "/proc/self/cgroup",
             "8:pids:/docker/ab\n4:cpu,memory:/docker/ab\n0::/\n",
         );
-        let limit = ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "1500000\n");
-        assert_eq!(usable(&files(&[MACHINE, container, limit])), 1_500_000);
+        let root = ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "1500000\n");
+        assert_eq!(limit(&[MACHINE, container, root]), Some((1_500_000, "cgroup")));
     }
 
     #[test]
-    fn shares_follow_the_memory_within_bounds() {
-        let shares = |mib: u64| {
-            let Shares { queries, writes } = Shares::of(mib * MIB);
-            (queries as u64 / MIB, writes as u64 / MIB)
-        };
-        assert_eq!(shares(10), (16, 96));
-        assert_eq!(shares(1024), (256, 128));
-        assert_eq!(shares(64 << 10), (3_200_000_000 / MIB, 256));
+    fn half_of_the_address_space_is_usable() {
+        let limits = "Max data size             unlimited            unlimited            bytes\n\
+                      Max address space         3000000              unlimited            bytes\n";
+        let found = limit(&[MACHINE, ("/proc/self/limits", limits)]);
+        assert_eq!(found, Some((1_500_000, "address-space limit")));
+    }
+
+    #[test]
+    fn a_limit_without_its_unit_is_refused() {
+        assert_eq!((parse_limit("512MiB"), parse_limit("0")), (Ok(512 * MIB), Ok(0)));
+        assert!(parse_limit("512").unwrap_err().contains("at least 64MiB"));
     }
 }

@@ -44,6 +44,11 @@ pub struct ServerSettings {
     )]
     pub import_thanos_dir: Option<std::path::PathBuf>,
 
+    /// Memory that the process may use, such as 4GiB; it refuses work before it gets there. 0 = automatic: the limit of
+    /// its container or service, half of its address-space limit, or the machine's memory, whichever is smallest
+    #[arg(long = "memory.limit", env = "NARTHEX_MEMORY_LIMIT", value_name = "BYTES", value_parser = super::memory::parse_limit, default_value_t = 0, help_heading = "General")]
+    pub memory_limit: u64,
+
     /// Where routes are served.
     #[command(flatten)]
     pub listeners: super::ListenerSettings,

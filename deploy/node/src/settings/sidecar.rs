@@ -24,6 +24,7 @@ pub(crate) fn uses(name: &str) -> bool {
         "http.address",
         "grpc.",
         "log.",
+        "memory.limit",
         "objstore.",
         "web.config.file",
         "web.route-prefix",

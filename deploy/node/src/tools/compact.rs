@@ -49,6 +49,7 @@ pub(crate) fn uses(tool: &str, flag: &str) -> bool {
                 || among(&[
                     "wait",
                     "log.",
+                    "memory.limit",
                     "http.address",
                     "web.config.file",
                     "web.route-prefix",

@@ -1,0 +1,53 @@
+//! Settings of the receiver and the ingester.
+
+use super::enabled;
+use crate::settings::{ServerSettings, Settings};
+use ingest::{IngestSettings, OutOfOrderWindows, SeriesLimits, SyncPolicy};
+use membership::limits::LimitBook;
+use model::{env::Env, external::COPY_LABEL, memory::Consumer};
+use receiver::ReceiverSettings;
+use std::{sync::Arc, time::Duration};
+
+/// The default of `--write.out-of-order-window`.
+const WINDOW_DEFAULT: Duration = Duration::from_secs(2 * 60 * 60);
+
+/// What a power loss may take under `--wal.sync interval`.
+const SYNC_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(in crate::assemble) fn ingest(settings: &ServerSettings, book: &Arc<LimitBook>) -> IngestSettings {
+    let (windows, series, all) = (book.clone(), book.clone(), book.clone());
+    let mut window = OutOfOrderWindows::all(settings.write_out_of_order_window);
+    let is_given = settings.given.iter().any(|flag| flag == "write.out-of-order-window");
+    // Settings that were built in code have no list of given flags.
+    if !is_given && settings.write_out_of_order_window == WINDOW_DEFAULT {
+        window = window.with_backfill();
+    }
+    let (replica, labels): (Vec<_>, Vec<_>) = settings
+        .labels
+        .iter()
+        .cloned()
+        .partition(|(name, _)| name == COPY_LABEL);
+    IngestSettings {
+        replica: replica.into_iter().next_back().map(|(_, value)| value),
+        external_labels: labels,
+        future_max: settings.write_future_max,
+        out_of_order: window.with_tenants(move |tenant| windows.window_of(tenant)),
+        series_limits: SeriesLimits::new(move |tenant| series.series_of(tenant), move || all.series_of_process()),
+        sync: match settings.wal_sync.as_str() {
+            "interval" => SyncPolicy::Interval(SYNC_INTERVAL),
+            "never" => SyncPolicy::Never,
+            _ => SyncPolicy::EveryWrite,
+        },
+        ..IngestSettings::new(&settings.data_dir)
+    }
+}
+
+pub(in crate::assemble) fn receiver(settings: &Settings, env: &Env) -> ReceiverSettings {
+    ReceiverSettings {
+        in_flight_bytes_max: env.memory().share(Consumer::Writes).clamp(96 << 20, 256 << 20),
+        body_bytes_max: settings.write_body_bytes_max,
+        decoded_bytes_max: settings.write_body_bytes_max,
+        type_and_unit_labels: enabled(settings, "type-and-unit-labels"),
+        ..ReceiverSettings::default()
+    }
+}

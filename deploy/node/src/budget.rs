@@ -1,0 +1,165 @@
+//! Gives the process its memory budget, keeps the budget informed of the resident memory, and exports it as metrics.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "resident memory belongs to the process, not to the simulated part"
+)]
+
+use crate::{
+    memory,
+    settings::{
+        ServerSettings,
+        memory::{MemoryLimit, system_limit},
+    },
+};
+use anyhow::Context as _;
+use model::{
+    env::Env,
+    memory::{Budget, Consumer, Demand},
+};
+use prometheus_client::{
+    collector::Collector,
+    encoding::{DescriptorEncoder, EncodeMetric as _},
+    metrics::{MetricType, counter::ConstCounter, gauge::ConstGauge},
+};
+use std::{
+    fmt,
+    fs::File,
+    os::unix::fs::FileExt as _,
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+/// Uncharged allocations are assumed to be no faster than this. It sets the time between two measurements.
+const GROWTH_BYTES_PER_MS: usize = 4 << 20;
+
+const INTERVAL_MIN: Duration = Duration::from_millis(10);
+const INTERVAL_MAX: Duration = Duration::from_millis(500);
+
+/// Under pressure, freed memory returns to the system this often, so that it does not count as used.
+const PURGE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The least time between two warnings about the same kind of refusal.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Returns `env` with the budget that the settings or the system give, and starts the thread that monitors it.
+pub(crate) fn attach(env: Env, settings: &ServerSettings) -> anyhow::Result<Env> {
+    let system = system_limit(&*env.fs);
+    let explicit = (settings.memory_limit > 0).then_some(MemoryLimit {
+        bytes: settings.memory_limit,
+        source: "--memory.limit",
+    });
+    let Some(limit) = explicit.or(system) else {
+        tracing::warn!("cannot determine how much memory the system has, so memory is unlimited; set --memory.limit");
+        return Ok(env);
+    };
+    if let Some(system) = system.filter(|system| system.bytes < limit.bytes) {
+        tracing::warn!(
+            "--memory.limit ({} MiB) exceeds the {} MiB of the {}; the process may be killed before it refuses work",
+            limit.bytes >> 20,
+            system.bytes >> 20,
+            system.source
+        );
+    }
+    tracing::info!(mib = limit.bytes >> 20, source = limit.source, "memory limit");
+    let budget = Budget::new(usize::try_from(limit.bytes).unwrap_or(usize::MAX));
+    let monitored = Arc::downgrade(&budget);
+    env.spawn
+        .thread("memory-budget", Box::new(move || monitor(&monitored)))
+        .context("start the memory monitor")?;
+    Ok(env.with_memory(budget))
+}
+
+/// Runs for as long as the budget exists. It has its own thread, because it matters most when the runtimes are busy.
+fn monitor(budget: &Weak<Budget>) {
+    // Stays open, so that it works when descriptors run out. Without it, only charges count.
+    let status = File::open("/proc/self/status").ok();
+    let measure = |budget: &Budget| {
+        if let Some(bytes) = status.as_ref().and_then(anonymous_bytes) {
+            budget.record_resident(bytes);
+        }
+    };
+    let (mut purged, mut warnings) = (Instant::now(), Warnings::default());
+    while let Some(budget) = budget.upgrade() {
+        measure(&budget);
+        if budget.available(Demand::Cache) == 0 && purged.elapsed() >= PURGE_INTERVAL {
+            memory::purge();
+            measure(&budget);
+            budget.shrink_caches();
+            purged = Instant::now();
+        }
+        warnings.log_refusals(&budget);
+        let interval = budget.available(Demand::LargeRead) / GROWTH_BYTES_PER_MS;
+        drop(budget);
+        std::thread::sleep(Duration::from_millis(interval as u64).clamp(INTERVAL_MIN, INTERVAL_MAX));
+    }
+}
+
+/// Resident memory without mapped files, which the kernel can drop. See proc_pid_status(5).
+fn anonymous_bytes(status: &File) -> Option<usize> {
+    let mut text = [0; 4096];
+    let len = status.read_at(&mut text, 0).ok()?;
+    let mut lines = text[..len].split(|byte| *byte == b'\n');
+    let kib = str::from_utf8(lines.find_map(|line| line.strip_prefix(b"RssAnon:"))?).ok()?;
+    Some(kib.strip_suffix("kB")?.trim().parse::<usize>().ok()? << 10)
+}
+
+/// For each demand, the refusals that were logged, and when.
+#[derive(Default)]
+struct Warnings([(u64, Option<Instant>); Demand::ALL.len()]);
+
+impl Warnings {
+    fn log_refusals(&mut self, budget: &Budget) {
+        for (demand, (logged, at)) in Demand::ALL.iter().zip(&mut self.0) {
+            let count = budget.refusals(*demand) - *logged;
+            if *demand != Demand::Cache && count > 0 && at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+                let (demand, used_mib, limit_mib) = (demand.id(), budget.used() >> 20, budget.limit() >> 20);
+                tracing::warn!(
+                    demand,
+                    count,
+                    used_mib,
+                    limit_mib,
+                    "work was refused for lack of memory"
+                );
+                (*logged, *at) = (*logged + count, Some(Instant::now()));
+            }
+        }
+    }
+}
+
+/// The metrics of a budget.
+#[derive(Debug)]
+pub(crate) struct BudgetMetrics(pub(crate) Arc<Budget>);
+
+impl Collector for BudgetMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let budget = &self.0;
+        let gauge = |bytes: usize| ConstGauge::new(bytes as f64);
+        let (name, help) = ("narthex_memory_limit_bytes", "The memory limit of the process");
+        gauge(budget.limit()).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
+        let (name, help) = ("narthex_memory_used_bytes", "Memory that counts against the limit");
+        gauge(budget.used()).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
+        let (name, help) = ("narthex_memory_charged_bytes", "Memory that each consumer has reserved");
+        let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for consumer in Consumer::ALL {
+            gauge(budget.charged(*consumer)).encode(family.encode_family(&[("consumer", consumer.id())])?)?;
+        }
+        let (name, help) = ("narthex_memory_refusals", "Requests for memory that were refused");
+        let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+        for demand in Demand::ALL {
+            ConstCounter::new(budget.refusals(*demand)).encode(family.encode_family(&[("demand", demand.id())])?)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn touched_memory_is_measured() {
+        let touched = std::hint::black_box(vec![1_u8; 64 << 20]);
+        let measured = anonymous_bytes(&File::open("/proc/self/status").unwrap()).unwrap();
+        assert!(measured >= touched.len(), "{measured}");
+    }
+}
