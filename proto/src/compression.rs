@@ -141,6 +141,32 @@ impl Decompressor {
         }
     }
 
+    /// Like [`Self::decompress`], but calls `reserve` with the size of the output before it is allocated: first with
+    /// `expected`, and again whenever a body that does not declare its whole length needs more.
+    pub fn decompress_reserving<'a, E: From<CompressionError>>(
+        &'a mut self,
+        encoding: Encoding,
+        body: &'a [u8],
+        (expected, limit): (usize, usize),
+        mut reserve: impl FnMut(usize) -> Result<(), E>,
+    ) -> Result<&'a [u8], E> {
+        let mut room = expected.min(limit);
+        loop {
+            reserve(room)?;
+            let decoded = match encoding {
+                Encoding::Gzip => self.gzip(body, room),
+                Encoding::Zstd => self.zstd(body, room),
+                _ => return Ok(self.decompress(encoding, body, limit)?),
+            };
+            match decoded {
+                Err(CompressionError::TooLarge { .. }) if room < limit => {
+                    room = room.max(256).saturating_mul(4).min(limit)
+                }
+                decoded => return Ok(&self.buffer[..decoded?]),
+            }
+        }
+    }
+
     /// How many bytes `body` declares to have when decompressed; `None` when its encoding or the body does not say.
     pub fn declared_len(encoding: Encoding, body: &[u8]) -> Option<u64> {
         match encoding {

@@ -55,6 +55,19 @@ pub async fn serve(
     serve_connections(security.accept(listener), ready, services, stop).await
 }
 
+/// Like [`serve`], and passes each connection through `wrap` after its handshake.
+pub async fn serve_wrapped(
+    listener: TcpListener,
+    ready: tokio::sync::watch::Receiver<bool>,
+    services: Routes,
+    (security, wrap): (&Security, impl Fn(Box<dyn network::Socket>) -> Box<dyn network::Socket>),
+    stop: impl Future<Output = ()>,
+) -> Result<(), Error> {
+    let wrap = |connection: Connection| Connection::Other(wrap(Box::new(connection)));
+    let incoming = security.accept(listener).map(|connection| connection.map(wrap));
+    serve_connections(incoming, ready, services, stop).await
+}
+
 /// [`serve`] on a [replacement network](network).
 pub async fn serve_sockets(
     incoming: impl Stream<Item = io::Result<Box<dyn network::Socket>>> + Send + 'static,

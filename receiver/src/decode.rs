@@ -4,11 +4,14 @@
 //! ([`Slice::admit_missing`]).
 
 mod others;
+mod work;
 pub(crate) mod symbols;
 pub(crate) mod v1;
 pub(crate) mod v2;
 pub(crate) mod foreign;
 pub(crate) mod headers;
+
+pub(crate) use work::Work;
 
 use crate::{
     rejections::Rejections,
@@ -43,9 +46,12 @@ const KNOWN_WEIGHT: usize = 2;
 /// What one series of a request may weigh, since it cannot be divided between slices.
 const SERIES_WEIGHT_MAX: usize = 4 * SLICE_WEIGHT;
 
-/// Labels of new series that a slice may hold, and as much metadata. In 2.0 a text of a request can belong to each of its series, so that
-/// they take a thousand times the bytes of the request.
-const NEW_LABELS_BYTES_MAX: usize = 64 << 20;
+/// The memory that one unit of weight stands for.
+const WEIGHT_BYTES: usize = 48;
+
+/// A slice is split after this many bytes of labels and metadata of new series. Except in remote write 1.0, series
+/// share texts of the body, so their labels can be thousands of times larger than the body.
+const SLICE_LABEL_BYTES: usize = 4 << 20;
 
 /// Longest text of metadata that is kept.
 const METADATA_BYTES_MAX: usize = 64 << 10;
@@ -63,6 +69,7 @@ impl From<WireError> for Broken {
 /// What stays the same for all slices of a request.
 #[derive(Clone, Copy)]
 pub(crate) struct Request<'a> {
+    pub(crate) work: &'a Work,
     /// The version of remote write. The other protocols follow the rules of 1.0.
     pub(crate) version: Version,
     /// The decoder of a protocol other than remote write.
@@ -98,20 +105,40 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// The same, and what becomes of the series as one of `tenant`, who has the metadata that are `known`.
+    /// The same, and what becomes of the series as one of `tenant`, who has the metadata that are `known`. Adds the bytes
+    /// that this examined to `bytes`.
     fn shape(
         &self,
         origin: &Origin,
         tenant: &Tenant,
         known: Option<&Metadata>,
-    ) -> Result<(Shaped, Option<Metadata>), Refusal> {
+        bytes: &mut usize,
+    ) -> Result<(Shaped, Option<Metadata>), WireError> {
         // Other tenants may not have them.
-        let (labels, metadata) = self.decode(origin, known.filter(|_| self.shaping.is_none()))?;
+        let (labels, metadata) = match self.decode(origin, known.filter(|_| self.shaping.is_none())) {
+            Ok(decoded) => decoded,
+            Err(Refusal::Wire(error)) => return Err(error),
+            Err(Refusal::Invalid { reason, text }) => {
+                *bytes += self.label_bytes(origin);
+                return Ok((Shaped::Refused(reason, text), None));
+            }
+        };
+        *bytes += labels.text_len() + metadata.as_ref().map_or(0, metadata_len);
         let shaped = match self.shaping {
             Some(shaping) => shaping.shape(labels, tenant, self.bound),
             None => Shaped::Kept(labels),
         };
         Ok((shaped, metadata))
+    }
+
+    /// The size of the labels of a series that is not valid.
+    #[cold]
+    fn label_bytes(&self, origin: &Origin) -> usize {
+        match (self.document, self.version) {
+            (Some(document), _) => foreign::label_bytes(document, origin),
+            (None, Version::V1) => origin.len as usize,
+            (None, Version::V2) => v2::label_bytes(self, &self.body[origin.range()]),
+        }
     }
 
     /// Whether exemplars that cannot be stored are dropped instead of failing the request, which 2.0 does not allow.
@@ -188,6 +215,8 @@ pub(crate) struct Slice {
     /// Series that belong to other tenants than the batch, a slice for each of them.
     pub(crate) elsewhere: Vec<Slice>,
     weight: usize,
+    /// The size of the labels and metadata that were decoded for it.
+    pub(crate) label_bytes: usize,
     /// Labels that do not stand together in their message, put together.
     scratch: Vec<u8>,
 }
@@ -232,7 +261,12 @@ impl Slice {
         self.to_learn.clear();
         self.elsewhere.clear();
         self.counts = Counts::default();
-        self.weight = 0;
+        (self.weight, self.label_bytes) = (0, 0);
+    }
+
+    /// The memory of its samples, roughly.
+    pub(crate) fn bytes(&self) -> usize {
+        self.weight * WEIGHT_BYTES
     }
 
     fn is_full(&self) -> bool {
@@ -274,7 +308,8 @@ impl Slice {
         self.batch.floats.truncate(mark.floats);
         self.batch.histograms.truncate(mark.histograms);
         self.batch.exemplars.truncate(mark.exemplars);
-        self.weight = mark.weight;
+        // The weight stays, so that a run of rejected series ends the slice too.
+        self.weight += 1;
     }
 
     /// Samples of all kinds in the columns since `mark`.
@@ -402,6 +437,7 @@ impl Slice {
             Err(HistogramError::Wire(error)) => return Err(error),
             Err(error) => {
                 let text = || format!("invalid histogram for series {}: {error}", describe());
+                self.weight += 1;
                 rejections.add(Reason::InvalidHistogram, 1, histogram::timestamp(bytes), text);
             }
         }
@@ -433,34 +469,29 @@ impl Slice {
     }
 
     /// Decodes the labels of the series that no route was found for; those that cannot be admitted leave the batch.
-    pub(crate) fn admit_missing(&mut self, request: &Request<'_>, rejections: &mut Rejections) -> Result<(), Broken> {
-        self.counts.hits += (self.batch.series.len() - self.missing.len()) as u64;
-        self.counts.misses += self.missing.len() as u64;
-        let missing = std::mem::take(&mut self.missing);
+    /// After [`SLICE_LABEL_BYTES`], the remaining series are split off and returned.
+    pub(crate) fn admit_missing(
+        &mut self,
+        request: &Request<'_>,
+        rejections: &mut Rejections,
+    ) -> Result<Option<Box<Slice>>, Broken> {
+        let mut missing = std::mem::take(&mut self.missing);
         // Series that do not stay in this batch, and those of them that belong to others.
         let mut leaving = Vec::new();
         let mut others = Others::default();
-        let (mut bytes, mut metadata_bytes) = (0, 0);
+        let (mut bytes, mut decoded) = (0, 0);
+        let exhausted = request.work.exhausted();
         for series in &missing {
-            let index = *series as usize;
-            let (mut shaped, metadata) =
-                match request.shape(&self.origins[index], &self.batch.tenant, self.batch.metadata.last()) {
-                    Ok(shaped) => shaped,
-                    Err(Refusal::Wire(error)) => return Err(error.into()),
-                    Err(Refusal::Invalid { reason, text }) => (Shaped::Refused(reason, text), None),
-                };
-            let metadata = metadata.filter(|metadata| {
-                metadata_bytes += metadata_len(metadata);
-                let fits = metadata_bytes <= NEW_LABELS_BYTES_MAX;
-                self.counts.dropped_metadata += u64::from(!fits);
-                fits
-            });
-            if let Shaped::Kept(labels) | Shaped::Elsewhere(_, labels) = &shaped {
-                bytes += labels.text_len();
-                if bytes > NEW_LABELS_BYTES_MAX {
-                    shaped = Shaped::Refused(Reason::InvalidLabel, too_long_together());
-                }
+            if bytes > SLICE_LABEL_BYTES {
+                break;
             }
+            decoded += 1;
+            let index = *series as usize;
+            let (tenant, known) = (&self.batch.tenant, self.batch.metadata.last());
+            let (shaped, metadata) = match &exhausted {
+                None => request.shape(&self.origins[index], tenant, known, &mut bytes)?,
+                Some(text) => (Shaped::Refused(Reason::InvalidLabel, text.clone()), None),
+            };
             if let Shaped::Kept(labels) = shaped {
                 self.batch.series[index].id = SeriesId::New(labels);
                 metadata.into_iter().for_each(|metadata| self.add_metadata(metadata));
@@ -485,16 +516,37 @@ impl Slice {
                 }
             }
         }
+        request.work.add(bytes);
+        let rest = (decoded < missing.len()).then(|| Box::new(self.split_off(&missing[decoded..])));
+        self.counts.hits += (self.batch.series.len() - decoded) as u64;
+        self.counts.misses += decoded as u64;
         if !leaving.is_empty() {
             let elsewhere = others.slices_of(self);
             *self = self.without(&leaving);
             self.counts.elsewhere += elsewhere.iter().map(Slice::samples).sum::<u64>();
             self.elsewhere = elsewhere;
         }
+        self.label_bytes = bytes;
         // Keep the memory of the list.
+        missing.clear();
         self.missing = missing;
-        self.missing.clear();
-        Ok(())
+        Ok(rest)
+    }
+
+    /// Moves the series from the first of `missing` on to a new slice.
+    #[cold]
+    fn split_off(&mut self, missing: &[u32]) -> Slice {
+        let first = missing[0];
+        let mut rest = self.only(first..self.batch.series.len() as u32, |series| series.id.clone());
+        rest.missing = missing.iter().map(|series| series - first).collect();
+        rest.weight = self.weight;
+        let [floats, histograms, exemplars] = columns(&self.batch, first as usize);
+        self.batch.floats.truncate(floats.start);
+        self.batch.histograms.truncate(histograms.start);
+        self.batch.exemplars.truncate(exemplars.start);
+        self.batch.series.truncate(first as usize);
+        self.origins.truncate(first as usize);
+        rest
     }
 
     /// Counts the samples of a series as refused.
@@ -576,28 +628,16 @@ impl Slice {
         slice
     }
 
-    /// A slice of the series that the taker did not know by number, this time with their labels.
-    pub(crate) fn with_labels(
-        &self,
-        unknown: &[u32],
-        request: &Request<'_>,
-        rejections: &mut Rejections,
-    ) -> Result<Slice, Broken> {
+    /// A slice of the `unknown` series, whose labels are all left for [`Self::admit_missing`] to decode.
+    pub(crate) fn without_references(&self, unknown: &[u32]) -> Slice {
         let mut slice = self.only(unknown.iter().copied(), |_| SeriesId::Known(PLACEHOLDER));
         slice.missing = (0..slice.batch.series.len() as u32).collect();
-        slice.admit_missing(request, rejections)?;
-        slice.counts = Counts::default();
-        Ok(slice)
+        slice
     }
 }
 
 fn metadata_len(metadata: &Metadata) -> usize {
     metadata.family.len() + metadata.help.len() + metadata.unit.len()
-}
-
-#[cold]
-fn too_long_together() -> String {
-    format!("the labels of the request's new series exceed {NEW_LABELS_BYTES_MAX} bytes; send smaller requests")
 }
 
 #[cold]

@@ -8,12 +8,12 @@ pub(crate) mod budget;
 mod outcome;
 pub(crate) mod protocol;
 pub(crate) mod response;
+mod scratch;
 
 use crate::{
     decode::{
-        Broken, Request, Slice, foreign,
+        Broken, Request, Slice, Work, foreign,
         headers::{self, Refusal, Version},
-        symbols::SymbolTable,
         v1, v2,
     },
     limits::{Allowance, LimitMetrics, LimitSource, TenantLimits, TooMuch},
@@ -26,7 +26,7 @@ use crate::{
     },
     settings::ReceiverSettings,
 };
-use budget::{Budget, Reservation};
+use budget::{Budget, Overload, Reservation};
 use bytes::Bytes;
 use formats::otlp;
 use futures::FutureExt as _;
@@ -36,17 +36,14 @@ use model::push::{Push, PushError, WriteOutcome};
 use model::tenant::Tenant;
 use model::time::Timestamp;
 use outcome::{Tally, Written};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use prometheus_client::registry::Registry;
 use proto::compression::{CompressionError, Decompressor, Encoding};
 use protocol::Protocol;
 use response::WriteAnswer;
+use scratch::{Scratch, ScratchPool};
 use std::{net::IpAddr, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 use tracing::{Instrument as _, Span, field::Empty, trace_span};
-
-/// Scratch memory that is kept for requests to come, and how much of it each may keep.
-const POOL_MAX: usize = 64;
-const POOLED_BYTES_MAX: usize = 8 << 20;
 
 /// After how long a sender may come again when memory is short.
 const OVERLOAD_RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -77,7 +74,7 @@ pub struct Receiver {
     deltas: otlp::Accumulator,
     log: RejectionLog,
     senders: Arc<Senders>,
-    pool: Mutex<Vec<Scratch>>,
+    pool: ScratchPool,
 }
 
 /// A write as it came.
@@ -101,16 +98,6 @@ pub struct Ingested {
     pub answer: WriteAnswer,
     /// The OTLP data points that are not stored completely.
     pub rejected_points: u64,
-}
-
-/// Memory of one request, used again by later ones.
-#[derive(Default)]
-struct Scratch {
-    decompressor: Decompressor,
-    /// OTLP/JSON as protobuf.
-    transcoded: Vec<u8>,
-    symbols: SymbolTable,
-    slice: Slice,
 }
 
 /// Why a request ends early.
@@ -159,17 +146,17 @@ impl Receiver {
             clock: env.clock.clone(),
         }));
         Arc::new(Self {
-            budget: Arc::new(Budget::new(settings.in_flight_bytes_max)),
+            budget: Arc::new(Budget::new(settings.in_flight_bytes_max, env.memory())),
             metrics: Metrics::new(registry),
             resolver: Resolver::new(&*env.rng, settings.spellings_max, settings.tenants_max),
             push,
             limits,
             shaping: RwLock::default(),
             otlp: RwLock::default(),
-            deltas: otlp::Accumulator::default(),
+            deltas: otlp::Accumulator::within(env.memory()),
             log: RejectionLog::default(),
             senders: Arc::default(),
-            pool: Mutex::default(),
+            pool: ScratchPool::new(settings.in_flight_bytes_max / 4),
             env,
             settings,
         })
@@ -191,7 +178,7 @@ impl Receiver {
             deltas: otlp::Accumulator::default(),
             log: RejectionLog::default(),
             senders: Arc::clone(&self.senders),
-            pool: Mutex::default(),
+            pool: ScratchPool::new(settings.in_flight_bytes_max / 4),
             settings,
         })
     }
@@ -295,8 +282,19 @@ impl Receiver {
     }
 
     /// Not now: too many bytes are in progress.
-    pub(crate) fn overloaded(&self) -> WriteAnswer {
-        self.answer(Err(self.out_of_memory()), &Tally::default())
+    pub(crate) fn overloaded(&self, overload: Overload) -> WriteAnswer {
+        self.answer(Err(self.out_of_memory(overload)), &Tally::default())
+    }
+
+    /// An empty reservation for the body of a request with these headers and this tenant in its path.
+    pub(crate) fn reserve_body(&self, headers: &HeaderMap, path_tenant: Option<&str>) -> Reservation<'_> {
+        self.budget.reserve(headers::tenant(headers, path_tenant).ok().as_ref())
+    }
+
+    fn reserve(&self, reservation: &mut Reservation<'_>, bytes: usize) -> Result<(), Stop> {
+        reservation
+            .resize(bytes)
+            .map_err(|overload| self.out_of_memory(overload))
     }
 
     async fn process(
@@ -314,8 +312,8 @@ impl Receiver {
         self.admit_request(&tenant, &allowance, request.body.len())?;
         let received = self.env.clock.now();
         self.resolver.age(Duration::from_millis(received.max(0) as u64));
-        let mut reservation = Reservation::new(&self.budget);
-        let mut scratch = self.scratch();
+        let mut reservation = self.budget.reserve(Some(&tenant));
+        let mut scratch = self.pool.take();
         let Scratch {
             decompressor,
             transcoded,
@@ -328,9 +326,7 @@ impl Receiver {
             let resolver = &self.resolver;
             let is_repeated = |table| resolver.is_repeated_table(table);
             symbols.read(body, resolver.hasher(), self.settings.symbols_max, is_repeated)?;
-            if !reservation.resize(body.len() + symbols.bytes()) {
-                return Err(self.out_of_memory());
-            }
+            self.reserve(&mut reservation, body.len() + symbols.bytes())?;
         }
         // The routes before the rules: whoever got new routes sees new rules.
         let routes = self.resolver.routes(&tenant);
@@ -348,14 +344,15 @@ impl Receiver {
                 deltas: &self.deltas,
                 decoded_bytes_max: self.settings.decoded_bytes_max,
             };
+            self.reserve(&mut reservation, body.len() + protocol.opening_bytes(body.len()))?;
             let bytes;
             (document, bytes) = protocol.open(body, transcoded, &context).map_err(Broken)?;
-            if !reservation.grow(bytes) {
-                return Err(self.out_of_memory());
-            }
+            self.reserve(&mut reservation, body.len() + bytes)?;
             document.as_ref()
         };
+        let work = Work::new(body.len());
         let request = Request {
+            work: &work,
             version,
             document,
             body,
@@ -369,7 +366,9 @@ impl Receiver {
             bound: request.bound,
         };
         slice.batch.tenant = tenant.clone();
-        let stored = self.store(received, &request, &routes, slice, tally).await;
+        let stored = self
+            .store(received, &request, &routes, (slice, &mut reservation), tally)
+            .await;
         let others = tally.counts.elsewhere;
         self.limits
             .sent(&tenant, &allowance, tally.counts.seen.saturating_sub(others));
@@ -409,7 +408,7 @@ impl Receiver {
         received: Timestamp,
         request: &Request<'_>,
         routes: &Routes,
-        slice: &mut Slice,
+        (slice, reservation): (&mut Slice, &mut Reservation<'_>),
         tally: &mut Tally,
     ) -> Result<(), Stop> {
         let mut v1_entries = proto::remote_write::v1::entries(request.body);
@@ -417,20 +416,28 @@ impl Receiver {
         let mut v2_entries = proto::remote_write::v2::entries(behind_symbols);
         let mut cursor = None;
         let mut limited = None;
-        let mut more = true;
-        while more {
-            slice.clear();
+        let (mut more, body_bytes) = (true, reservation.bytes());
+        // The part of a slice that was split off because of the size of its labels.
+        let mut rest: Option<Box<Slice>> = None;
+        loop {
             let rejections = &mut tally.rejections;
-            let filled = match (request.document, request.version) {
-                (Some(document), _) => {
-                    let cursor: &mut Box<_> = cursor.get_or_insert_default();
-                    foreign::fill(document, cursor, request, routes, slice, rejections)
-                }
-                (None, Version::V1) => v1::fill(&mut v1_entries, request, routes, slice, rejections),
-                (None, Version::V2) => v2::fill(&mut v2_entries, request, routes, slice, rejections),
-            };
-            more = filled?;
-            slice.admit_missing(request, rejections)?;
+            if let Some(rest) = rest {
+                *slice = *rest;
+            } else {
+                slice.clear();
+                more = match (request.document, request.version) {
+                    (Some(document), _) => {
+                        let cursor: &mut Box<_> = cursor.get_or_insert_default();
+                        foreign::fill(document, cursor, request, routes, slice, rejections)?
+                    }
+                    (None, Version::V1) => v1::fill(&mut v1_entries, request, routes, slice, rejections)?,
+                    (None, Version::V2) => v2::fill(&mut v2_entries, request, routes, slice, rejections)?,
+                };
+            }
+            // A slice is bounded and no task switch lies in between, so it can be charged after it was filled.
+            let slice_bytes = slice.bytes();
+            rest = slice.admit_missing(request, rejections)?;
+            self.reserve(reservation, body_bytes + slice_bytes + slice.label_bytes)?;
             tally.met(slice.counts);
             self.check_size(request, tally)?;
             self.push(slice, received, request, routes, tally).await?;
@@ -438,6 +445,11 @@ impl Receiver {
                 let others = std::mem::take(&mut slice.elsewhere);
                 limited = self.push_others(others, received, request, tally).await?.or(limited);
             }
+            if !more && rest.is_none() {
+                break;
+            }
+            // A slice without valid samples awaits nothing.
+            tokio::task::yield_now().await;
         }
         limited.map_or(Ok(()), Err)
     }
@@ -528,18 +540,21 @@ impl Receiver {
             return Ok(());
         }
         tally.refused_routes += outcome.unknown.len() as u64;
-        let again = slice.with_labels(&outcome.unknown, request, &mut tally.rejections)?;
-        if !again.elsewhere.is_empty() {
-            let text = "the tenant rules changed during the request; retry it";
-            return Err(Stop::Unavailable(text.to_owned(), OVERLOAD_RETRY_AFTER));
+        let mut rest = Some(Box::new(slice.without_references(&outcome.unknown)));
+        while let Some(mut again) = rest {
+            rest = again.admit_missing(request, &mut tally.rejections)?;
+            if !again.elsewhere.is_empty() {
+                let text = "the tenant rules changed during the request; retry it";
+                return Err(Stop::Unavailable(text.to_owned(), OVERLOAD_RETRY_AFTER));
+            }
+            let outcome = self.push.push(&again.batch, received).await?;
+            if !outcome.unknown.is_empty() {
+                let text = "internal error: the ingester did not recognise series that were sent with their labels";
+                return Err(Stop::Unavailable(text.to_owned(), OVERLOAD_RETRY_AFTER));
+            }
+            tally.settle(&again, &outcome, request);
+            self.learn(&again, &outcome, routes);
         }
-        let outcome = self.push.push(&again.batch, received).await?;
-        if !outcome.unknown.is_empty() {
-            let text = "internal error: the ingester did not recognise series that were sent with their labels";
-            return Err(Stop::Unavailable(text.to_owned(), OVERLOAD_RETRY_AFTER));
-        }
-        tally.settle(&again, &outcome, request);
-        self.learn(&again, &outcome, routes);
         Ok(())
     }
 
@@ -568,33 +583,23 @@ impl Receiver {
         encoding: Encoding,
         body: &'a [u8],
         decompressor: &'a mut Decompressor,
-        reservation: &mut Reservation,
+        reservation: &mut Reservation<'_>,
     ) -> Result<&'a [u8], Stop> {
         let limit = self.settings.decoded_bytes_max;
         let declared = Decompressor::declared_len(encoding, body);
         let expected = declared.map_or(body.len().saturating_mul(ASSUMED_RATIO), |declared| declared as usize);
-        if !reservation.resize(expected.min(limit)) {
-            return Err(self.out_of_memory());
-        }
-        let decoded = decompressor.decompress(encoding, body, limit)?;
-        if !reservation.resize(decoded.len()) {
-            return Err(self.out_of_memory());
-        }
+        let reserve = |bytes| self.reserve(reservation, bytes);
+        let decoded = decompressor.decompress_reserving(encoding, body, (expected, limit), reserve)?;
+        self.reserve(reservation, decoded.len())?;
         self.metrics.body_bytes.inc_by(body.len() as u64);
         self.metrics.decoded_bytes.inc_by(decoded.len() as u64);
         Ok(decoded)
     }
 
-    fn out_of_memory(&self) -> Stop {
+    #[cold]
+    fn out_of_memory(&self, overload: Overload) -> Stop {
         self.metrics.overloads.inc();
-        Stop::Unavailable(
-            format!(
-                "overloaded: requests in progress hold {} of {} bytes; retry later",
-                self.budget.used(),
-                self.budget.max()
-            ),
-            OVERLOAD_RETRY_AFTER,
-        )
+        Stop::Unavailable(format!("overloaded: {overload}; retry later"), OVERLOAD_RETRY_AFTER)
     }
 
     fn answer(&self, result: Result<(), Stop>, tally: &Tally) -> WriteAnswer {
@@ -672,40 +677,6 @@ impl Receiver {
         metrics.route_misses.inc_by(tally.counts.misses);
         metrics.routes_refused.inc_by(tally.refused_routes);
         metrics.in_flight_bytes.set(self.budget.used() as i64);
-    }
-
-    fn scratch(&self) -> Pooled<'_> {
-        Pooled {
-            inner: self.pool.lock().pop().unwrap_or_default(),
-            pool: &self.pool,
-        }
-    }
-}
-
-/// Scratch memory on loan; it goes back to the pool unless it grew too large.
-struct Pooled<'a> {
-    inner: Scratch,
-    pool: &'a Mutex<Vec<Scratch>>,
-}
-
-impl Drop for Pooled<'_> {
-    fn drop(&mut self) {
-        let Scratch {
-            decompressor,
-            transcoded,
-            symbols,
-            slice,
-        } = &self.inner;
-        if decompressor.retained_bytes() + transcoded.capacity() + symbols.retained_bytes() + slice.retained_bytes()
-            > POOLED_BYTES_MAX
-        {
-            return;
-        }
-        let scratch = std::mem::take(&mut self.inner);
-        let mut pool = self.pool.lock();
-        if pool.len() < POOL_MAX {
-            pool.push(scratch);
-        }
     }
 }
 

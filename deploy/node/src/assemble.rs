@@ -272,7 +272,8 @@ impl Build<'_> {
         // From Thanos samples come over gRPC, placed already or not.
         let thanos = membership.as_ref().zip(receiver.clone()).map(|(membership, receiver)| {
             let near = receiver.beside(membership.near());
-            (membership, WriteableStore::new(receiver::thanos::taker(receiver, near)))
+            let store = WriteableStore::new(receiver::thanos::taker(receiver, near));
+            (membership, store.with_memory(self.env.memory().clone()))
         });
         let tracing = &self.settings.tracing;
         let front = Front {

@@ -19,9 +19,9 @@ use arguments::Arguments;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use config::role::Role;
 use model::env::Env;
-use std::{ffi::OsString, io, net::SocketAddr, panic, process::ExitCode};
+use std::{ffi::OsString, io, net::SocketAddr, panic, process::ExitCode, sync::Once};
 use tokio::{
-    net::TcpListener,
+    net::{TcpListener, TcpSocket},
     runtime::{Builder, Runtime},
     signal::unix::{SignalKind, signal},
 };
@@ -258,8 +258,8 @@ fn start_queries() -> anyhow::Result<Runtime> {
 /// Serves until SIGTERM or SIGINT.
 async fn run_server(role: Role, settings: ServerSettings, env: Env) -> anyhow::Result<ExitCode> {
     let (env, stop) = (budget::attach(env, &settings)?, CancellationToken::new());
-    let listener = listen(settings.http_address, "--http.address").await?;
-    let rpc_listener = listen(settings.grpc_address, "--grpc.address").await?;
+    let listener = listen(settings.http_address, "--http.address")?;
+    let rpc_listener = listen(settings.grpc_address, "--grpc.address")?;
     let address = listener.local_addr().context("read the listening address")?;
     let rpc_address = rpc_listener.local_addr().context("read the gRPC address")?;
     let addresses = assemble::Addresses {
@@ -267,7 +267,7 @@ async fn run_server(role: Role, settings: ServerSettings, env: Env) -> anyhow::R
         grpc: rpc_address,
     };
     let write_listener = match settings.listeners.remote_write_address.filter(|_| role.ingests()) {
-        Some(address) => Some(listen(address, "--remote-write.address").await?),
+        Some(address) => Some(listen(address, "--remote-write.address")?),
         None => None,
     };
     let assembly = assemble::assemble_server(role, &settings, addresses, env.clone(), stop.clone()).await?;
@@ -313,7 +313,7 @@ async fn run_compactor(compact: Compact) -> anyhow::Result<ExitCode> {
     }
     let (settings, stop) = (&compact.pass.settings, CancellationToken::new());
     let bucket = compact.pass.open_bucket(&env)?;
-    let listener = listen(settings.http_address, "--http.address").await?;
+    let listener = listen(settings.http_address, "--http.address")?;
     let address = listener.local_addr().context("read the listening address")?;
     let (front, web) = assemble::assemble_compactor(settings, bucket.store, address, &env, &stop)?;
     tracing::info!(bucket = bucket.shown, %address, "compactor started");
@@ -326,7 +326,7 @@ async fn run_compactor(compact: Compact) -> anyhow::Result<ExitCode> {
 async fn run_frontend(settings: ServerSettings) -> anyhow::Result<ExitCode> {
     let env = budget::attach(env::real(tokio::runtime::Handle::current()), &settings)?;
     let stop = CancellationToken::new();
-    let listener = listen(settings.http_address, "--http.address").await?;
+    let listener = listen(settings.http_address, "--http.address")?;
     let address = listener.local_addr().context("read the listening address")?;
     let (front, web) = assemble::assemble_frontend(&settings, address, &env, &stop)?;
     stop_on_signal(stop.clone(), None)?;
@@ -334,9 +334,23 @@ async fn run_frontend(settings: ServerSettings) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn listen(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
-    let listener = TcpListener::bind(address).await;
-    listener.map_err(|error| {
+/// Connections that may wait to be accepted, as after a restart; `net.core.somaxconn` lowers it.
+const BACKLOG: u32 = 65_535;
+
+fn listen(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
+    static RAISED: Once = Once::new();
+    RAISED.call_once(server::connections::raise_file_limit);
+    let bind = || {
+        let socket = if address.is_ipv4() {
+            TcpSocket::new_v4()
+        } else {
+            TcpSocket::new_v6()
+        }?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        socket.listen(BACKLOG)
+    };
+    bind().map_err(|error| {
         let advice = match error.kind() {
             io::ErrorKind::AddrInUse => "; another process uses this port: stop it, or choose another port",
             io::ErrorKind::AddrNotAvailable => "; this machine has no such address",

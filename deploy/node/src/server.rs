@@ -6,16 +6,20 @@ pub mod auth;
 pub mod tenancy;
 mod request_line;
 mod prefix;
+pub(crate) mod connections;
+mod tracked;
 
 use crate::server::{
     auth::{PeerCertificate, Web, is_cross_site},
+    connections::{Connection, Connections},
     request_line::{Escaping, check_length, without_empty_parts},
+    tracked::{TrackedBody, TrackedStream},
 };
 use axum::{
     Router,
     body::Body,
     extract::ConnectInfo,
-    http::Request,
+    http::{HeaderValue, Method, Request, StatusCode, Version, header},
     response::{IntoResponse as _, Response},
 };
 use futures::{FutureExt as _, future::BoxFuture};
@@ -28,14 +32,14 @@ use hyper_util::{
     },
 };
 use model::env::Env;
-use proto::grpc::{Routes, security::Security};
+use proto::grpc::{Routes, network::Socket, security::Security};
 use querier::http::WholeQuery;
 use receiver::Receiver;
 use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
-    sync::{Semaphore, watch},
+    sync::watch,
     time::timeout,
 };
 use tokio_rustls::TlsAcceptor;
@@ -43,8 +47,8 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 use tower_http::timeout::TimeoutBody;
 
-/// Connections served at once, twice what Prometheus allows; more wait in the kernel's queue.
-const CONNECTIONS_MAX: usize = 1024;
+/// The read buffer of a connection when there are many. It must hold the headers of a request.
+const SMALL_BUFFER_BYTES: usize = 96 << 10;
 
 /// A client that has said nothing by then, or a sender that has not finished its headers, is cut off.
 const HEADER_TIME_MAX: Duration = Duration::from_secs(10);
@@ -85,12 +89,18 @@ impl Front {
 /// Accepts connections until `stop` is cancelled, then lets running requests end within [`DRAIN_TIME_MAX`]. `web` says whether they speak
 /// TLS, anew for each connection.
 pub async fn serve(listener: TcpListener, front: Front, web: Arc<Web>, env: Env, stop: CancellationToken) {
+    serve_within(&connections::HTTP, listener, (front, web), env, stop).await;
+}
+
+async fn serve_within(
+    connections: &Arc<Connections>,
+    listener: TcpListener,
+    (front, web): (Front, Arc<Web>),
+    env: Env,
+    stop: CancellationToken,
+) {
     let graceful = GracefulShutdown::new();
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        let Ok(place) = places.clone().acquire_owned().await else {
-            break;
-        };
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             () = stop.cancelled() => break,
@@ -105,17 +115,19 @@ pub async fn serve(listener: TcpListener, front: Front, web: Arc<Web>, env: Env,
             }
         };
         let _ = stream.set_nodelay(true);
-        let (front, access, watcher) = (front.clone(), web.access(), graceful.watcher());
-        env.spawn.task(
-            "connection",
-            Box::pin(async move {
-                match &access.tls {
-                    None => speak(stream, peer, front, None, watcher).await,
-                    Some(tls) => speak_tls(TlsAcceptor::from(Arc::clone(tls)), stream, peer, front, watcher).await,
-                }
-                drop(place);
-            }),
-        );
+        let (connection, access) = (connections.admit(&env), web.access());
+        let session = Session {
+            peer,
+            front: front.clone(),
+            watcher: graceful.watcher(),
+            connection,
+        };
+        // Boxed apart, so that a plain connection does not carry the state of a handshake.
+        let task: BoxFuture<'static, ()> = match &access.tls {
+            None => Box::pin(speak(stream, session, None)),
+            Some(tls) => Box::pin(speak_tls(TlsAcceptor::from(Arc::clone(tls)), stream, session)),
+        };
+        env.spawn.task("connection", task);
     }
     drop(listener);
     if timeout(DRAIN_TIME_MAX, graceful.shutdown()).await.is_err() {
@@ -123,8 +135,16 @@ pub async fn serve(listener: TcpListener, front: Front, web: Arc<Web>, env: Env,
     }
 }
 
+/// What a connection is served with.
+struct Session {
+    peer: SocketAddr,
+    front: Front,
+    watcher: Watcher,
+    connection: Arc<Connection>,
+}
+
 /// Serves one connection over TLS.
-async fn speak_tls(acceptor: TlsAcceptor, stream: TcpStream, peer: SocketAddr, front: Front, watcher: Watcher) {
+async fn speak_tls(acceptor: TlsAcceptor, stream: TcpStream, session: Session) {
     let handshake = async {
         let mut first = [0];
         stream.peek(&mut first).await?;
@@ -134,11 +154,18 @@ async fn speak_tls(acceptor: TlsAcceptor, stream: TcpStream, peer: SocketAddr, f
         }
         acceptor.accept(stream).await
     };
-    match timeout(HEADER_TIME_MAX, handshake).await {
+    let handshake = session
+        .connection
+        .close()
+        .run_until_cancelled(timeout(HEADER_TIME_MAX, handshake));
+    let Some(handshake) = Box::pin(handshake).await else {
+        return;
+    };
+    match handshake {
         Ok(Ok(stream)) => {
             let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
             let certificate = shown.map(|shown| PeerCertificate(shown.as_ref().into()));
-            speak(stream, peer, front, certificate, watcher).await;
+            speak(stream, session, certificate).await;
         }
         Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
         Err(_) => tracing::debug!("TLS handshake timed out"),
@@ -170,11 +197,20 @@ async fn refuse_plain_http(mut stream: TcpStream) -> io::Result<()> {
 }
 
 /// Serves one connection to its end.
-async fn speak<S>(stream: S, peer: SocketAddr, front: Front, certificate: Option<PeerCertificate>, watcher: Watcher)
+async fn speak<S>(stream: S, session: Session, certificate: Option<PeerCertificate>)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    let Session {
+        peer,
+        front,
+        watcher,
+        connection,
+    } = session;
     let mut builder = Builder::new(TokioExecutor::new());
+    if connection.is_one_of_many() {
+        builder.http1().max_buf_size(SMALL_BUFFER_BYTES);
+    }
     builder
         .http1()
         .timer(TokioTimer::new())
@@ -185,12 +221,21 @@ where
         .keep_alive_interval(Duration::from_secs(20))
         .max_header_list_size(HTTP2_HEADER_BYTES_MAX)
         .max_concurrent_streams(256);
-    let stream = Escaping::new(stream, HEADER_TIME_MAX);
+    let stream = Escaping::new(TrackedStream::http(stream, connection.clone()), HEADER_TIME_MAX);
     let rests = stream.rests();
     let service = service_fn(move |mut request: Request<Incoming>| {
+        let (busy, version) = (connection.begin_request(), request.version());
+        if let Some(reason) = (!is_probe(&request)).then(|| connection.refusal()).flatten() {
+            let response = (
+                StatusCode::SERVICE_UNAVAILABLE,
+                [(header::RETRY_AFTER, "1")],
+                reason + "\n",
+            );
+            return std::future::ready(Ok(as_last(response.into_response(), version))).left_future();
+        }
         if let Err(error) = check_length(request.uri()) {
             let body = serde_json::json!({"status": "error", "errorType": "bad_data", "error": error});
-            let response = (http::StatusCode::URI_TOO_LONG, axum::Json(body)).into_response();
+            let response = (StatusCode::URI_TOO_LONG, axum::Json(body)).into_response();
             return std::future::ready(Ok(response)).left_future();
         }
         if let Some(query) = rests.query_of(request.uri()) {
@@ -202,13 +247,35 @@ where
         if let Some(uri) = without_empty_parts(request.uri()) {
             *request.uri_mut() = uri;
         }
-        let request = request.map(|body| Body::new(TimeoutBody::new(BODY_SILENCE_MAX, body)));
-        front.answer(request, peer).map(Ok::<_, Infallible>).right_future()
+        let tracked = |body| TrackedBody::new(body, connection.clone());
+        let request = request.map(|body| Body::new(TimeoutBody::new(BODY_SILENCE_MAX, tracked(body))));
+        let finish = move |response| match busy.connection().should_end() {
+            true => Ok::<_, Infallible>(as_last(response, version)),
+            false => Ok(response),
+        };
+        front.answer(request, peer).map(finish).right_future()
     });
     let connection = builder.serve_connection(TokioIo::new(stream), service).into_owned();
     if let Err(error) = watcher.watch(connection).await {
         tracing::debug!(%error, "connection ended");
     }
+}
+
+/// Whether a request is one by which the process is monitored, below any route prefix.
+fn is_probe<B>(request: &Request<B>) -> bool {
+    let is_path = |probe: &&str| request.uri().path().ends_with(probe);
+    matches!(*request.method(), Method::GET | Method::HEAD)
+        && ["/-/healthy", "/-/ready", "/metrics"].iter().any(is_path)
+}
+
+/// Ends an HTTP/1 connection with this response.
+fn as_last(mut response: Response, version: Version) -> Response {
+    if version < Version::HTTP_2 {
+        response
+            .headers_mut()
+            .insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
 }
 
 /// Serves gRPC in the background until `stop` is cancelled: `services`, and the health service, which follows `ready`. `security` says whether
@@ -221,8 +288,13 @@ pub fn serve_rpc(
     env: &Env,
     stop: CancellationToken,
 ) {
+    let of_connections = env.clone();
+    let track = move |socket| -> Box<dyn Socket> {
+        Box::new(TrackedStream::grpc(socket, connections::GRPC.admit(&of_connections)))
+    };
     let serve = async move {
-        if let Err(error) = proto::grpc::serve(listener, ready, services, &security, stop.cancelled()).await {
+        let serving = proto::grpc::serve_wrapped(listener, ready, services, (&security, track), stop.cancelled());
+        if let Err(error) = serving.await {
             tracing::error!(%error, "the gRPC server stopped");
         }
     };
@@ -253,6 +325,97 @@ mod tests {
         heard.expect("the server ends the connection").unwrap();
         stop.cancel();
         (answer, env.clock.monotonic() - begin)
+    }
+
+    /// Sends a request on a new connection.
+    async fn send(address: SocketAddr, request: &str) -> TcpStream {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        stream
+    }
+
+    /// The next bytes from the server; none if it has closed the connection.
+    async fn receive(stream: &mut TcpStream) -> String {
+        let mut bytes = vec![0; 4096];
+        let len = timeout(HEADER_TIME_MAX / 2, stream.read(&mut bytes)).await.unwrap();
+        String::from_utf8_lossy(&bytes[..len.unwrap_or(0)]).into_owned()
+    }
+
+    /// A server with room for `max` connections, and a count of its requests that never end.
+    async fn limited_server(max: usize, env: Env) -> (SocketAddr, watch::Receiver<usize>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, (count, hanging)) = (listener.local_addr().unwrap(), watch::channel(0));
+        let hang = async move || {
+            count.send_modify(|count| *count += 1);
+            std::future::pending::<()>().await;
+        };
+        let router = Router::new()
+            .route("/", post(async |body: Bytes| body.len().to_string()))
+            .route("/hang", post(hang))
+            .route("/-/healthy", axum::routing::get(async || "OK"));
+        let (served, spawn) = ((Front { router, writes: None }, Web::open()), env.spawn.clone());
+        let serving =
+            async move { serve_within(&Connections::new(max), listener, served, env, CancellationToken::new()).await };
+        spawn.task("serve", Box::pin(serving));
+        (address, hanging)
+    }
+
+    const WRITE: &str = "POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n1";
+
+    #[tokio::test]
+    async fn at_the_limit_stalled_connections_make_room_and_busy_ones_leave_probes_answered() {
+        let env = crate::env::real(tokio::runtime::Handle::current());
+        let (address, mut hanging) = limited_server(3, env.clone()).await;
+        let hang = "POST /hang HTTP/1.1\r\nHost: x\r\n\r\n";
+        let mut busy = vec![send(address, hang).await];
+        let mut waiting = [
+            send(address, "").await,
+            send(address, WRITE.trim_end_matches('1')).await,
+        ];
+        env.clock.sleep(Duration::from_secs(1)).await;
+        for stream in &mut waiting {
+            busy.push(send(address, hang).await);
+            assert_eq!(receive(stream).await, "");
+        }
+        hanging.wait_for(|count| *count == 3).await.unwrap();
+        let refused = receive(&mut send(address, WRITE).await).await;
+        assert!(
+            refused.contains(" 503 ") && refused.contains("too many connections"),
+            "{refused}"
+        );
+        let probe = receive(&mut send(address, "GET /-/healthy HTTP/1.1\r\nHost: x\r\n\r\n").await).await;
+        assert!(
+            probe.contains(" 200 ") && probe.contains("connection: close"),
+            "{probe}"
+        );
+    }
+
+    #[tokio::test]
+    async fn near_the_limit_responses_end_their_connections_so_that_every_sender_is_served() {
+        let (address, _) = limited_server(16, crate::env::real(tokio::runtime::Handle::current())).await;
+        let mut senders = Vec::new();
+        for sender in 0..100 {
+            senders.push(send(address, WRITE).await);
+            let response = receive(&mut senders[sender]).await;
+            assert!(response.contains(" 200 "), "{sender}: {response}");
+            assert_eq!(
+                response.contains("connection: close"),
+                sender >= 14,
+                "{sender}: {response}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn unfinished_headers_are_charged_to_the_budget() {
+        let budget = model::memory::Budget::new(1 << 20);
+        let env = crate::env::real(tokio::runtime::Handle::current()).with_memory(budget.clone());
+        let (address, _) = limited_server(16, env).await;
+        let mut stream = send(address, "GET /?").await;
+        // The server may close the connection first.
+        let _ = stream.write_all(&[b'a'; 900_000]).await;
+        assert_eq!(receive(&mut stream).await, "");
+        assert_eq!(budget.refusals(model::memory::Demand::LargeRead), 1);
     }
 
     #[tokio::test]

@@ -32,6 +32,13 @@ pub struct Series<'a> {
     pub is_typed: bool,
 }
 
+impl Series<'_> {
+    /// The size of its label names and values.
+    pub fn label_bytes(&self) -> usize {
+        self.labels.iter().map(|(name, value)| name.len() + value.len()).sum()
+    }
+}
+
 /// Receives the samples of a body.
 pub trait Sink {
     /// A collision-free hash of `bytes`.
@@ -57,6 +64,12 @@ pub trait Sink {
 
     /// Reports an Influx string field, which has no numeric value to store.
     fn skip_string(&mut self);
+
+    /// Reports labels that the decoder built for its own use. An error means that the request may build no more.
+    fn count_labels(&mut self, bytes: usize) -> Result<(), String> {
+        let _ = bytes;
+        Ok(())
+    }
 }
 
 /// Users' bytes for an error message: quoted, escaped and shortened.

@@ -15,8 +15,10 @@ use super::{
 };
 use crate::protobuf::{Fault, Reader, WireError, put_bytes, put_integer, wire};
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::{StreamExt as _, future::BoxFuture};
 use http::uri::PathAndQuery;
+use http_body_util::{BodyStream, StreamBody};
+use model::memory::{Budget, Charge, Consumer, Demand};
 use std::{
     collections::HashMap,
     convert::Infallible,
@@ -195,12 +197,22 @@ impl WriteClient {
 
 /// The service that hands messages to a [`TakeWrite`].
 #[derive(Clone)]
-pub struct WriteableStore(TakeWrite);
+pub struct WriteableStore {
+    take: TakeWrite,
+    budget: Arc<Budget>,
+}
 
 impl WriteableStore {
     /// Hands what comes to `take`.
     pub fn new(take: TakeWrite) -> Self {
-        Self(take)
+        let budget = Budget::new(usize::MAX);
+        Self { take, budget }
+    }
+
+    /// Charges the messages in progress to `budget`.
+    #[must_use]
+    pub fn with_memory(self, budget: Arc<Budget>) -> Self {
+        Self { budget, ..self }
     }
 }
 
@@ -221,12 +233,39 @@ impl Service<http::Request<Body>> for WriteableStore {
         if request.uri().path() != PATH {
             return Box::pin(unimplemented());
         }
-        let take = Arc::clone(&self.0);
+        let (take, charge) = (Arc::clone(&self.take), Arc::new(self.budget.charge(Consumer::Writes)));
+        let request = request.map(|body| charged(body, Arc::clone(&charge)));
         Box::pin(async move {
-            let take = Box::new(move |message: Bytes| taken(&take, &message));
-            Ok(unary(request, MESSAGE_BYTES_MAX, take).await)
+            let parts = Arc::clone(&charge);
+            let take = Box::new(move |message: Bytes| match reserve(&parts, message.len()) {
+                Ok(()) => taken(&take, &message),
+                Err(status) => Box::pin(std::future::ready(Err(status))) as Answering,
+            });
+            let response = unary(request, MESSAGE_BYTES_MAX, take).await;
+            drop(charge);
+            Ok(response)
         })
     }
+}
+
+/// A body that charges each frame as it arrives.
+fn charged(body: Body, charge: Arc<Charge>) -> Body {
+    let frames = BodyStream::new(body).map(move |frame| {
+        let frame = frame?;
+        reserve(&charge, frame.data_ref().map_or(0, Bytes::len)).map(|()| frame)
+    });
+    Body::new(StreamBody::new(frames))
+}
+
+/// Large messages are refused before anything that a small one needs.
+fn reserve(charge: &Charge, bytes: usize) -> Result<(), Status> {
+    let demand = match charge.bytes() + bytes <= 2 * charge.budget().small_bytes() {
+        true => Demand::Write,
+        false => Demand::Backfill,
+    };
+    charge
+        .try_grow(demand, bytes)
+        .map_err(|error| Status::unavailable(error.to_string()))
 }
 
 /// Hands a message on; the answer is empty.

@@ -91,7 +91,7 @@ fn help() -> MethodRouter<Arc<Receiver>> {
 async fn answer(receiver: Arc<Receiver>, tenant: Option<String>, peer: Option<IpAddr>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     // Held until the answer: the body stays in memory so long.
-    let mut reservation = Reservation::new(&receiver.budget);
+    let mut reservation = receiver.reserve_body(&parts.headers, tenant.as_deref());
     let protocol = Protocol::RemoteWrite;
     let answer = match receive(&receiver, peer, protocol, parts, body, &mut reservation).await {
         Ok(request) => {
@@ -112,7 +112,7 @@ pub(super) async fn receive(
     protocol: Protocol<'_>,
     parts: Parts,
     body: Body,
-    reservation: &mut Reservation,
+    reservation: &mut Reservation<'_>,
 ) -> Result<WriteRequest, WriteAnswer> {
     match read(receiver, &parts.headers, body, reservation).await {
         Ok(body) => Ok(WriteRequest {
@@ -136,7 +136,7 @@ async fn read(
     receiver: &Receiver,
     headers: &HeaderMap,
     body: Body,
-    reservation: &mut Reservation,
+    reservation: &mut Reservation<'_>,
 ) -> Result<Bytes, WriteAnswer> {
     let timeout = receiver.env.clock.sleep(receiver.settings.body_timeout);
     match select(
@@ -161,7 +161,7 @@ async fn read_frames(
     receiver: &Receiver,
     headers: &HeaderMap,
     mut body: Body,
-    reservation: &mut Reservation,
+    reservation: &mut Reservation<'_>,
 ) -> Result<Bytes, WriteAnswer> {
     let limit = receiver.settings.body_bytes_max;
     let declared = declared_len(headers);
@@ -180,10 +180,10 @@ async fn read_frames(
         if len > limit {
             return Err(too_large(body, limit).await);
         }
-        if !reservation.grow(data.len()) {
+        if let Err(overload) = reservation.grow(data.len()) {
             drop((first, all, data));
-            reservation.resize(0);
-            let answer = receiver.overloaded();
+            reservation.clear();
+            let answer = receiver.overloaded(overload);
             throw_away(body).await;
             return Err(answer);
         }
@@ -194,7 +194,7 @@ async fn read_frames(
             if all.is_empty() {
                 // Growing piece by piece would copy each byte twice. What is declared and never comes is not much.
                 all.reserve(declared.unwrap_or(0).min(AHEAD_BYTES_MAX));
-                all.extend_from_slice(&first);
+                all.extend_from_slice(&std::mem::take(&mut first));
             }
             all.extend_from_slice(&data);
         }

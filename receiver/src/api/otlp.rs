@@ -5,7 +5,6 @@
 use super::http::receive;
 use crate::write::{
     Ingested, Receiver, WriteRequest,
-    budget::Reservation,
     protocol::{Protocol, media_type},
     response::WriteAnswer,
 };
@@ -109,7 +108,7 @@ async fn export(
 ) -> Result<(u64, String), WriteAnswer> {
     let peer = super::http::peer_of(&request);
     let (parts, body) = request.into_parts();
-    let mut reservation = Reservation::new(&receiver.budget);
+    let mut reservation = receiver.reserve_body(&parts.headers, None);
     let mut request = receive(receiver, peer, protocol, parts, body, &mut reservation).await?;
     if let Err((status, text)) = prepare(&mut request) {
         return Err(receiver.answer_unread(peer, protocol, &request.headers, WriteAnswer::refused(status, text)));

@@ -1,7 +1,7 @@
 //! The routes for Prometheus and OpenMetrics text and for Influx line protocol.
 
 use super::http::receive;
-use crate::write::{Receiver, budget::Reservation, protocol::Protocol, response::WriteAnswer};
+use crate::write::{Receiver, protocol::Protocol, response::WriteAnswer};
 use axum::{
     Json, Router,
     extract::{Request, State},
@@ -64,7 +64,7 @@ async fn influx(State(receiver): State<Arc<Receiver>>, request: Request) -> Resp
 async fn ingest(receiver: &Receiver, protocol: Protocol<'_>, request: Request) -> WriteAnswer {
     let peer = super::http::peer_of(&request);
     let (parts, body) = request.into_parts();
-    let mut reservation = Reservation::new(&receiver.budget);
+    let mut reservation = receiver.reserve_body(&parts.headers, None);
     match receive(receiver, peer, protocol, parts, body, &mut reservation).await {
         Ok(request) => receiver.ingest_from(peer, protocol, &request).await.answer,
         Err(answer) => answer,

@@ -1,6 +1,8 @@
 //! Fills slices from the protocols other than remote write, whose decoders are in the crate `formats`.
 
-use super::{Broken, KNOWN_WEIGHT, METADATA_BYTES_MAX, Mark, Origin, Request, Slice, v2};
+use super::{
+    Broken, KNOWN_WEIGHT, METADATA_BYTES_MAX, Mark, Origin, Request, SLICE_LABEL_BYTES, SLICE_WEIGHT, Slice, v2,
+};
 use crate::{
     rejections::Rejections,
     series::{
@@ -103,11 +105,19 @@ impl Sink for SliceSink<'_> {
 
     fn reject(&mut self, cause: impl FnOnce() -> String) {
         self.slice.counts.seen += 1;
+        self.slice.weight += 1;
         self.rejections.add_unreadable(cause);
     }
 
     fn skip_string(&mut self) {
         self.slice.counts.skipped_strings += 1;
+        self.slice.weight += 1;
+    }
+
+    fn count_labels(&mut self, bytes: usize) -> Result<(), String> {
+        self.slice.weight += bytes * SLICE_WEIGHT / SLICE_LABEL_BYTES;
+        self.request.work.add(bytes);
+        self.request.work.exhausted().map_or(Ok(()), Err)
     }
 }
 
@@ -118,6 +128,14 @@ impl Origin {
             detail: self.len,
         }
     }
+}
+
+/// The size of the labels of a series, valid or not.
+pub(super) fn label_bytes(document: &Document<'_>, origin: &Origin) -> usize {
+    let size = |series: Series<'_>| series.label_bytes();
+    document
+        .series(origin.locator(), size)
+        .unwrap_or_else(|error| error.len())
 }
 
 /// The validated labels of a series, and its metadata unless they are the `known` ones.

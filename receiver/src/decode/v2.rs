@@ -400,6 +400,20 @@ pub(super) fn labels_and_metadata(
     Ok((labels, metadata))
 }
 
+/// The size of the labels of a series, valid or not.
+pub(super) fn label_bytes(request: &Request<'_>, bytes: &[u8]) -> usize {
+    let mut refs = Vec::new();
+    // The references before a fault are the ones that were examined.
+    let _ = references(request, Series::new(bytes), &mut refs);
+    let texts = refs
+        .iter()
+        .filter_map(|number| request.symbols.text(request.body, *number));
+    texts
+        .map(<[u8]>::len)
+        .sum::<usize>()
+        .min(request.limits.total_bytes_max)
+}
+
 /// The labels with type and unit of the metric among them, in the place of what a sender says there. Metadata without both changes
 /// nothing.
 pub(super) fn typed(labels: Labels, kind: MetricType, unit: &str, limits: &LabelLimits) -> Result<Labels, Refusal> {

@@ -1,34 +1,182 @@
-//! The memory budget shared by writes in progress, for their bodies before and after decompression.
+//! The memory of writes in progress: their bodies before and after decompression, and the decoded slice.
 //!
-//! A reservation that does not fit fails at once: a retry costs less than a buffered body. A share is kept for small
-//! requests, so that a few large, slow ones cannot block all others.
+//! A reservation that does not fit fails at once, because a retry costs less than a buffered body. Large requests
+//! leave room for small ones, and each tenant leaves room for the others.
 
-use model::memory;
-use std::sync::Arc;
+use model::{
+    memory::{self, Charge, Consumer, Demand, Exhausted, Pool},
+    tenant::Tenant,
+};
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::Relaxed},
+};
+use xxhash_rust::xxh3::xxh3_64;
 
-pub(crate) use memory::Pool as Budget;
-
-/// Reservations up to this may have all of the budget, larger ones all but a quarter.
+/// A reservation up to this size is small.
 const SMALL_BYTES: usize = 1 << 20;
+
+/// Oversized reservations at a time: the body of one request, and what it is decoded to.
+const OVERSIZED_MAX: usize = 2;
+
+/// Tenants are hashed to this many counters, so that the accounting needs neither a lock nor a clean-up.
+const TENANT_SLOTS: usize = 1024;
+
+/// Why a reservation cannot grow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Overload {
+    #[error(
+        "requests in progress hold {used} of the {max} bytes that --memory.limit allows them, and this one needs {wanted}"
+    )]
+    Requests { used: usize, max: usize, wanted: usize },
+    #[error("the tenant's requests in progress hold {used} bytes, its share of the {max} that --memory.limit allows")]
+    Tenant { used: usize, max: usize },
+    #[error(transparent)]
+    Process(#[from] Exhausted),
+}
+
+/// What all writes in progress hold.
+#[derive(Debug)]
+pub(crate) struct Budget {
+    pool: Pool,
+    by_tenant: Box<[AtomicUsize]>,
+    /// How many reservations are oversized.
+    oversized: AtomicUsize,
+    charge: Charge,
+}
+
+impl Budget {
+    pub(crate) fn new(max: usize, process: &Arc<memory::Budget>) -> Self {
+        Self {
+            pool: Pool::new(max),
+            by_tenant: (0..TENANT_SLOTS).map(|_| AtomicUsize::new(0)).collect(),
+            oversized: AtomicUsize::new(0),
+            charge: process.charge(Consumer::Writes),
+        }
+    }
+
+    pub(crate) fn used(&self) -> usize {
+        self.charge.bytes()
+    }
+
+    pub(crate) fn max(&self) -> usize {
+        self.pool.max()
+    }
+
+    /// An empty reservation. A request with an invalid tenant has none.
+    pub(crate) fn reserve(&self, tenant: Option<&Tenant>) -> Reservation<'_> {
+        let slot = tenant.map_or(0, |tenant| xxh3_64(tenant.as_str().as_bytes()) as usize % TENANT_SLOTS);
+        Reservation {
+            budget: self,
+            of_tenant: &self.by_tenant[slot],
+            bytes: 0,
+            is_oversized: false,
+        }
+    }
+}
 
 /// One request's part of the budget, returned when dropped.
 #[derive(Debug)]
-pub(crate) struct Reservation(memory::Reservation);
+pub(crate) struct Reservation<'a> {
+    budget: &'a Budget,
+    of_tenant: &'a AtomicUsize,
+    bytes: usize,
+    /// Whether it is charged to the process only. On a small node, a request of the allowed size can exceed the share
+    /// of writes, and would otherwise be retried for ever.
+    is_oversized: bool,
+}
 
-impl Reservation {
-    pub(crate) fn new(budget: &Arc<Budget>) -> Self {
-        Self(budget.reserve(0))
+impl Reservation<'_> {
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Grows or shrinks to `bytes`. Fails without a change if they do not fit.
-    pub(crate) fn resize(&mut self, bytes: usize) -> bool {
-        let ceiling = |max| if bytes <= SMALL_BYTES { max } else { max - max / 4 };
-        self.0.resize(bytes, ceiling)
+    pub(crate) fn resize(&mut self, bytes: usize) -> Result<(), Overload> {
+        if bytes > self.bytes {
+            return self.grow(bytes - self.bytes);
+        }
+        self.shrink(self.bytes - bytes);
+        Ok(())
     }
 
-    pub(crate) fn grow(&mut self, bytes: usize) -> bool {
-        let total = self.0.amount().checked_add(bytes);
-        total.is_some_and(|total| self.resize(total))
+    pub(crate) fn clear(&mut self) {
+        self.shrink(self.bytes);
+    }
+
+    pub(crate) fn grow(&mut self, more: usize) -> Result<(), Overload> {
+        let process = self.budget.charge.budget();
+        if let Err(overload) = self.check_share(more).or_else(|overload| self.oversize(more, overload)) {
+            process.count_refusal(Demand::Write);
+            return Err(overload);
+        }
+        self.budget.charge.try_grow(Demand::Write, more)?;
+        self.bytes += more;
+        if !self.is_oversized {
+            self.budget.pool.add(more);
+            self.of_tenant.fetch_add(more, Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Concurrent callers may together exceed a share by one step each. The process's budget is exact.
+    fn check_share(&self, more: usize) -> Result<(), Overload> {
+        let (used, max) = (self.budget.pool.used(), self.budget.max());
+        let (own, wanted) = (self.of_tenant.load(Relaxed), self.bytes.saturating_add(more));
+        let (ceiling, own_per_free) = match wanted > SMALL_BYTES {
+            true => (max - max / 8, 2),
+            false => (max, 7),
+        };
+        if self.is_oversized || used.saturating_add(more) > ceiling {
+            return Err(Overload::Requests { used, max, wanted });
+        }
+        // The fuller the pool, the less a single tenant may hold.
+        match own + more > SMALL_BYTES.max((max - used - more).saturating_mul(own_per_free)) {
+            true => Err(Overload::Tenant { used: own, max }),
+            false => Ok(()),
+        }
+    }
+
+    /// Moves a reservation that needs a large part of the pool out of it, if the process has room.
+    #[cold]
+    fn oversize(&mut self, more: usize, overload: Overload) -> Result<(), Overload> {
+        let (budget, process) = (self.budget, self.budget.charge.budget());
+        let has_room = process.limit() < usize::MAX && more <= process.available(Demand::GrowingSeries);
+        if !has_room || self.bytes.saturating_add(more) <= budget.max() / 4 {
+            return Err(overload);
+        }
+        if !self.is_oversized {
+            let one_more = |count| (count < OVERSIZED_MAX).then_some(count + 1);
+            budget
+                .oversized
+                .fetch_update(Relaxed, Relaxed, one_more)
+                .map_err(|_| overload)?;
+            self.release_share(self.bytes);
+            self.is_oversized = true;
+        }
+        Ok(())
+    }
+
+    fn release_share(&self, bytes: usize) {
+        self.of_tenant.fetch_sub(bytes, Relaxed);
+        self.budget.pool.release(bytes);
+    }
+
+    fn shrink(&mut self, less: usize) {
+        self.bytes -= less;
+        self.budget.charge.shrink(less);
+        if !self.is_oversized {
+            self.release_share(less);
+        }
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.clear();
+        if self.is_oversized {
+            self.budget.oversized.fetch_sub(1, Relaxed);
+        }
     }
 }
 
@@ -36,27 +184,58 @@ impl Reservation {
 mod tests {
     use super::*;
 
+    const MIB: usize = 1 << 20;
+
+    fn budget(max: usize, limit: usize) -> Budget {
+        Budget::new(max, &memory::Budget::new(limit))
+    }
+
     #[test]
     fn reservations_fit_or_fail_and_are_given_back() {
-        let budget = Arc::new(Budget::new(100));
-        let mut first = Reservation::new(&budget);
-        let mut second = Reservation::new(&budget);
-        assert!(first.grow(60) && second.grow(40));
-        assert!(!first.grow(1) && !second.grow(usize::MAX));
-        assert!(first.resize(10) && second.grow(50));
+        let budget = budget(100, usize::MAX);
+        let (mut first, mut second) = (budget.reserve(None), budget.reserve(None));
+        assert!(first.grow(60).is_ok() && second.grow(40).is_ok());
+        assert!(first.grow(1).is_err() && second.grow(usize::MAX).is_err());
+        assert!(first.resize(10).is_ok() && second.grow(50).is_ok());
         assert_eq!(budget.used(), 100);
         drop(first);
         assert_eq!(budget.used(), 90);
         drop(second);
-        assert_eq!(budget.used(), 0);
+        assert_eq!((budget.used(), budget.pool.used()), (0, 0));
     }
 
     #[test]
-    fn large_requests_leave_room_for_small_ones() {
-        let budget = Arc::new(Budget::new(100 * SMALL_BYTES));
-        let mut large = Reservation::new(&budget);
-        assert!(large.grow(75 * SMALL_BYTES) && !large.grow(1));
-        let mut small = Reservation::new(&budget);
-        assert!(small.grow(SMALL_BYTES) && !small.grow(1));
+    fn large_requests_leave_room_for_small_ones_and_tenants_for_each_other() {
+        let budget = budget(96 * MIB, usize::MAX);
+        let [noisy, quiet] = ["noisy", "quiet"].map(|id| Tenant::new(id).unwrap());
+        let mut large = budget.reserve(Some(&noisy));
+        large.grow(64 * MIB).unwrap();
+        assert!(matches!(large.grow(1), Err(Overload::Tenant { .. })));
+        let small = std::iter::from_fn(|| {
+            let mut small = budget.reserve(Some(&noisy));
+            small.grow(MIB).ok().map(|()| small)
+        });
+        let small: Vec<_> = small.collect();
+        assert_eq!(small.len(), 20);
+        budget.reserve(Some(&quiet)).grow(MIB).unwrap();
+        drop(small);
+        budget.reserve(Some(&quiet)).grow(16 * MIB).unwrap();
+    }
+
+    #[test]
+    fn a_request_larger_than_the_share_is_admitted_while_the_process_has_room() {
+        let budget = budget(15 * MIB, 100 * MIB);
+        let (mut body, mut decoded) = (budget.reserve(None), budget.reserve(None));
+        assert!(body.grow(20 * MIB).is_ok() && decoded.grow(32 * MIB).is_ok());
+        assert!(
+            budget.reserve(None).grow(16 * MIB).is_err(),
+            "one such request at a time"
+        );
+        budget.reserve(None).grow(MIB).unwrap();
+        let error = decoded.grow(30 * MIB).unwrap_err();
+        assert!(error.to_string().contains("--memory.limit"), "{error}");
+        drop((body, decoded));
+        assert_eq!((budget.used(), budget.pool.used()), (0, 0));
+        budget.reserve(None).grow(16 * MIB).unwrap();
     }
 }

@@ -71,6 +71,15 @@ impl Protocol<'_> {
         })
     }
 
+    /// An estimate of the memory that [`Self::open`] needs for a body of `len` bytes.
+    pub(super) fn opening_bytes(self, len: usize) -> usize {
+        match self {
+            Self::Otlp => len,
+            Self::OtlpJson => 2 * len,
+            Self::RemoteWrite | Self::Text { .. } | Self::Influx { .. } => 0,
+        }
+    }
+
     /// The decoder of a decompressed body, none for remote write, and the memory that it holds.
     pub(super) fn open<'a>(
         self,

@@ -13,10 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Runs the tool that `matches` name until SIGTERM or SIGINT. An error of the first run ends the process.
 pub(super) async fn run(matches: &ArgMatches, service: &Service, env: &Env) -> anyhow::Result<ExitCode> {
-    let (listener, stop) = (
-        listen(service.address, "--http-address").await?,
-        CancellationToken::new(),
-    );
+    let (listener, stop) = (listen(service.address, "--http-address")?, CancellationToken::new());
     stop_on_signal(stop.clone(), None)?;
     let router = Router::new()
         .route("/-/healthy", get("Narthex is healthy.\n"))

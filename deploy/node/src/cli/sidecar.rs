@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 pub(super) async fn run(settings: ServerSettings) -> anyhow::Result<ExitCode> {
     let env = budget::attach(env::real(tokio::runtime::Handle::current()), &settings)?;
     let stop = CancellationToken::new();
-    let http = listen(settings.http_address, "--http.address").await?;
-    let grpc = listen(settings.grpc_address, "--grpc.address").await?;
+    let http = listen(settings.http_address, "--http.address")?;
+    let grpc = listen(settings.grpc_address, "--grpc.address")?;
     let addresses = Addresses {
         http: http.local_addr()?,
         grpc: grpc.local_addr()?,

@@ -1,6 +1,6 @@
 //! Metrics of the process itself, under the names that every Prometheus client library uses.
 
-use crate::budget::BudgetMetrics;
+use crate::{budget::BudgetMetrics, server::connections::ConnectionMetrics};
 use model::env::Env;
 use prometheus_client::{
     collector::Collector,
@@ -77,10 +77,11 @@ pub fn register(registry: &mut Registry, started_at_seconds: f64) {
     registry.register("narthex_build_info", "Constant 1, labelled by version", build);
 }
 
-/// [`register`], and the memory budget of `env`.
+/// [`register`], and the metrics of the memory budget and the connections.
 pub(crate) fn register_process(registry: &mut Registry, env: &Env) {
     register(registry, env.clock.now() as f64 / 1000.0);
     registry.register_collector(Box::new(BudgetMetrics(env.memory().clone())));
+    registry.register_collector(Box::new(ConnectionMetrics(env.memory().clone())));
 }
 
 /// Reads /proc when asked, so that nothing runs in between.

@@ -4,9 +4,12 @@
 
 use super::point::{BUCKETS_MAX, Buckets, Kind, Point};
 use crate::sink::Key;
-use model::time::Timestamp;
+use model::{
+    memory::{Budget, Charge, Consumer, Demand},
+    time::Timestamp,
+};
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::{collections::HashMap, sync::Arc};
 
 /// A stream without points for this long is forgotten, and starts again from its next delta.
 const IDLE_MS: Timestamp = 3_600_000;
@@ -14,12 +17,15 @@ const IDLE_MS: Timestamp = 3_600_000;
 /// How often idle streams are looked for.
 const SWEEP_MS: Timestamp = 60_000;
 
-/// Memory of all streams together.
+/// Memory of all streams together, in a process without a memory limit.
 const BYTES_MAX: usize = 256 << 20;
 
 /// The totals of all delta streams of a process.
 #[derive(Default)]
-pub struct Accumulator(Mutex<Streams>);
+pub struct Accumulator {
+    streams: Mutex<Streams>,
+    charge: Option<Charge>,
+}
 
 #[derive(Default)]
 struct Streams {
@@ -30,9 +36,37 @@ struct Streams {
 }
 
 impl Accumulator {
+    /// An accumulator whose totals count as series in `budget`, and may take half of their share.
+    pub fn within(budget: &Arc<Budget>) -> Self {
+        Self {
+            streams: Mutex::default(),
+            charge: (budget.limit() < usize::MAX).then(|| budget.charge(Consumer::Series)),
+        }
+    }
+
+    /// Accounts for the totals changing from `before` to `after` bytes.
+    fn resize(&self, before: usize, after: usize) -> Result<(), String> {
+        let budget = self.charge.as_ref().map(Charge::budget);
+        let max = budget.map_or(BYTES_MAX, |budget| budget.share(Consumer::Series) / 2);
+        if after > before.max(max) {
+            budget.inspect(|budget| budget.count_refusal(Demand::NewSeries));
+            return Err(format!(
+                "the totals of delta streams have reached their limit of {max} bytes, which follows from --memory.limit"
+            ));
+        }
+        if let Some(charge) = &self.charge {
+            if after > before {
+                let checked = charge.budget().check(Demand::NewSeries, after - before);
+                checked.map_err(|error| error.to_string())?;
+            }
+            charge.set(after);
+        }
+        Ok(())
+    }
+
     /// Adds a valid delta to `stream` and replaces `point` with the total.
     pub(super) fn add(&self, stream: Key, kind: Kind, point: &mut Point, now: Timestamp) -> Result<(), String> {
-        let streams = &mut *self.0.lock();
+        let streams = &mut *self.streams.lock();
         if (now - streams.swept).abs() >= SWEEP_MS {
             streams.totals.retain(|_, (_, used)| now - *used < IDLE_MS);
             streams.bytes = streams.totals.values().map(|(total, _)| bytes(total)).sum();
@@ -53,11 +87,7 @@ impl Accumulator {
             old_bytes = bytes(total);
         }
         let all_bytes = streams.bytes - old_bytes + bytes(point);
-        if all_bytes > BYTES_MAX {
-            return Err(format!(
-                "the totals of delta streams have reached their limit of {BYTES_MAX} bytes"
-            ));
-        }
+        self.resize(streams.bytes, all_bytes)?;
         streams.bytes = all_bytes;
         streams.totals.insert(stream, (point.clone(), now));
         Ok(())

@@ -25,8 +25,11 @@ use std::sync::Arc;
 /// `target_info` gets a sample this often over the time of its resource's points: half the default lookback delta.
 const TARGET_INFO_STEP_MS: Timestamp = 150_000;
 
-/// Samples of `target_info` in one request, besides the last one of each resource.
-const TARGET_INFO_STEPS_MAX: usize = 65_536;
+/// It gets none between two points that are further apart than this.
+const TARGET_INFO_GAP_MS_MAX: Timestamp = 600_000;
+
+/// Timestamps of a resource's points that are collected before `target_info` is added for them.
+const TIMES_MAX: usize = 8_192;
 
 /// A point further ahead than this is probably rejected, so it moves neither `target_info` nor a delta's total.
 const AHEAD_MS_MAX: Timestamp = 600_000;
@@ -60,9 +63,10 @@ pub(crate) struct Cursor {
     /// The key of the current resource, and of it with the current scope.
     resource_key: Key,
     scope_key: Key,
-    /// The first and the last timestamp of the current resource's points.
-    times: Option<(Timestamp, Timestamp)>,
-    target_info_steps: usize,
+    /// The timestamps of the current resource's points, without immediate repetitions.
+    times: Vec<Timestamp>,
+    /// Whether the current resource has a `target_info`, once that was needed.
+    has_target_info: Option<bool>,
     point: Point,
 }
 
@@ -124,6 +128,7 @@ impl<'a> Document<'a> {
         let same_resource = before.filter(|before| before.resource == metric.resource);
         if same_resource.is_none() {
             cursor.resource_key = add(sink.hash(b"otlp"), metric.resource);
+            cursor.has_target_info = None;
         }
         if same_resource.is_none_or(|before| (before.scope, before.schema_url) != (metric.scope, metric.schema_url)) {
             cursor.scope_key = add(add(cursor.resource_key, metric.scope), metric.schema_url);
@@ -155,9 +160,11 @@ impl<'a> Document<'a> {
             point.read(metric.kind, message, |run| key = sink.combine(key, sink.hash(run)))?;
             let at = milliseconds(point.time_nanos);
             match self.point(metric, message, metric.data.start + offset as u32, key, point, sink) {
-                Ok(()) if self.is_plausible(at) => {
-                    let (first, last) = cursor.times.unwrap_or((at, at));
-                    cursor.times = Some((first.min(at), last.max(at)));
+                Ok(()) if cursor.times.last() != Some(&at) && self.is_plausible(at) => {
+                    cursor.times.push(at);
+                    if cursor.times.len() == TIMES_MAX {
+                        self.target_info(metric, cursor, sink);
+                    }
                 }
                 Ok(()) => {}
                 Err(cause) => sink.reject(|| format!("metric {}: {cause}", quoted(metric.name.get(self.body)))),
@@ -238,7 +245,13 @@ impl<'a> Document<'a> {
 
     /// Replaces a delta with its total. A stream is identified by its labels, whatever order its attributes come in.
     #[cold]
-    fn accumulate(&self, metric: &Metric, message: &[u8], point: &mut Point, sink: &impl Sink) -> Result<(), String> {
+    fn accumulate(
+        &self,
+        metric: &Metric,
+        message: &[u8],
+        point: &mut Point,
+        sink: &mut impl Sink,
+    ) -> Result<(), String> {
         if point.is_stale {
             return Ok(());
         }
@@ -249,38 +262,38 @@ impl<'a> Document<'a> {
             return Err("the delta is not a finite number".to_owned());
         }
         self.native(metric.kind, point)?;
+        sink.count_labels(0)?;
         let first = sink.combine(sink.hash(self.tenant.as_str().as_bytes()), metric.kind as Key);
         let stream = |series: Series<'_>| {
             let texts = series.labels.iter().flat_map(|(name, value)| [name, value]);
-            texts.fold(first, |key, text| sink.combine(key, sink.hash(text)))
+            let key = texts.fold(first, |key, text| sink.combine(key, sink.hash(text)));
+            (key, series.label_bytes())
         };
         let series = (Span::of(message, self.body), PLAIN);
-        let stream = self
+        let (stream, bytes) = self
             .labeller
             .lock()
             .series((self.body, self.options), metric, series, stream)?;
+        sink.count_labels(bytes)?;
         self.accumulator.add(stream, metric.kind, point, self.now)
     }
 
-    /// Adds `target_info` after the last metric of a resource.
+    /// Adds `target_info` for the points of a resource that were read so far.
     fn target_info(&self, metric: &Metric, cursor: &mut Cursor, sink: &mut impl Sink) {
-        let Some((first, last)) = cursor.times.take() else {
-            return;
-        };
-        if !has_target_info(metric.resource.get(self.body)) {
-            return;
+        let resource = metric.resource.get(self.body);
+        if !cursor.times.is_empty() && *cursor.has_target_info.get_or_insert_with(|| has_target_info(resource)) {
+            let key = sink.combine(cursor.resource_key, TARGET_INFO.into());
+            let (offset, detail) = (metric.data.start, TARGET_INFO);
+            cursor.times.sort_unstable();
+            for run in cursor.times.chunk_by(|one, next| next - one <= TARGET_INFO_GAP_MS_MAX) {
+                let (first, last) = (run[0], run[run.len() - 1]);
+                for at in (first..last).step_by(TARGET_INFO_STEP_MS as usize).chain([last]) {
+                    let (value, start) = (1.0, 0);
+                    sink.float(key, Locator { offset, detail }, FloatSample { at, value, start });
+                }
+            }
         }
-        let key = sink.combine(cursor.resource_key, TARGET_INFO.into());
-        let (offset, detail) = (metric.data.start, TARGET_INFO);
-        let steps = (first..last).step_by(TARGET_INFO_STEP_MS as usize);
-        for at in steps
-            .take(TARGET_INFO_STEPS_MAX - cursor.target_info_steps)
-            .chain([last])
-        {
-            cursor.target_info_steps += usize::from(at != last);
-            let (value, start) = (1.0, 0);
-            sink.float(key, Locator { offset, detail }, FloatSample { at, value, start });
-        }
+        cursor.times.clear();
     }
 
     pub(crate) fn series<R>(&self, locator: Locator, read: impl FnOnce(Series<'_>) -> R) -> Result<R, String> {

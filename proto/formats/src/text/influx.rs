@@ -5,6 +5,7 @@
 use super::{ExtraLabels, float, integer, line_end, line_number, skip_blanks, split_at_first, utf8_body};
 use crate::sink::{Locator, Pair, Series, Sink, quoted};
 use model::{label::METRIC_NAME, sample::FloatSample, time::Timestamp};
+use parking_lot::Mutex;
 use std::{borrow::Cow, ops::Range};
 
 /// The label that the parameter `db` or `bucket` becomes.
@@ -15,6 +16,9 @@ const SERIES_BYTES_MAX: usize = 65_535;
 
 /// Fields of one line.
 const FIELDS_MAX: usize = 10_000;
+
+/// How often, on average, the bytes of a body may be read again after errors.
+const REREADS_MAX: usize = 2;
 
 /// Without `precision`, a timestamp below this (March 1973 in nanoseconds) is taken to have another unit.
 const NANOSECONDS_MIN: i64 = 100_000_000_000_000_000;
@@ -27,6 +31,8 @@ pub struct Document<'a> {
     now: Timestamp,
     database: String,
     extra: ExtraLabels,
+    /// The last line with invalid tags, and the error, which all its fields share.
+    invalid: Mutex<Option<(u32, String)>>,
 }
 
 #[derive(Default)]
@@ -34,6 +40,8 @@ pub(crate) struct Cursor {
     offset: usize,
     /// The fields of the current line: where the name stands, and the value unless it is a string.
     fields: Vec<(Range<usize>, Option<f64>)>,
+    /// Bytes of invalid multi-line entries that were read a second time.
+    reread: usize,
 }
 
 impl<'a> Document<'a> {
@@ -45,6 +53,7 @@ impl<'a> Document<'a> {
             now,
             database: String::new(),
             extra: ExtraLabels::default(),
+            invalid: Mutex::default(),
         };
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             match &*name {
@@ -96,6 +105,12 @@ impl<'a> Document<'a> {
                     sink.reject(|| format!("line {}: {cause}", line_number(body, start)));
                     // Only this physical line is dropped, so that a stray quote does not cost the lines after it.
                     cursor.offset = line_end(body, start) + 1;
+                    // A body that makes this quadratic loses the whole entry instead.
+                    let reached = cursor.fields.last().map_or(0, |(name, _)| name.end);
+                    cursor.reread += reached.saturating_sub(cursor.offset);
+                    if cursor.reread > REREADS_MAX * body.len() && reached > cursor.offset {
+                        cursor.offset = line_end(body, reached) + 1;
+                    }
                 }
             }
         }
@@ -173,6 +188,16 @@ impl<'a> Document<'a> {
     }
 
     pub(crate) fn series<R>(&self, locator: Locator, read: impl FnOnce(Series<'_>) -> R) -> Result<R, String> {
+        let mut invalid = self.invalid.lock();
+        match &*invalid {
+            Some((offset, error)) if *offset == locator.offset => Err(error.clone()),
+            _ => self
+                .decode(locator, read)
+                .inspect_err(|error| *invalid = Some((locator.offset, error.clone()))),
+        }
+    }
+
+    fn decode<R>(&self, locator: Locator, read: impl FnOnce(Series<'_>) -> R) -> Result<R, String> {
         let (measurement, mut rest) = token(series_text(&self.body[locator.offset as usize..]), |byte| byte == b',');
         if measurement.is_empty() {
             return Err("the measurement is missing".to_owned());

@@ -1,0 +1,148 @@
+//! Streams and request bodies that report to the [table of connections](super::connections).
+
+use super::connections::Connection;
+use hyper::body::{Body, Frame, SizeHint};
+use std::{
+    io::{ErrorKind, IoSlice, Result},
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_util::sync::WaitForCancellationFutureOwned;
+
+/// A stream that fails once its connection must make room for another.
+pub(super) struct TrackedStream<S> {
+    stream: S,
+    connection: Arc<Connection>,
+    closed: Pin<Box<WaitForCancellationFutureOwned>>,
+    on_read: fn(&Connection, usize) -> Result<()>,
+}
+
+impl<S: Unpin> TrackedStream<S> {
+    /// For a server that reports its requests to `connection`.
+    pub(super) fn http(stream: S, connection: Arc<Connection>) -> Self {
+        Self {
+            stream,
+            closed: Box::pin(connection.close().clone().cancelled_owned()),
+            connection,
+            on_read: Connection::charge_headers,
+        }
+    }
+
+    /// For a server that does not: every read counts as activity. Ring members send a ping every few seconds.
+    pub(super) fn grpc(stream: S, connection: Arc<Connection>) -> Self {
+        let on_read = |connection: &Connection, _| {
+            connection.note_activity();
+            Ok(())
+        };
+        Self {
+            on_read,
+            ..Self::http(stream, connection)
+        }
+    }
+
+    /// Only a stream that waits for its client is closed.
+    fn poll<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        poll: impl FnOnce(Pin<&mut S>, &mut Context<'_>) -> Poll<Result<T>>,
+    ) -> Poll<Result<T>> {
+        match poll(Pin::new(&mut self.stream), context) {
+            Poll::Pending => self
+                .closed
+                .as_mut()
+                .poll(context)
+                .map(|()| Err(ErrorKind::ConnectionAborted.into())),
+            ready => ready,
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
+        let before = buffer.filled().len();
+        ready!(self.poll(context, |stream, context| stream.poll_read(context, buffer)))?;
+        Poll::Ready((self.on_read)(&self.connection, buffer.filled().len() - before))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<Result<usize>> {
+        let written = ready!(self.poll(context, |stream, context| stream.poll_write_vectored(context, pieces)));
+        // A client that is still reading a long response is not idle.
+        self.connection.note_activity();
+        Poll::Ready(written)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
+        self.poll(context, S::poll_flush)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
+        self.poll(context, S::poll_shutdown)
+    }
+}
+
+/// A request body. While it waits for the client, its request does not keep the connection from being closed.
+pub(super) struct TrackedBody<B> {
+    body: B,
+    connection: Arc<Connection>,
+    is_waiting: bool,
+}
+
+impl<B> TrackedBody<B> {
+    pub(super) fn new(body: B, connection: Arc<Connection>) -> Self {
+        Self {
+            body,
+            connection,
+            is_waiting: false,
+        }
+    }
+
+    fn set_waiting(&mut self, is_waiting: bool) {
+        if std::mem::replace(&mut self.is_waiting, is_waiting) != is_waiting {
+            self.connection.add_work(if is_waiting { -1 } else { 1 });
+        }
+    }
+}
+
+impl<B: Body + Unpin> Body for TrackedBody<B> {
+    type Data = B::Data;
+    type Error = B::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<std::result::Result<Frame<B::Data>, B::Error>>> {
+        let frame = Pin::new(&mut self.body).poll_frame(context);
+        self.set_waiting(frame.is_pending());
+        frame
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl<B> Drop for TrackedBody<B> {
+    fn drop(&mut self) {
+        self.set_waiting(false);
+    }
+}
