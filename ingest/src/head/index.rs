@@ -359,6 +359,11 @@ impl Index {
         self.symbols.text(symbol)
     }
 
+    /// The symbols of all series.
+    pub(crate) fn symbols(&self) -> &Symbols {
+        &self.symbols
+    }
+
     /// All symbols have numbers below.
     pub(crate) fn symbol_bound(&self) -> u32 {
         self.symbols.bound()
