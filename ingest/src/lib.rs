@@ -37,4 +37,4 @@ pub use labelled::Labelled;
 pub use maintenance::CutError;
 pub use maintenance::cut::CutBlock;
 pub use select::stats::{Cardinality, HeadStats};
-pub use settings::{IngestSettings, OutOfOrderWindows, SeriesLimits, SyncPolicy, TenantLabels};
+pub use settings::{IngestSettings, OutOfOrderWindows, SelectorLimit, SeriesLimits, SyncPolicy, TenantLabels};

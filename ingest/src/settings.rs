@@ -1,6 +1,6 @@
 //! What an operator may choose about the ingester, with the defaults and what each choice costs.
 
-use model::tenant::Tenant;
+use model::{matcher::Matcher, tenant::Tenant};
 use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
 /// When accepted samples are forced to the disk, and so what a crash can lose.
@@ -107,6 +107,35 @@ impl fmt::Debug for SeriesLimits {
         f.debug_struct("SeriesLimits")
             .field("set", &self.of_tenant.is_some())
             .finish()
+    }
+}
+
+/// A limit on the series of a tenant that match a selector.
+#[derive(Debug, Clone)]
+pub struct SelectorLimit {
+    pub(crate) text: Arc<str>,
+    pub(crate) matchers: Arc<[Matcher]>,
+    max: u64,
+}
+
+impl SelectorLimit {
+    /// `text` is the selector as the operator wrote it. A `max` of 0 is no limit.
+    pub fn new(text: &str, matchers: Vec<Matcher>, max: u64) -> Self {
+        Self {
+            text: text.into(),
+            matchers: matchers.into(),
+            max,
+        }
+    }
+
+    /// The number of series that may match.
+    pub fn max(&self) -> u64 {
+        self.max
+    }
+
+    /// The same selector with another limit.
+    pub fn with_max(&self, max: u64) -> Self {
+        Self { max, ..self.clone() }
     }
 }
 

@@ -6,15 +6,25 @@ mod node_minimum;
 mod persist;
 mod thanos;
 
-use crate::member::Membership;
+use crate::{
+    extended_limits::{
+        AllLimits, ExtendedLimits, KEYS, Layers,
+        shared::{DEFAULT, SharedLimits},
+    },
+    member::Membership,
+};
 use anyhow::{Context, ensure};
-use cluster::limits::Limits;
+use cluster::{follow::Follower, limits::Limits};
 use config::{
     Node,
     reload::{self, SettingsFiles},
 };
-use ingest::Ingester;
-use model::{env::Env, tenant::Tenant};
+use ingest::{Ingester, SelectorLimit};
+use model::{
+    env::Env,
+    limits::{QueryLimitSource, QueryLimits},
+    tenant::Tenant,
+};
 use node_minimum::NodeMinimum;
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::{
@@ -44,6 +54,8 @@ struct LimitsFile {
     process: Limits,
     default: Limits,
     tenants: HashMap<Tenant, Limits>,
+    /// By tenant id, and under [`DEFAULT`].
+    extended: HashMap<String, Arc<ExtendedLimits>>,
 }
 
 /// All limits.
@@ -52,6 +64,8 @@ pub struct LimitBook {
     file: RwLock<Arc<LimitsFile>>,
     /// Known a little later than the book, which the ingester needs first.
     ring: OnceLock<Arc<Membership>>,
+    /// The extended limits of the ring that this process belongs to or follows.
+    shared: OnceLock<Arc<SharedLimits>>,
     fewest_nodes: Mutex<NodeMinimum>,
 }
 
@@ -69,8 +83,42 @@ impl LimitBook {
     /// Asks the ring for what the file does not set. What is known of its nodes is kept in `data_dir`, until `stop` is cancelled.
     pub fn follow_ring(self: &Arc<Self>, ring: Arc<Membership>, data_dir: &Path, env: &Env, stop: CancellationToken) {
         // Called once, while the process is put together.
+        let _ = ring.shared_limits().map(|shared| self.shared.set(shared));
         let _ = self.ring.set(ring);
         persist::follow(self, data_dir, env, stop);
+    }
+
+    /// Fetches query limits from a ring that this process only follows, until `stop` is cancelled.
+    pub fn follow_remote_ring(&self, follower: Follower, env: &Env, stop: CancellationToken) {
+        let shared = Arc::clone(self.shared.get_or_init(|| Arc::new(SharedLimits::open(None, env))));
+        let follow = async move {
+            let follow = shared.follow(follower.peers(), None, || follower.document());
+            stop.run_until_cancelled(follow).await;
+        };
+        env.spawn.task("ring-limits", Box::pin(follow));
+    }
+
+    fn layers(&self, tenant: &Tenant) -> Layers {
+        let file = Arc::clone(&self.file.read());
+        let [own, default] = [tenant.as_str(), DEFAULT].map(|key| file.extended.get(key).cloned());
+        let [ring_own, ring_default] = self.shared.get().map(|shared| shared.of(tenant)).unwrap_or_default();
+        Layers([own, default, ring_own, ring_default])
+    }
+
+    /// Every limit that is set for a tenant, by its key.
+    pub fn to_json(&self, tenant: &Tenant) -> serde_json::Value {
+        let mut limits = serde_json::json!(self.limits(tenant));
+        for (key, value) in self.layers(tenant).to_json() {
+            limits[key] = value;
+        }
+        limits
+    }
+
+    /// This node's share of the tenant's series limits per selector.
+    pub fn selector_limits_of(&self, tenant: &Tenant) -> Vec<SelectorLimit> {
+        let limits = self.layers(tenant).selector_limits();
+        let share = |limit: &SelectorLimit| limit.with_max(self.share_of(tenant, limit.max()));
+        limits.iter().map(share).collect()
     }
 
     /// The fewest nodes that were there of late; none before the ring is known.
@@ -84,16 +132,19 @@ impl LimitBook {
 
     /// Series that a tenant may have in this node's head: of what it may have in the ring, the node's share.
     pub fn series_of(&self, tenant: &Tenant) -> Option<u64> {
-        let limit = self.limits(tenant).active_series_max?;
+        Some(self.share_of(tenant, self.limits(tenant).active_series_max?))
+    }
+
+    fn share_of(&self, _tenant: &Tenant, limit: u64) -> u64 {
         let (Some(ring), Some(nodes)) = (self.ring.get(), self.fewest_nodes()) else {
-            return Some(limit);
+            return limit;
         };
         if nodes <= 1 {
-            return Some(limit);
+            return limit;
         }
         let copies = ring.copies_and_nodes().0;
         let share = u128::from(limit) * copies.min(nodes) as u128;
-        Some(u64::try_from(share.div_ceil(nodes as u128)).unwrap_or(u64::MAX))
+        u64::try_from(share.div_ceil(nodes as u128)).unwrap_or(u64::MAX)
     }
 
     /// Series that all tenants together may have in this node's head.
@@ -128,6 +179,12 @@ impl LimitSource for LimitBook {
     }
 }
 
+impl QueryLimitSource for LimitBook {
+    fn query_limits(&self, tenant: &Tenant) -> QueryLimits {
+        self.layers(tenant).query_limits()
+    }
+}
+
 fn parse(text: &str) -> anyhow::Result<LimitsFile> {
     let root = Node::parse(text)?;
     if root
@@ -139,26 +196,40 @@ fn parse(text: &str) -> anyhow::Result<LimitsFile> {
     }
     root.check_keys(&["process", "default", "tenants"])?;
     let mut file = LimitsFile {
-        process: limits(&root.get("process"), &PROCESS_KEYS).context("process")?,
-        default: limits(&root.get("default"), &Limits::KEYS).context("default")?,
-        tenants: HashMap::new(),
+        process: limits(&root.get("process"), &PROCESS_KEYS).context("process")?.basic,
+        ..LimitsFile::default()
     };
+    file.default = file.add(DEFAULT, &root.get("default")).context("default")?;
     for (id, value) in root.get("tenants").entries().context("tenants")? {
         let tenant = Tenant::new(id.text()?)
             .map_err(|error| id.error(error))
             .context("tenants")?;
         // Otherwise a limit with too little indentation would be reported as a tenant.
         ensure!(
-            !Limits::KEYS.contains(&tenant.as_str()) || value.entries().is_ok(),
+            !KEYS.contains(&tenant.as_str()) || value.entries().is_ok(),
             id.error(format_args!("{tenant} must be indented below a tenant"))
         );
-        let limits = limits(value, &Limits::KEYS).with_context(|| format!("tenants: {tenant}"))?;
+        let limits = file
+            .add(tenant.as_str(), value)
+            .with_context(|| format!("tenants: {tenant}"))?;
         file.tenants.insert(tenant, limits);
     }
     Ok(file)
 }
 
-fn limits(node: &Node, keys: &[&str]) -> anyhow::Result<Limits> {
+impl LimitsFile {
+    /// Stores the extended limits of an entry, and returns the others.
+    fn add(&mut self, key: &str, node: &Node) -> anyhow::Result<Limits> {
+        let AllLimits { basic, extended } = limits(node, &KEYS)?;
+        let extended = ExtendedLimits::new(extended)?;
+        if !extended.is_empty() {
+            self.extended.insert(key.to_owned(), Arc::new(extended));
+        }
+        Ok(basic)
+    }
+}
+
+fn limits(node: &Node, keys: &[&str]) -> anyhow::Result<AllLimits> {
     ensure!(
         node.get("shard_size").is_blank(),
         "shard_size affects placement, so all nodes must agree on it: set it in the ring (POST \
@@ -243,6 +314,40 @@ mod tests {
     }
 
     #[test]
+    fn each_extended_key_falls_back_by_itself() {
+        let text = r#"
+default:
+  query_range_max_ms: 1000
+  query_series_max: 5
+  blocked_queries: [{pattern: 'secret_.*', reason: ask first}]
+  series_limits: [{selector: 'up{job=~"a.*"}', active_series_max: 3}]
+tenants:
+  acme: {query_series_max: 0, query_bytes_max: 1MiB, query_timeout_ms: 9, blocked_queries: [], active_series_max: 1}
+"#;
+        let book = LimitBook::default();
+        *book.file.write() = Arc::new(parse(text).unwrap());
+        let [acme, other] = ["acme", "other"].map(|id| Tenant::new(id).unwrap());
+        let limits = book.query_limits(&acme);
+        assert_eq!(
+            (limits.range_max, limits.series_max, limits.bytes_max, limits.timeout),
+            (
+                Some(Duration::from_secs(1)),
+                None,
+                Some(1 << 20),
+                Some(Duration::from_millis(9))
+            )
+        );
+        assert!(limits.blocked.is_empty());
+        let limits = book.query_limits(&other);
+        assert_eq!((limits.series_max, &*limits.blocked[0].reason), (Some(5), "ask first"));
+        assert!(limits.blocked[0].pattern.is_match("sum(secret_total)"));
+        assert_eq!(book.selector_limits_of(&acme)[0].max(), 3);
+        let shown = book.to_json(&acme);
+        let keys = ["query_range_max_ms", "query_series_max", "active_series_max"];
+        assert_eq!(keys.map(|key| shown[key].as_u64().unwrap()), [1000, 0, 1]);
+    }
+
+    #[test]
     fn mistakes_are_named() {
         for (text, phrase) in [
             ("tenant: {}", "did you mean \"tenants\""),
@@ -251,6 +356,24 @@ mod tests {
             ("process: {request_bytes_max: 1}", "unknown key"),
             ("tenants: {a/b: {}}", "tenants"),
             ("default: {shard_size: 3}", "ring"),
+            ("process: {query_series_max: 1}", "unknown key"),
+            ("tenants: {query_series_max: 1}", "indented"),
+            (
+                "default: {blocked_queries: [{pattern: '('}]}",
+                "entry 1: invalid pattern",
+            ),
+            ("default: {blocked_queries: [{pattern: ''}]}", "pattern is empty"),
+            ("default: {blocked_queries: [{reason: x}]}", "pattern"),
+            ("default: {blocked_queries: [{pattern: x, regex: true}]}", "regex"),
+            ("default: {series_limits: [{selector: up}]}", "active_series_max"),
+            (
+                "default: {series_limits: [{selector: 'a{', active_series_max: 1}]}",
+                "invalid selector",
+            ),
+            (
+                "default: {series_limits: [{selector: 'sum(a)', active_series_max: 1}]}",
+                "single series selector",
+            ),
             ("- 1", "expected a map"),
             ("default: [", "YAML"),
         ] {

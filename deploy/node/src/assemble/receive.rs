@@ -12,7 +12,7 @@ use axum::{
 };
 use membership::Membership;
 use proto::grpc::Routes;
-use receiver::{Receiver, api::otlp};
+use receiver::{Receiver, api::otlp, reach::GrpcPeers};
 use std::sync::Arc;
 use tower::ServiceExt as _;
 
@@ -91,6 +91,7 @@ impl Build<'_> {
         let membership = membership.await?;
         let (ring, dir) = (membership.clone(), &self.settings.data_dir);
         self.book.follow_ring(ring, dir, &self.env, self.stop.clone());
+        membership.share_limits(Arc::new(GrpcPeers::new(self.security.clone())), self.stop.clone());
         membership.follow(&self.settings.base, self.stop.clone());
         Ok(Some(membership))
     }

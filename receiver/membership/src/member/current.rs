@@ -2,27 +2,39 @@
 //!
 //! Polling is how a removed member learns of its removal and keeps following the ring as a router.
 
+use super::Membership;
+use crate::extended_limits::{
+    Spec,
+    shared::{self, Members, SharedLimits},
+};
 use anyhow::Context;
 use cluster::{
     document::Document,
     group::{Group, Polled},
-    peers::Destination,
+    peers::{Destination, Peers},
 };
 use model::env::Env;
 use std::{
     io::ErrorKind,
     path::{Path, PathBuf},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
 };
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 /// Holds the last polled document that excludes this node, so that a restart does not undo the removal.
 const FILE: &str = "removed.json";
 
+/// Holds the ring's query and selector limits.
+const LIMITS_FILE: &str = "limits.json";
+
 pub(super) struct Current {
+    pub(super) limits: Arc<SharedLimits>,
+    /// Set by [`Membership::share_limits`].
+    peers: OnceLock<Arc<dyn Peers>>,
     group: Group,
     polled: watch::Sender<Arc<Document>>,
     confirmed: AtomicBool,
@@ -40,6 +52,8 @@ impl Current {
             bytes => Document::from_json(&bytes.with_context(context)?).with_context(context)?,
         };
         Ok(Self {
+            limits: Arc::new(SharedLimits::open(Some(dir.join(LIMITS_FILE)), env)),
+            peers: OnceLock::new(),
             group,
             polled: watch::Sender::new(Arc::new(polled)),
             confirmed: AtomicBool::new(false),
@@ -72,6 +86,24 @@ impl Current {
         was_member && document.present().all(|member| member.id != id)
     }
 
+    fn other_members(&self) -> Members<'_> {
+        let peers = self.peers.get().map(|peers| &**peers);
+        Members::of(&self.document(), Some(self.group.id()), peers)
+    }
+
+    /// Fetches the newest extended limits, so that a change outranks them, and checks that `spec` fits.
+    pub(super) async fn prepare_limits(&self, key: &str, spec: &Spec) -> anyhow::Result<()> {
+        self.limits.fetch(self.other_members()).await;
+        self.limits.check_room(key, spec)
+    }
+
+    /// Replaces extended limits. Returns the addresses of the members that did not store them.
+    pub(super) async fn set_limits(&self, key: &str, spec: &Spec) -> anyhow::Result<Vec<String>> {
+        self.limits
+            .set((key, spec), self.group.id(), self.other_members())
+            .await
+    }
+
     /// Whether a member responded to the last poll.
     pub(super) fn is_confirmed(&self) -> bool {
         self.confirmed.load(Ordering::Acquire)
@@ -99,5 +131,28 @@ impl Current {
             }
         }
         self.confirmed.store(confirmed, Ordering::Release);
+    }
+}
+
+impl Membership {
+    /// Exchanges the ring's query and selector limits with the other members until `stop` is cancelled.
+    pub fn share_limits(&self, peers: Arc<dyn Peers>, stop: CancellationToken) {
+        let Some(current) = self.current.clone() else { return };
+        let peers = Arc::clone(current.peers.get_or_init(|| peers));
+        let served = Arc::clone(&current);
+        self.serve(shared::PREFIX, move |request| {
+            served.limits.respond(request, served.document().founder)
+        });
+        let follow = async move {
+            let follow = current
+                .limits
+                .follow(&*peers, Some(current.group.id()), || current.document());
+            stop.run_until_cancelled(follow).await;
+        };
+        self.env.spawn.task("ring-limits", Box::pin(follow));
+    }
+
+    pub(crate) fn shared_limits(&self) -> Option<Arc<SharedLimits>> {
+        self.current.as_ref().map(|current| Arc::clone(&current.limits))
     }
 }

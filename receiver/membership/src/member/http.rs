@@ -1,6 +1,7 @@
 //! The ring API: its state as JSON and as text, and administrative changes.
 
 use super::{Membership, body::json_body, bucket::Shared};
+use crate::extended_limits::{AllLimits, ExtendedLimits, shared::DEFAULT};
 use axum::{
     Extension, Json, Router,
     extract::{Path, Request, State},
@@ -11,7 +12,6 @@ use axum::{
 use cluster::{
     document::{Command, Document, Newcomer},
     group::{Group, ProposeError},
-    limits::Limits,
     member::{self, Member, MemberId},
 };
 use config::Node;
@@ -40,7 +40,7 @@ struct Wish {
     weight: Option<u32>,
     replication_factor: Option<u32>,
     tenant: Option<String>,
-    limits: Option<Limits>,
+    limits: Option<AllLimits>,
 }
 
 async fn show(State(membership): State<Arc<Membership>>, bound: Option<Extension<BoundTenant>>) -> Json<Value> {
@@ -73,6 +73,9 @@ async fn shown_members(membership: &Membership) -> Value {
     };
     let status = group.status();
     let mut shown = serde_json::to_value(&*document).unwrap_or_default();
+    if let Some(limits) = membership.shared_limits() {
+        limits.add_to(&mut shown);
+    }
     if let Some(fields) = shown.as_object_mut().filter(|_| membership.is_thin_repaired(&document)) {
         fields.remove("thin");
     }
@@ -246,6 +249,13 @@ async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<St
     let (Some(group), Some(current)) = (&membership.group, &membership.current) else {
         return refused(StatusCode::CONFLICT, membership.no_group());
     };
+    let extended = (change == "limits").then(|| {
+        let spec = wish.limits.as_ref().map(|limits| limits.extended.clone());
+        (
+            wish.tenant.as_deref().unwrap_or(DEFAULT).to_owned(),
+            spec.unwrap_or_default(),
+        )
+    });
     let mut command = match command(&change, wish, &current.document(), membership.env.clock.now()) {
         Ok(command) => command,
         Err(text) => return refused(StatusCode::BAD_REQUEST, &text),
@@ -259,12 +269,26 @@ async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<St
     if let Err(reason) = would_lose(&membership, group, &command).await {
         return refused(StatusCode::CONFLICT, &reason);
     }
+    if let Some((key, spec)) = &extended {
+        if let Err(error) = ExtendedLimits::new(spec.clone()) {
+            return refused(StatusCode::UNPROCESSABLE_ENTITY, &format!("limits: {error:#}"));
+        }
+        if let Err(error) = current.prepare_limits(key, spec).await {
+            return refused(StatusCode::CONFLICT, &format!("{error:#}"));
+        }
+    }
     match group.propose(command).await {
         Ok(epoch) => {
+            let mut warnings = unused_keys(&change, &body);
+            if let Some((key, spec)) = &extended {
+                match current.set_limits(key, spec).await {
+                    Ok(silent) => warnings.extend(silent.iter().map(|address| not_stored(address))),
+                    Err(error) => return refused(StatusCode::SERVICE_UNAVAILABLE, &format!("{error:#}")),
+                }
+            }
             // So that the answer shows it; it is agreed on even when it does not show in time.
             membership.wait_placed(epoch, std::time::Duration::from_secs(5)).await;
             let mut response = json!({"status": "success", "data": shown(&membership).await});
-            let warnings = unused_keys(&change, &body);
             if !warnings.is_empty() {
                 response["warnings"] = warnings.into();
             }
@@ -273,6 +297,13 @@ async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<St
         Err(error @ ProposeError::Refused(_)) => refused(StatusCode::CONFLICT, &error.to_string()),
         Err(error @ ProposeError::NotAgreed { .. }) => refused(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
     }
+}
+
+fn not_stored(address: &str) -> String {
+    format!(
+        "member {address} did not store the query and selector limits; it applies them once it is reachable and runs \
+         a version that knows them"
+    )
 }
 
 /// Warnings about keys that belong to another kind of change.
@@ -378,7 +409,7 @@ fn command(change: &str, wish: Wish, document: &Document, now_ms: Timestamp) -> 
             replication_factor: wish.replication_factor.ok_or("replication_factor is required")?,
             at_ms: now_ms,
         },
-        "limits" => match (wish.tenant, wish.limits) {
+        "limits" => match (wish.tenant, wish.limits.map(|limits| limits.basic)) {
             (Some(tenant), limits) => Command::SetTenant {
                 tenant,
                 limits: limits.unwrap_or_default(),

@@ -2,12 +2,10 @@
 
 use super::{RequestTenant, Views, success};
 use axum::{extract::State, response::Response};
-use cluster::limits::Limits;
 use ingest::Ingester;
 use model::{env::Clock, tenant::Tenant};
 use parking_lot::Mutex;
 use querier::cluster::Topic;
-use receiver::limits::LimitSource as _;
 use serde::{Deserialize, Serialize};
 use std::{
     cmp::Reverse,
@@ -37,7 +35,7 @@ struct Usage {
     samples_per_second: f64,
     new_series: u64,
     new_series_seconds: u64,
-    limits: Limits,
+    limits: serde_json::Value,
 }
 
 impl Topic for ListUsage {
@@ -100,7 +98,7 @@ pub(super) fn serve(views: &Views, stop: &CancellationToken) {
                 samples_per_second: rates.get(tenant.as_str()).copied().unwrap_or(0.0),
                 new_series,
                 new_series_seconds: elapsed.as_secs(),
-                limits: limits.limits(&tenant),
+                limits: limits.to_json(&tenant),
             }
         };
         series.retain(|tenant, _| only.as_ref().is_none_or(|only| only == tenant.as_str()));
@@ -145,7 +143,7 @@ async fn list(views: &Views, tenant: Option<String>) -> Response {
                 .map(|(_, usage)| usage.new_series_seconds)
                 .max()
                 .unwrap_or(0),
-            limits: nodes[0].1.limits,
+            limits: nodes[0].1.limits.clone(),
         }
     };
     let mut tenants = Vec::from_iter(by_tenant.into_iter().map(total));

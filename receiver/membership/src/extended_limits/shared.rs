@@ -1,0 +1,292 @@
+//! Replicates extended limits among the members of a consensus ring, and to the processes that follow it.
+//!
+//! Older members drop unknown fields of the ring document, so these limits travel beside it. Each tenant's entry has a
+//! version, and the highest wins. The member that receives a change sends it to all others, and every process also
+//! polls, which covers members that were down or are upgraded later. Older members refuse the requests.
+
+use super::{ExtendedLimits, Spec};
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use cluster::{
+    document::Document,
+    member::MemberId,
+    peers::{Destination, Peers},
+};
+use futures::future::join_all;
+use model::{env::Env, tenant::Tenant};
+use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use std::{
+    collections::{BTreeMap, HashMap},
+    io::ErrorKind,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+/// Marks these requests on the ring's gRPC method.
+pub(crate) const PREFIX: &[u8] = b"limits:";
+
+/// The key of the default entry; no tenant has this id.
+pub(crate) const DEFAULT: &str = "";
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The size of all entries as JSON.
+const BYTES_MAX: usize = 4 << 20;
+
+/// A cleared entry stays, without keys, so that it outranks older copies.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Entry {
+    /// A time in milliseconds that never decreases, and the member that received the change.
+    version: (i64, u64),
+    /// Kept as JSON, so that the keys of newer versions survive.
+    limits: Map<String, Value>,
+}
+
+type Entries = BTreeMap<String, Entry>;
+
+/// A request, a response or the file.
+#[derive(Default, Serialize, Deserialize)]
+struct Message {
+    founder: Option<MemberId>,
+    /// Identifies the versions of all the sender's entries.
+    digest: u64,
+    /// In a response, empty if the digests are equal.
+    entries: Entries,
+}
+
+#[derive(Default)]
+struct State {
+    entries: Entries,
+    digest: u64,
+    compiled: HashMap<String, Arc<ExtendedLimits>>,
+}
+
+/// This process's copy of the ring's extended limits.
+pub(crate) struct SharedLimits {
+    state: RwLock<State>,
+    /// The digest of what the file holds.
+    saved: Mutex<u64>,
+    /// A process that only follows the ring has no file.
+    path: Option<PathBuf>,
+    env: Env,
+}
+
+impl SharedLimits {
+    pub(crate) fn open(path: Option<PathBuf>, env: &Env) -> Self {
+        let shared = Self {
+            state: RwLock::default(),
+            saved: Mutex::new(0),
+            path,
+            env: env.clone(),
+        };
+        if let Some(path) = &shared.path {
+            let read = || match env.fs.read(path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => anyhow::Ok(Message::default()),
+                bytes => Ok(serde_json::from_slice(&bytes?)?),
+            };
+            match read() {
+                Ok(stored) => shared.merge(stored.entries),
+                Err(error) => {
+                    tracing::error!(%error, path = %path.display(), "cannot read the ring's limits; fetching them from other members")
+                }
+            }
+        }
+        *shared.saved.lock() = shared.state.read().digest;
+        shared
+    }
+
+    /// The tenant's entry and the default.
+    pub(crate) fn of(&self, tenant: &Tenant) -> [Option<Arc<ExtendedLimits>>; 2] {
+        let state = self.state.read();
+        [tenant.as_str(), DEFAULT].map(|key| state.compiled.get(key).cloned())
+    }
+
+    /// Adds the limits to the JSON form of a ring document.
+    pub(crate) fn add_to(&self, document: &mut Value) {
+        for (tenant, entry) in &self.state.read().entries {
+            for (key, value) in &entry.limits {
+                match tenant.as_str() {
+                    DEFAULT => document["limits"][key] = value.clone(),
+                    tenant => document["tenants"][tenant][key] = value.clone(),
+                }
+            }
+        }
+    }
+
+    /// Fails if there is no room to replace the entry `key`.
+    pub(crate) fn check_room(&self, key: &str, spec: &Spec) -> anyhow::Result<()> {
+        let state = self.state.read();
+        let others = state.entries.iter().filter(|(other, _)| *other != key);
+        let bytes = to_json(&others.collect::<Vec<_>>()).len() + to_json(spec).len();
+        ensure!(
+            bytes <= BYTES_MAX || *spec == Spec::default(),
+            "the ring stores at most {BYTES_MAX} bytes of query and selector limits"
+        );
+        Ok(())
+    }
+
+    /// Replaces the entry `key` and sends it to `members`. Returns the addresses of those that did not store it.
+    pub(crate) async fn set(
+        &self,
+        (key, spec): (&str, &Spec),
+        author: MemberId,
+        members: Members<'_>,
+    ) -> anyhow::Result<Vec<String>> {
+        let before = self.state.read().entries.get(key).map(|entry| entry.version.0);
+        if before.is_none() && *spec == Spec::default() {
+            return Ok(Vec::new());
+        }
+        let at = self.env.clock.now().max(before.unwrap_or(0).saturating_add(1));
+        let entry = Entry {
+            version: (at, author.get()),
+            limits: spec.to_json(),
+        };
+        let entries = Entries::from([(key.to_owned(), entry)]);
+        self.merge(entries.clone());
+        let saved = self.save();
+        let silent = self.exchange(members, entries).await;
+        saved.map(|()| silent)
+    }
+
+    /// Fetches the entries of `members`.
+    pub(crate) async fn fetch(&self, members: Members<'_>) {
+        self.exchange(members, Entries::new()).await;
+    }
+
+    /// Polls one member after another, for ever.
+    pub(crate) async fn follow(&self, peers: &dyn Peers, own: Option<MemberId>, document: impl Fn() -> Arc<Document>) {
+        for turn in 0_usize.. {
+            let document = document();
+            let mut members = Members::of(&document, own, Some(peers));
+            if !members.addresses.is_empty() {
+                members.addresses = vec![members.addresses.swap_remove(turn % members.addresses.len())];
+                self.fetch(members).await;
+            }
+            // A process that has just started learns of the ring within moments.
+            let pause = POLL_INTERVAL / if document.epoch == 0 { 10 } else { 1 };
+            self.env.clock.sleep(pause).await;
+        }
+    }
+
+    /// Handles a peer's request. The response is empty if the request is invalid or cannot be stored.
+    pub(crate) fn respond(&self, request: &[u8], founder: Option<MemberId>) -> Bytes {
+        let request = serde_json::from_slice::<Message>(request).ok();
+        let Some(request) = request.filter(|request| request.founder == founder) else {
+            return Bytes::new();
+        };
+        if !request.entries.is_empty() {
+            self.merge(request.entries);
+            if self.save().is_err() {
+                return Bytes::new();
+            }
+        }
+        to_json(&self.message(founder, Some(request.digest))).into()
+    }
+
+    /// All entries, unless the receiver's `digest` shows that it has them.
+    fn message(&self, founder: Option<MemberId>, digest: Option<u64>) -> Message {
+        let state = self.state.read();
+        let entries = (digest != Some(state.digest)).then(|| state.entries.clone());
+        Message {
+            founder,
+            digest: state.digest,
+            entries: entries.unwrap_or_default(),
+        }
+    }
+
+    /// Sends `entries` and merges the responses. Returns the addresses that gave none.
+    async fn exchange(&self, members: Members<'_>, entries: Entries) -> Vec<String> {
+        let Some(peers) = members.peers else {
+            return members.addresses;
+        };
+        let (founder, digest) = (members.founder, self.state.read().digest);
+        let message = Message {
+            founder,
+            digest,
+            entries,
+        };
+        let request = Bytes::from([PREFIX, &to_json(&message)].concat());
+        let send = |address: &String| {
+            let (id, address) = (None, address.clone());
+            let response = peers.send(Destination { id, address }, request.clone());
+            let timeout = self.env.clock.sleep(TIMEOUT);
+            async move {
+                tokio::select! { biased; response = response => response.ok(), () = timeout => None }
+            }
+        };
+        let responses = join_all(members.addresses.iter().map(send)).await;
+        let mut silent = Vec::new();
+        for (address, response) in members.addresses.into_iter().zip(responses) {
+            match response.and_then(|bytes| serde_json::from_slice::<Message>(&bytes).ok()) {
+                Some(response) if response.founder == founder => self.merge(response.entries),
+                _ => silent.push(address),
+            }
+        }
+        if let Err(error) = self.save() {
+            tracing::debug!("{error:#}; retrying at the next poll");
+        }
+        silent
+    }
+
+    fn merge(&self, entries: Entries) {
+        for (key, entry) in entries {
+            let is_newer = |state: &State| state.entries.get(&key).is_none_or(|own| own.version < entry.version);
+            if !is_newer(&self.state.read()) {
+                continue;
+            }
+            let spec = serde_json::from_value(entry.limits.clone().into());
+            let compiled = spec.map_err(anyhow::Error::from).and_then(ExtendedLimits::new);
+            let mut state = self.state.write();
+            if !is_newer(&state) {
+                continue;
+            }
+            match compiled {
+                Ok(limits) => drop(state.compiled.insert(key.clone(), Arc::new(limits))),
+                Err(error) => tracing::error!(tenant = key, "cannot apply the ring's limits: {error:#}"),
+            }
+            let hash = |entry: &Entry| xxhash_rust::xxh3::xxh3_64(&to_json(&(&key, entry.version)));
+            state.digest ^= hash(&entry) ^ state.entries.get(&key).map_or(0, hash);
+            state.entries.insert(key, entry);
+        }
+    }
+
+    /// Writes the file if the entries changed, which only an operator causes.
+    fn save(&self) -> anyhow::Result<()> {
+        let Some(path) = &self.path else { return Ok(()) };
+        let mut saved = self.saved.lock();
+        let message = self.message(None, Some(*saved));
+        if message.digest != *saved {
+            storage::file::replace(&*self.env.fs, path, &to_json(&message))
+                .with_context(|| format!("write {}", path.display()))?;
+            *saved = message.digest;
+        }
+        Ok(())
+    }
+}
+
+/// The members to contact.
+pub(crate) struct Members<'a> {
+    peers: Option<&'a dyn Peers>,
+    founder: Option<MemberId>,
+    addresses: Vec<String>,
+}
+
+impl<'a> Members<'a> {
+    /// All members but `except`.
+    pub(crate) fn of(document: &Document, except: Option<MemberId>, peers: Option<&'a dyn Peers>) -> Self {
+        let members = document.present().filter(|member| Some(member.id) != except);
+        Self {
+            peers,
+            founder: document.founder,
+            addresses: members.map(|member| member.address.clone()).collect(),
+        }
+    }
+}
+
+fn to_json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("limits hold only plain values")
+}
