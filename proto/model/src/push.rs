@@ -14,11 +14,14 @@ use crate::{
     verdict::{Reason, Verdict},
 };
 use futures::future::BoxFuture;
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 pub mod conformance;
 pub mod memory;
 mod part;
+mod refusals;
+
+pub use refusals::RefusalNotes;
 
 /// A series as one taker numbers it: valid for that taker, until it restarts or drops the series.
 ///
@@ -128,6 +131,12 @@ pub struct WriteOutcome {
 }
 
 impl WriteOutcome {
+    /// Whether a series limit refused any sample.
+    pub fn has_refused_series(&self) -> bool {
+        let refused = Verdict::Rejected(Reason::SeriesLimit);
+        self.exceptions.iter().any(|exception| exception.verdict == refused)
+    }
+
     /// The first rejection, if any.
     pub fn first_rejection(&self) -> Option<(&Exception, Reason)> {
         self.exceptions.iter().find_map(|exception| match exception.verdict {
@@ -156,4 +165,9 @@ pub trait Push: Send + Sync {
     /// taker says (promise P1). Batches of one caller may be pushed at the same time.
     fn push<'a>(&'a self, batch: &'a WriteBatch, received: Timestamp)
     -> BoxFuture<'a, Result<WriteOutcome, PushError>>;
+
+    /// Explains the tenant's latest [`Reason::SeriesLimit`]: the limit, and the metric and label that grow fastest.
+    fn explain_refusal(&self, _tenant: &Tenant) -> Option<Arc<str>> {
+        None
+    }
 }
