@@ -323,6 +323,31 @@ mod tests {
 
     const LIMIT: usize = 1 << 20;
 
+    #[test]
+    fn output_is_reserved_before_it_is_allocated() {
+        let plain = vec![7; 500_000];
+        for (encoding, body) in [
+            (Encoding::Gzip, gzip(&plain)),
+            (Encoding::Zstd, zstd::encode_all(&*plain, 1).unwrap()),
+        ] {
+            let (mut decompressor, mut reserved) = (Decompressor::default(), 0);
+            let refusal = CompressionError::SnappyFramed;
+            let up_to = |bytes| match bytes <= 100_000 {
+                true => {
+                    reserved = bytes;
+                    Ok(())
+                }
+                false => Err(refusal.clone()),
+            };
+            let refused = decompressor.decompress_reserving(encoding, &body, (1_000, LIMIT), up_to);
+            assert_eq!(refused, Err(refusal));
+            assert!(decompressor.retained_bytes() <= reserved + 1, "{encoding}");
+            let decoded =
+                decompressor.decompress_reserving::<CompressionError>(encoding, &body, (0, LIMIT), |_| Ok(()));
+            assert_eq!(decoded.unwrap(), plain);
+        }
+    }
+
     fn gzip(body: &[u8]) -> Vec<u8> {
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
         encoder.write_all(body).unwrap();

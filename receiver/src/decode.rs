@@ -480,7 +480,7 @@ impl Slice {
         let mut leaving = Vec::new();
         let mut others = Others::default();
         let (mut bytes, mut decoded) = (0, 0);
-        let exhausted = request.work.exhausted();
+        let room = request.work.room();
         for series in &missing {
             if bytes > SLICE_LABEL_BYTES {
                 break;
@@ -488,10 +488,13 @@ impl Slice {
             decoded += 1;
             let index = *series as usize;
             let (tenant, known) = (&self.batch.tenant, self.batch.metadata.last());
-            let (shaped, metadata) = match &exhausted {
-                None => request.shape(&self.origins[index], tenant, known, &mut bytes)?,
-                Some(text) => (Shaped::Refused(Reason::InvalidLabel, text.clone()), None),
+            let (mut shaped, metadata) = match bytes < room {
+                true => request.shape(&self.origins[index], tenant, known, &mut bytes)?,
+                false => (Shaped::Dropped, None),
             };
+            if bytes >= room {
+                shaped = Shaped::Refused(Reason::InvalidLabel, request.work.refusal());
+            }
             if let Shaped::Kept(labels) = shaped {
                 self.batch.series[index].id = SeriesId::New(labels);
                 metadata.into_iter().for_each(|metadata| self.add_metadata(metadata));

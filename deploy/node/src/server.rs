@@ -375,7 +375,13 @@ mod tests {
         env.clock.sleep(Duration::from_secs(1)).await;
         for stream in &mut waiting {
             busy.push(send(address, hang).await);
-            assert_eq!(receive(stream).await, "");
+            // A request whose body was cut off still gets its error.
+            let mut response = String::new();
+            timeout(HEADER_TIME_MAX / 2, stream.read_to_string(&mut response))
+                .await
+                .unwrap()
+                .unwrap();
+            assert!(!response.contains(" 200 "), "{response}");
         }
         hanging.wait_for(|count| *count == 3).await.unwrap();
         let refused = receive(&mut send(address, WRITE).await).await;

@@ -117,7 +117,10 @@ impl Sink for SliceSink<'_> {
     fn count_labels(&mut self, bytes: usize) -> Result<(), String> {
         self.slice.weight += bytes * SLICE_WEIGHT / SLICE_LABEL_BYTES;
         self.request.work.add(bytes);
-        self.request.work.exhausted().map_or(Ok(()), Err)
+        match self.request.work.room() {
+            0 => Err(self.request.work.refusal()),
+            _ => Ok(()),
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 /// Bytes of labels and metadata that every request may expand to.
 const BASE_BYTES: usize = 64 << 20;
 
-/// Further bytes for each byte of the body. A classic OTLP histogram with many attributes needs about 60.
+/// What a large request may expand to, per byte of its body. A classic OTLP histogram with many attributes needs about 60.
 const BYTES_PER_BODY_BYTE: usize = 100;
 
 /// The bytes of labels and metadata that were decoded for a request.
@@ -19,7 +19,7 @@ impl Work {
     pub(crate) fn new(body_bytes: usize) -> Self {
         Self {
             done: AtomicUsize::new(0),
-            max: BASE_BYTES + body_bytes * BYTES_PER_BODY_BYTE,
+            max: BASE_BYTES.max(body_bytes * BYTES_PER_BODY_BYTE),
         }
     }
 
@@ -27,10 +27,15 @@ impl Work {
         self.done.fetch_add(bytes, Relaxed);
     }
 
-    /// The reason to reject further new series, once the limit is reached.
-    pub(super) fn exhausted(&self) -> Option<String> {
+    /// The bytes that may still be decoded.
+    pub(super) fn room(&self) -> usize {
+        self.max.saturating_sub(self.done.load(Relaxed))
+    }
+
+    /// The reason to reject the new series beyond the limit.
+    #[cold]
+    pub(super) fn refusal(&self) -> String {
         let max = self.max;
-        (self.done.load(Relaxed) > max)
-            .then(|| format!("the labels of the request's new series exceed {max} bytes; send smaller requests"))
+        format!("the labels of the request's new series exceed {max} bytes; send smaller requests")
     }
 }

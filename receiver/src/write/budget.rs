@@ -26,7 +26,7 @@ const TENANT_SLOTS: usize = 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Overload {
     #[error(
-        "requests in progress hold {used} of the {max} bytes that --memory.limit allows them, and this one needs {wanted}"
+        "the share of --memory.limit for writes is reached: this request needs {wanted} bytes, and those in progress hold {used} of {max} bytes"
     )]
     Requests { used: usize, max: usize, wanted: usize },
     #[error("the tenant's requests in progress hold {used} bytes, its share of the {max} that --memory.limit allows")]

@@ -196,3 +196,46 @@ fn otlp_counts_rejected_points_not_samples() {
     assert_eq!((result.rejected_points, result.answer.is_partial), (2, true));
     assert!(result.answer.body.contains("rejected 4 of 7 samples"), "{result:?}");
 }
+
+#[test]
+fn series_with_large_labels_are_pushed_in_parts_and_stored_whole() {
+    let stand = Stand::default();
+    let fields: Vec<String> = (0..300).map(|field| format!("f{field}={field}")).collect();
+    let team = "t".repeat(50_000);
+    // A known series between new ones must stay with its sample when the slice is split.
+    send(&stand, INFLUX, body(INFLUX, &["known"], NOW - 1, 1.0));
+    let wide = |job: &str| format!("{job},team={team} {} {NOW}\n", fields.join(","));
+    let text = wide("first") + &body(INFLUX, &["known"], NOW, 2.0) + &wide("second");
+    assert_eq!(send(&stand, INFLUX, text).answer.status, 204);
+    assert_eq!(runs(&stand, "known"), [(NOW - 1, 1.0), (NOW, 2.0)]);
+    for (job, field) in ["first", "second"]
+        .into_iter()
+        .flat_map(|job| (0..300).map(move |field| (job, field)))
+    {
+        let labels = [("__name__", &*format!("{job}_f{field}")), ("team", &*team)];
+        assert_eq!(stand.floats(&labels), [(NOW, f64::from(field))]);
+    }
+    assert_eq!(stand.metric("narthex_receiver_route_misses_total"), 601.0);
+}
+
+#[test]
+fn decoding_yields_and_stops_at_its_limit_also_for_invalid_series() {
+    let stand = Stand::default();
+    let fields: Vec<String> = (0..10_000).map(|field| format!("f{field}=1")).collect();
+    // The duplicate tag makes every series invalid, so that nothing is pushed.
+    let line = format!("wide,a={},a=b {}\n", "v".repeat(60_000), fields.join(","));
+    let request = request("", "", line.repeat(3));
+    let mut ingest = std::pin::pin!(stand.receiver.ingest(INFLUX, &request));
+    let mut polls = 0;
+    let ingested = block_on(std::future::poll_fn(|context| {
+        polls += 1;
+        ingest.as_mut().poll(context)
+    }));
+    let text = ingested.answer.body;
+    assert!(
+        text.contains("rejected 30000 of 30000 samples") && text.contains("1118 duplicate_label"),
+        "{text}"
+    );
+    assert!(text.contains("exceed 67108864 bytes"), "{text}");
+    assert!(polls >= 15, "{polls}");
+}

@@ -6,6 +6,7 @@ mod commands;
 mod identity;
 mod import;
 mod kubernetes;
+mod overload;
 mod packages;
 mod roles;
 mod tenants;

@@ -292,3 +292,33 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn target_info_stays_near_the_points_of_its_resource() {
+    let point = |ms_ago: u64| json!({"asDouble": 1, "timeUnixNano": NOW_NANOS - ms_ago * 1_000_000});
+    let year = 365 * 86_400_000;
+    let metrics = [0, year, 200_000].map(|ms_ago| metric("reading", "gauge", 0, point(ms_ago)));
+    let body = encode(&[("service.name", "meter"), ("host.name", "cellar")], &metrics);
+    let lines = read(&body, &Options::default()).unwrap();
+    let infos = lines.iter().filter(|line| line.starts_with("target_info"));
+    let time = |line: &String| line.split_once('@').map(|(_, rest)| rest[..13].parse::<i64>().unwrap());
+    let ms_ago: Vec<i64> = infos.map(|line| NOW - time(line).unwrap_or(NOW)).collect();
+    assert_eq!(ms_ago, [year as i64, 200_000, 50_000, 0]);
+}
+
+#[test]
+fn totals_of_deltas_are_charged_to_the_budget() {
+    let budget = model::memory::Budget::new(20_000);
+    let deltas = Accumulator::within(&budget);
+    let mut options = Options::default();
+    options.delta = Delta::Cumulative;
+    let metrics: Vec<_> = (0..100)
+        .map(|number| metric(&format!("m{number}"), "sum", 1, json!({"asDouble": 1})))
+        .collect();
+    let lines = read_with(&encode(&[], &metrics), &options, &deltas).unwrap();
+    assert!(
+        !lines[0].contains("error") && lines[99].contains("--memory.limit"),
+        "{lines:?}"
+    );
+    assert!((4_000..=5_000).contains(&budget.used()), "{budget:?}");
+}
