@@ -31,7 +31,7 @@ use std::{ops::Range, sync::Arc};
 
 /// No slot: a series that came by labels and was not taken in.
 const NOT_TAKEN: u32 = u32::MAX;
-/// No slot: as above, because the tenant has too many series.
+/// No slot: as above, because a series limit refused it.
 const TOO_MANY: u32 = u32::MAX - 1;
 
 /// What became of a batch, before it is durable.
@@ -65,6 +65,13 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
     let Some(wal) = core.wal() else { return committed };
     let durable = wal.durable();
     let mut committer = core.committer.lock();
+    if !core
+        .series_admission
+        .admit_tenant(&core.head, committer.tenants.len(), &batch.tenant)
+    {
+        committed.outcome = refuse_all(batch);
+        return committed;
+    }
     let mut log = wal.log();
     log.prepare();
     let tenant = core.ensure_tenant(&mut committer, &batch.tenant, now);
@@ -105,6 +112,28 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
     drop(log);
     drop(committer);
     committed
+}
+
+/// The outcome of a batch whose tenant has no room.
+#[cold]
+fn refuse_all(batch: &WriteBatch) -> WriteOutcome {
+    let mut outcome = WriteOutcome::default();
+    for (position, series) in batch.series.iter().enumerate() {
+        if matches!(series.id, SeriesId::Known(_)) {
+            outcome.unknown.push(position as u32);
+            continue;
+        }
+        let kinds = [SampleKind::Float, SampleKind::Histogram, SampleKind::Exemplar];
+        for (kind, samples) in kinds.into_iter().zip(batch.columns(position)) {
+            outcome.exceptions.extend(samples.map(|sample| Exception {
+                series: position as u32,
+                sample: sample as u32,
+                kind,
+                verdict: Verdict::Rejected(Reason::SeriesLimit),
+            }));
+        }
+    }
+    outcome
 }
 
 /// Stores the samples of an earlier commit of the batch that were left open and that local blocks up to `read_until` do not know.

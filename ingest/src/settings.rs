@@ -75,12 +75,14 @@ impl fmt::Debug for OutOfOrderWindows {
 }
 
 /// Series that tenants may have in the head, and all of them together. Only new series are refused at a limit. 0 is without bound.
+/// Without a limit of the process, series get their share of the memory budget.
 ///
 /// Limits may change while the process runs, so they are asked for with each new series and never remembered.
 #[derive(Clone, Default)]
 pub struct SeriesLimits {
     of_tenant: Option<Arc<TenantSeries>>,
     of_process: Option<Arc<ProcessSeries>>,
+    of_selectors: Option<Arc<SelectorSeries>>,
 }
 
 /// The limit of a tenant that has one of its own.
@@ -88,6 +90,9 @@ type TenantSeries = dyn Fn(&Tenant) -> Option<u64> + Send + Sync;
 
 /// The limit of all tenants together.
 type ProcessSeries = dyn Fn() -> Option<u64> + Send + Sync;
+
+/// The limits of a tenant per selector.
+type SelectorSeries = dyn Fn(&Tenant) -> Vec<SelectorLimit> + Send + Sync;
 
 impl SeriesLimits {
     /// Asks these. They are called for each batch with new series, so they must be quick.
@@ -98,6 +103,15 @@ impl SeriesLimits {
         Self {
             of_tenant: Some(Arc::new(of_tenant)),
             of_process: Some(Arc::new(of_process)),
+            of_selectors: None,
+        }
+    }
+
+    /// Also limits the series that match selectors. It is called for each batch with new series.
+    pub fn with_selectors(self, of_tenant: impl Fn(&Tenant) -> Vec<SelectorLimit> + Send + Sync + 'static) -> Self {
+        Self {
+            of_selectors: Some(Arc::new(of_tenant)),
+            ..self
         }
     }
 }
@@ -245,15 +259,17 @@ impl IngestSettings {
         bound(own.unwrap_or(self.tenant_series_max))
     }
 
-    /// Series that all tenants together may have.
-    pub(crate) fn series_max(&self) -> u64 {
-        bound(
-            self.series_limits
-                .of_process
-                .as_ref()
-                .and_then(|of_process| of_process())
-                .unwrap_or(0),
-        )
+    /// Series that all tenants together may have, if that is set.
+    pub(crate) fn series_max(&self) -> Option<u64> {
+        self.series_limits.of_process.as_ref()?().map(bound)
+    }
+
+    /// The selectors that limit a tenant's series.
+    pub(crate) fn selector_limits(&self, tenant: &Tenant) -> Vec<SelectorLimit> {
+        let of_selectors = self.series_limits.of_selectors.as_ref();
+        let mut limits = of_selectors.map_or_else(Vec::new, |of_tenant| of_tenant(tenant));
+        limits.retain(|limit| limit.max > 0);
+        limits
     }
 }
 

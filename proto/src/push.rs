@@ -22,6 +22,10 @@ mod read;
 mod write;
 
 pub use read::{read_client_message, read_server_message};
+#[cfg(feature = "grpc")]
+pub(crate) use read::{read_note, read_push_header};
+#[cfg(feature = "grpc")]
+pub(crate) use write::write_note;
 pub use write::{Name, PushWriter, Sent, Written, write_hello, write_outcome, write_ping, write_pong};
 
 use crate::{histogram::HistogramError, protobuf::WireError};
@@ -43,6 +47,14 @@ pub const MESSAGE_BYTES_SPLIT: usize = 4 << 20;
 
 /// Most samples and series of one message.
 pub const MESSAGE_ITEMS_MAX: usize = 1 << 20;
+
+/// An estimate of the memory of a batch's columns, without labels and buckets.
+pub fn batch_bytes(batch: &WriteBatch) -> usize {
+    size_of_val(&batch.series[..])
+        + size_of_val(&batch.floats[..])
+        + size_of_val(&batch.histograms[..])
+        + size_of_val(&batch.exemplars[..])
+}
 
 /// From client to server.
 #[derive(Debug)]
@@ -137,6 +149,8 @@ mod field {
     pub(super) const REFS: u32 = 7;
     pub(super) const UNKNOWN: u32 = 8;
     pub(super) const PROCESS: u32 = 9;
+    /// Why series were refused. Older versions skip it.
+    pub(super) const NOTE: u32 = 10;
 }
 
 /// Values of the field `KIND`.

@@ -3,6 +3,7 @@
 //! One bad sample never costs a good one, so refusals are collected here and not thrown. However many there are, this
 //! keeps a bounded number of descriptions.
 
+use model::push::Push;
 use model::tenant::Tenant;
 use model::time::Timestamp;
 use model::verdict::Reason;
@@ -28,6 +29,8 @@ pub(crate) struct Rejections {
     unreadable_shown: Vec<String>,
     /// The OTLP data points of which a sample was rejected.
     pub(crate) data_points: BTreeSet<u32>,
+    /// The tenant of the first series that a limit refused.
+    pub(crate) limited_tenant: Option<Tenant>,
 }
 
 #[derive(Debug)]
@@ -49,6 +52,18 @@ impl Rejections {
                 let first = shortened(offender());
                 *none = Some(Offence { count, at, first });
             }
+        }
+    }
+
+    /// Replaces the general phrase for a refused series by the ingester's explanation.
+    #[inline]
+    pub(crate) fn explain(&mut self, push: &dyn Push) {
+        if let Some(tenant) = &self.limited_tenant
+            && let Some(offence) = &mut self.by_reason[Reason::SeriesLimit as usize]
+            && let Some(note) = push.explain_refusal(tenant)
+        {
+            let general = format!("{} for series", Reason::SeriesLimit);
+            offence.first = shortened(offence.first.replacen(&general, &format!("{note}; refused series"), 1));
         }
     }
 

@@ -6,13 +6,16 @@
 
 mod ballot;
 mod catalog;
+mod identities;
 mod part;
 pub mod quorum;
 mod round;
+mod share;
 mod shared;
 mod view;
 pub mod transport;
 
+pub use catalog::series_max;
 pub use part::Part;
 pub use view::{Connect, Peer, Pushed};
 
@@ -24,7 +27,8 @@ use catalog::Catalog;
 use futures::future::{BoxFuture, Either, select};
 use model::{
     env::Env,
-    push::{Push, PushError, WriteBatch, WriteOutcome},
+    push::{Push, PushError, RefusalNotes, WriteBatch, WriteOutcome},
+    tenant::Tenant,
     time::Timestamp,
 };
 use parking_lot::RwLock;
@@ -68,7 +72,8 @@ impl Replicator {
         // 0 stands for a process that does not tell.
         let process = env.rng.next_u64().max(1);
         let shared = Shared {
-            catalog: Catalog::new(&*env.rng, series_max),
+            catalog: Catalog::new(&*env.rng, series_max, env.memory()),
+            notes: RefusalNotes::default(),
             env,
             near,
             metrics: ReplicationMetrics::new(registry),
@@ -120,6 +125,13 @@ impl Replicator {
     /// Whether a write may have reached fewer nodes than the replication factor since the last call.
     pub fn take_missed_copies(&self) -> bool {
         self.shared.has_missed.swap(false, std::sync::atomic::Ordering::Relaxed)
+    }
+
+    /// The fraction of a tenant's series that this node stores at present, including those of unreachable nodes. It is 0
+    /// if the node is outside the tenant's shard or the ring.
+    pub fn share_of(&self, tenant: &Tenant) -> f64 {
+        let view = self.view.read().clone();
+        view.map_or(0.0, |view| share::of(&view, tenant))
     }
 
     /// How many of the nodes that take series cannot be reached.
@@ -183,6 +195,14 @@ impl Push for Replicator {
             Some(view) if view.alone => Box::pin(self.push_near(batch, received)),
             Some(view) => Box::pin(async move { self.replicate(&view, batch, received).await }),
             None => Box::pin(async { Err(not_now("this node has not joined a ring yet".to_owned())) }),
+        }
+    }
+
+    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
+        let is_alone = self.view.read().as_ref().is_some_and(|view| view.alone);
+        match is_alone {
+            true => self.shared.near.explain_refusal(tenant),
+            false => self.shared.notes.get(tenant),
         }
     }
 }

@@ -2,14 +2,26 @@
 
 use crate::rejections::Rejections;
 use http::{HeaderMap, header};
-use model::{tenant::Tenant, time::Timestamp};
+use model::{
+    memory::{Budget, Charge, Consumer},
+    tenant::Tenant,
+    time::Timestamp,
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::{collections::HashMap, hash::BuildHasher as _, net::IpAddr};
+use std::{collections::HashMap, hash::BuildHasher as _, net::IpAddr, sync::Arc};
 
 /// Senders that a node tracks, in all and of one tenant.
 const SENDERS_MAX: usize = 10_000;
 const TENANT_SENDERS_MAX: usize = 2_000;
+
+/// The table takes at most this part of the memory budget. A smaller budget lowers both numbers above.
+const BUDGET_DIVISOR: usize = 16;
+
+/// A sender with its names, and a rejection without its example.
+const SENDER_BYTES: usize = 640;
+const REJECTION_BYTES: usize = 96;
+const SENDER_BYTES_MAX: usize = SENDER_BYTES + REASONS_MAX * (REJECTION_BYTES + EXAMPLE_BYTES_MAX);
 
 /// A sender that is silent this long makes room for a new one.
 const IDLE_MS: i64 = 15 * 60_000;
@@ -81,6 +93,14 @@ struct Tracked {
 }
 
 impl Tracked {
+    fn bytes(&self) -> usize {
+        let rejections = self.sender.rejections.iter();
+        SENDER_BYTES
+            + rejections
+                .map(|rejection| REJECTION_BYTES + rejection.example.len())
+                .sum::<usize>()
+    }
+
     fn advance(&mut self, now: Timestamp) {
         let elapsed = now - self.period;
         if (PERIOD_MS..2 * PERIOD_MS).contains(&elapsed) {
@@ -132,20 +152,29 @@ struct Table {
     swept_at: Timestamp,
     /// When a sender last found no room.
     overflowed_at: Option<Timestamp>,
+    charge: Option<Charge>,
 }
 
 impl Table {
     /// Whether a new sender of `tenant` has room, which is then taken.
     #[cold]
     fn admit(&mut self, tenant: &str, now: Timestamp) -> bool {
+        let limit = self
+            .charge
+            .as_ref()
+            .map_or(usize::MAX, |charge| charge.budget().limit());
+        let max = SENDERS_MAX.min(limit / BUDGET_DIVISOR / SENDER_BYTES_MAX);
         let is_full = |table: &Self| {
-            table.by_hash.len() >= SENDERS_MAX || table.by_tenant.get(tenant) >= Some(&TENANT_SENDERS_MAX)
+            table.by_hash.len() >= max || table.by_tenant.get(tenant) >= Some(&(max * TENANT_SENDERS_MAX / SENDERS_MAX))
         };
         if is_full(self) && now.abs_diff(self.swept_at) >= PERIOD_MS as u64 {
             self.swept_at = now;
             self.by_hash
                 .retain(|_, tracked| now - tracked.sender.last_seen < IDLE_MS);
             self.by_tenant.clear();
+            self.charge
+                .iter()
+                .for_each(|charge| charge.set(self.by_hash.values().map(Tracked::bytes).sum()));
             for tracked in self.by_hash.values() {
                 *self.by_tenant.entry(tracked.sender.tenant.clone()).or_default() += 1;
             }
@@ -155,6 +184,7 @@ impl Table {
             return false;
         }
         *self.by_tenant.entry(tenant.to_owned()).or_default() += 1;
+        self.charge.iter().for_each(|charge| charge.grow(SENDER_BYTES));
         true
     }
 }
@@ -167,6 +197,13 @@ pub struct Senders {
 }
 
 impl Senders {
+    /// A table that is sized from `memory` and charged to it.
+    pub(crate) fn new(memory: &Arc<Budget>) -> Self {
+        let senders = Self::default();
+        senders.table.lock().charge = Some(memory.charge(Consumer::Connections));
+        senders
+    }
+
     pub(crate) fn observe(&self, request: &Observation<'_>) {
         let header = |name| request.headers.get(name).map_or(&[][..], |value| value.as_bytes());
         let agent = header(header::USER_AGENT);
@@ -208,14 +245,19 @@ impl Senders {
         sender.requests += 1;
         sender.samples += request.stored;
         sender.lag_ms = request.last_sample.map(|at| now.saturating_sub(at)).or(sender.lag_ms);
-        match request.failure {
-            None => {}
-            Some(Failure::Request(reason, text)) => tracked.reject(reason, 1, text.trim_end(), now),
-            Some(Failure::Samples(rejections)) => {
+        let Some(failure) = &request.failure else { return };
+        let before = tracked.bytes();
+        match failure {
+            Failure::Request(reason, text) => tracked.reject(reason, 1, text.trim_end(), now),
+            Failure::Samples(rejections) => {
                 for ((reason, count), example) in rejections.counts().zip(rejections.examples()) {
                     tracked.reject(reason, count, example, now);
                 }
             }
+        }
+        let after = tracked.bytes();
+        if let Some(charge) = &table.charge {
+            charge.set((charge.bytes() + after).saturating_sub(before));
         }
     }
 

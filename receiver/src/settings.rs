@@ -1,5 +1,6 @@
 //! What an operator may set about the receiver, with the defaults and their reasons.
 
+use model::memory::{Budget, Consumer};
 use proto::compression::BODY_BYTES_MAX_DEFAULT;
 use std::time::Duration;
 
@@ -42,6 +43,15 @@ impl Default for ReceiverSettings {
         }
     }
 }
+
+/// A value of [`ReceiverSettings::spellings_max`] with which the cache takes at most a sixth of the series' share of the
+/// budget. That is room for every series that the head can hold.
+pub fn spellings_max(memory: &Budget) -> usize {
+    (memory.share(Consumer::Series) / 6 / SPELLING_BYTES).min(u32::MAX as usize)
+}
+
+/// A slot of the series cache and its part of the index.
+pub(crate) const SPELLING_BYTES: usize = 48;
 
 /// Bounds on the labels of one series. Generous: they are there against accidents and attacks, not to educate.
 #[derive(Debug, Clone)]

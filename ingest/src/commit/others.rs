@@ -6,11 +6,12 @@ use super::{
 };
 use crate::{
     head::{
-        chunk::NEVER,
-        extras::StoredExemplar,
+        chunk::{FLAG_HISTOGRAM, NEVER},
+        extras::{StoredExemplar, exemplar_bytes, metadata_bytes},
         late::LateValue,
         shard::{Shard, place},
     },
+    series_admission::{HistogramGate, histogram_bytes},
     state::{Committer, TenantState},
     wal::{
         format::RecordKind,
@@ -47,6 +48,7 @@ impl Step<'_> {
             ..
         } = committer;
         let tenant = &mut tenants[self.tenant as usize];
+        let mut gate = HistogramGate::open(&self.core.series_admission, &self.core.settings, &self.batch.tenant);
         let mut walk = ShardWalk { shards, current: None };
         let mut payload = Vec::new();
         for (position, series) in self.batch.series.iter().enumerate() {
@@ -68,7 +70,12 @@ impl Step<'_> {
                         late.sample(shard, place(slot), *at, LateValue::Histogram(Arc::clone(histogram)))
                     }
                     Some(shard) => {
-                        let verdict = self.histogram(shard, place(slot), *at, histogram, &mut payload, tenant);
+                        let hot = &shard.hot[place(slot)];
+                        let is_histogram = hot.flags & FLAG_HISTOGRAM != 0;
+                        let verdict = match gate.admit((slot, hot.number), is_histogram, histogram_bytes(histogram)) {
+                            true => self.histogram(shard, place(slot), *at, histogram, &mut payload, tenant),
+                            false => Verdict::Rejected(Reason::SeriesLimit),
+                        };
                         committed.written += u64::from(verdict == Verdict::Written);
                         Judged::Verdict(verdict)
                     }
@@ -116,7 +123,7 @@ impl Step<'_> {
         if self.batch.exemplars.is_empty() {
             return;
         }
-        let max = self.core.settings.tenant_exemplars_max;
+        let (max, admission) = (self.core.settings.tenant_exemplars_max, &self.core.series_admission);
         let mut extras = self.core.extras.lock();
         let mut payload = Vec::new();
         for (position, series) in self.batch.series.iter().enumerate() {
@@ -150,10 +157,16 @@ impl Step<'_> {
                     continue;
                 }
                 put_exemplar(&mut payload, number, exemplar);
+                // Without room, it replaces the oldest.
+                let max = match admission.admit_extras(extras.bytes_of(self.tenant), exemplar_bytes(exemplar)) {
+                    true => max,
+                    false => max.min(extras.exemplar_count(self.tenant)),
+                };
                 let exemplar = exemplar.clone();
                 extras.put_exemplar(self.tenant, StoredExemplar { slot, number, exemplar }, max);
             }
         }
+        admission.extras.set(extras.bytes());
         if !payload.is_empty() {
             log.record(RecordKind::Exemplars, self.durable, |out| {
                 out.extend_from_slice(&payload)
@@ -166,10 +179,18 @@ impl Step<'_> {
         if self.batch.metadata.is_empty() {
             return;
         }
-        let max = self.core.settings.tenant_metadata_max;
+        let (max, admission) = (self.core.settings.tenant_metadata_max, &self.core.series_admission);
         let mut extras = self.core.extras.lock();
-        let is_new = |metadata: &&_| extras.put_metadata(self.tenant, metadata, max);
+        let is_new = |metadata: &&_| {
+            if extras.has_metadata(self.tenant, metadata) {
+                return false;
+            }
+            let fits = admission.admit_extras(extras.bytes_of(self.tenant), metadata_bytes(metadata));
+            admission.count_dropped_metadata(u64::from(!fits));
+            fits && extras.put_metadata(self.tenant, metadata, max)
+        };
         let new: Vec<_> = self.batch.metadata.iter().filter(is_new).collect();
+        admission.extras.set(extras.bytes());
         if !new.is_empty() {
             log.record(RecordKind::Metadata, self.durable, |out| {
                 encode_metadata(out, &self.batch.tenant, new.into_iter());

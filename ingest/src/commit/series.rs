@@ -6,6 +6,7 @@ use crate::{
         postings::NewSeries,
         shard::{place, shard_of},
     },
+    series_admission::{Candidate, Decision, Gate, NewBatch, histogram_bytes, series_bytes_max},
     state::{
         Committer,
         ended_series::{End, Ends, identity},
@@ -25,6 +26,14 @@ const AT_ONCE: usize = 256;
 /// A series that came by labels: its position in the batch and its hash.
 type Missing<'a> = (usize, u64, &'a Labels);
 
+/// The series of a part that are still to be admitted.
+struct Pending<'a> {
+    series: &'a [Missing<'a>],
+    back: &'a [(usize, End)],
+    /// An estimate of the new series in later parts.
+    later: usize,
+}
+
 impl Step<'_> {
     /// Finds the slots of the series that came by labels, taking in those that are new and have a sample that can be stored.
     pub(super) fn resolve(&self, committer: &mut Committer, log: &mut Log, committed: &mut Committed) {
@@ -40,14 +49,27 @@ impl Step<'_> {
             committed.outcome.refs.reserve(new.len());
             let mut created = NewSeries::default();
             let ends = self.ends_in_reach(committer);
+            let (mut gate, mut later) = (None, new.len());
             for part in new.chunks(AT_ONCE) {
                 let missing = self.find(part, &mut resolved, committed);
+                later -= part.len();
+                if missing.is_empty() {
+                    continue;
+                }
+                let gate = gate.get_or_insert_with(|| self.open_gate(committer, missing.len() + later));
                 let back = ends
                     .as_ref()
                     .map_or_else(Vec::new, |ends| self.coming_back(&missing, ends));
-                self.create(&missing, &back, &mut resolved, committer, committed, &mut created);
-                self.settle(&created, committer, log);
-                created.clear();
+                let mut pending = Pending {
+                    series: &missing,
+                    back: &back,
+                    later: later * missing.len() / part.len(),
+                };
+                while !pending.series.is_empty() {
+                    self.create(&mut pending, gate, &mut resolved, committer, committed, &mut created);
+                    self.settle(&created, committer, log);
+                    created.clear();
+                }
                 for (position, end) in back {
                     let slot = resolved[position];
                     if slot != TOO_MANY {
@@ -102,45 +124,92 @@ impl Step<'_> {
         missing.iter().filter_map(with_end).collect()
     }
 
-    /// Takes some series into the index under one lock of it.
+    fn open_gate(&self, committer: &Committer, by_labels: usize) -> Gate<'_> {
+        let core = self.core;
+        let batch = NewBatch {
+            tenant: &self.batch.tenant,
+            id: self.tenant,
+            by_labels: by_labels as u64,
+            next_number: committer.next_number,
+            now: core.env.clock.monotonic(),
+        };
+        Gate::open(&core.series_admission, &core.head, &core.settings, batch)
+    }
+
+    /// What the largest histogram of a series needs; 0 without one.
+    fn histogram_bytes(&self, position: usize) -> usize {
+        if self.batch.histograms.is_empty() {
+            return 0;
+        }
+        let samples = self.batch.histograms[self.columns(position).histograms].iter();
+        samples
+            .map(|sample| histogram_bytes(&sample.histogram))
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Takes pending series into the index under one lock of it, until the gate needs to see them posted.
     fn create(
         &self,
-        missing: &[Missing<'_>],
-        back: &[(usize, End)],
+        pending: &mut Pending<'_>,
+        gate: &mut Gate<'_>,
         resolved: &mut [u32],
         committer: &mut Committer,
         committed: &mut Committed,
         created: &mut NewSeries,
     ) {
-        if missing.is_empty() {
-            return;
-        }
-        let settings = &self.core.settings;
-        let (limit, limit_of_all) = (settings.tenant_series_max(&self.batch.tenant), settings.series_max());
         let mut index = self.core.head.index.write();
-        let count_before = index.tenant_series(self.tenant);
+        let bytes = |&(position, _, labels): &Missing<'_>| series_bytes_max(labels) + self.histogram_bytes(position);
+        let in_bulk = gate.admit_all(
+            &index,
+            pending.series.len() as u64,
+            pending.series.iter().map(bytes).sum(),
+        );
         // How old their samples may be hangs on their end.
+        let back = pending.back;
         let is_back = |position| back.binary_search_by_key(&position, |(position, _)| *position).is_ok();
-        for &(position, hash, labels) in missing {
-            let count = count_before + created.len() as u64;
+        while let Some((missing @ &(position, hash, labels), rest)) = pending.series.split_first() {
             // The batch may name a new series twice.
-            let (slot, number) = match index.find_hashed(hash, self.tenant, labels) {
-                Some(slot) => (slot, index.number(slot)),
-                None if !self.has_acceptable(position) && !is_back(position) => continue,
-                None if count >= limit || index.len() as u64 >= limit_of_all => {
-                    resolved[position] = TOO_MANY;
-                    continue;
+            let mut found = index
+                .find_hashed(hash, self.tenant, labels)
+                .map(|slot| (slot, index.number(slot)));
+            if found.is_none() && (self.has_acceptable(position) || is_back(position)) {
+                let candidate = || Candidate {
+                    labels,
+                    hash,
+                    bytes: bytes(missing),
+                    remaining: (pending.series.len() + pending.later) as u64,
+                };
+                match if in_bulk {
+                    Decision::Admit
+                } else {
+                    gate.decide(&index, &candidate())
+                } {
+                    Decision::PostFirst => break,
+                    Decision::Refuse => resolved[position] = TOO_MANY,
+                    Decision::Admit => {
+                        let number = committer.next_number;
+                        committer.next_number += 1;
+                        let slot = index.create_unposted(hash, self.tenant, number, labels, created);
+                        found = Some((slot, number));
+                        if let bytes @ 1.. = self.histogram_bytes(position) {
+                            gate.add_histogram(slot, number, bytes);
+                        }
+                        if !in_bulk {
+                            gate.record(&index, 1);
+                        }
+                    }
                 }
-                None => {
-                    let number = committer.next_number;
-                    committer.next_number += 1;
-                    let slot = index.create_unposted(hash, self.tenant, number, labels, created);
-                    (slot, number)
-                }
-            };
-            resolved[position] = slot;
-            let series_ref = self.core.series_ref(slot, number);
-            committed.outcome.refs.push((position as u32, series_ref));
+            }
+            if let Some((slot, number)) = found {
+                resolved[position] = slot;
+                let series_ref = self.core.series_ref(slot, number);
+                committed.outcome.refs.push((position as u32, series_ref));
+            }
+            pending.series = rest;
+        }
+        if in_bulk {
+            gate.record(&index, created.len() as u64);
         }
         index.post(self.tenant, created);
     }

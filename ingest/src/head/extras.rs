@@ -36,28 +36,69 @@ struct TenantExtras {
     keys: HashSet<ExemplarKey>,
     /// How many of `exemplars` each series has.
     counts: HashMap<u64, usize>,
+    /// An estimate of the memory of all the above.
+    bytes: usize,
 }
 
 /// The extras of all tenants, by their number in the index.
 #[derive(Debug, Default)]
 pub(crate) struct Extras {
     tenants: HashMap<u32, TenantExtras>,
+    bytes: usize,
+}
+
+/// With its family's entry in the map.
+pub(crate) fn metadata_bytes(metadata: &Metadata) -> usize {
+    384 + 2 * metadata.family.len() + metadata.help.len() + metadata.unit.len()
+}
+
+/// With its key and its series' count.
+pub(crate) fn exemplar_bytes(exemplar: &Exemplar) -> usize {
+    192 + exemplar.labels.text_len() + 8 * exemplar.labels.len()
 }
 
 impl Extras {
+    /// An estimate of the memory of all extras.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The memory of one tenant's extras and of all.
+    pub(crate) fn bytes_of(&self, tenant: u32) -> (usize, usize) {
+        (self.tenants.get(&tenant).map_or(0, |extras| extras.bytes), self.bytes)
+    }
+
+    pub(crate) fn exemplar_count(&self, tenant: u32) -> usize {
+        self.tenants.get(&tenant).map_or(0, |extras| extras.exemplars.len())
+    }
+
+    /// Whether this is the newest metadata of its family.
+    pub(crate) fn has_metadata(&self, tenant: u32, metadata: &Metadata) -> bool {
+        let entries = self
+            .tenants
+            .get(&tenant)
+            .and_then(|extras| extras.metadata.get(&metadata.family));
+        entries.is_some_and(|entries| entries.first() == Some(metadata))
+    }
+
     /// Keeps metadata; tells whether it was news. Beyond `max` families nothing new is kept. What was said before and is said again, as after
     /// a way back to an older version, is the newest again.
     pub(crate) fn put_metadata(&mut self, tenant: u32, metadata: &Metadata, max: usize) -> bool {
-        let known = &mut self.tenants.entry(tenant).or_default().metadata;
+        let extras = self.tenants.entry(tenant).or_default();
+        let known = &mut extras.metadata;
         let is_new = match known.get(&metadata.family) {
             Some(entries) => entries.first() != Some(metadata),
             None => known.len() < max,
         };
         if is_new {
             let entries = known.entry(metadata.family.clone()).or_default();
+            let before: usize = entries.iter().map(metadata_bytes).sum();
             entries.retain(|entry| entry != metadata);
             entries.truncate(FAMILY_ENTRIES_MAX - 1);
             entries.insert(0, metadata.clone());
+            let after: usize = entries.iter().map(metadata_bytes).sum();
+            extras.bytes = extras.bytes + after - before;
+            self.bytes = self.bytes + after - before;
         }
         is_new
     }
@@ -104,6 +145,8 @@ impl Extras {
                 break;
             };
             extras.keys.remove(&key(oldest.number, &oldest.exemplar));
+            extras.bytes -= exemplar_bytes(&oldest.exemplar);
+            self.bytes -= exemplar_bytes(&oldest.exemplar);
             if let Some(count) = extras.counts.get_mut(&oldest.number) {
                 *count -= 1;
                 if *count == 0 {
@@ -111,6 +154,8 @@ impl Extras {
                 }
             }
         }
+        extras.bytes += exemplar_bytes(&stored.exemplar);
+        self.bytes += exemplar_bytes(&stored.exemplar);
         extras.keys.insert(key(stored.number, &stored.exemplar));
         *extras.counts.entry(stored.number).or_default() += 1;
         extras.exemplars.push_back(stored);
@@ -126,6 +171,8 @@ impl Extras {
             let is_deleted = is_deleted(stored);
             if is_deleted {
                 extras.keys.remove(&key(stored.number, &stored.exemplar));
+                extras.bytes -= exemplar_bytes(&stored.exemplar);
+                self.bytes -= exemplar_bytes(&stored.exemplar);
             } else {
                 *extras.counts.entry(stored.number).or_default() += 1;
             }

@@ -34,6 +34,8 @@ pub(crate) struct Symbols {
     /// Makes hashes unpredictable for whoever chooses the texts.
     seed: u64,
     text_bytes: usize,
+    /// The sum of the symbols' uses.
+    uses: usize,
 }
 
 impl Symbols {
@@ -44,6 +46,7 @@ impl Symbols {
             free: Vec::new(),
             seed,
             text_bytes: 0,
+            uses: 0,
         }
     }
 
@@ -75,6 +78,7 @@ impl Symbols {
             }
         };
         self.symbols[id as usize].uses += 1;
+        self.uses += 1;
         id
     }
 
@@ -87,6 +91,7 @@ impl Symbols {
             && symbol.uses > 0
         {
             symbol.uses += 1;
+            self.uses += 1;
             return id;
         }
         self.acquire(text)
@@ -97,6 +102,7 @@ impl Symbols {
     pub(crate) fn use_again(&mut self, id: u32) {
         if let Some(symbol) = self.symbols.get_mut(id as usize) {
             symbol.uses += 1;
+            self.uses += 1;
         }
     }
 
@@ -119,6 +125,7 @@ impl Symbols {
         let Some(symbol) = self.symbols.get_mut(id as usize) else {
             return;
         };
+        self.uses -= usize::from(symbol.uses > 0);
         symbol.uses = symbol.uses.saturating_sub(1);
         if symbol.uses > 0 {
             return;
@@ -147,6 +154,11 @@ impl Symbols {
             let room = 2 * self.by_text.len();
             self.by_text.shrink_to(room, |&id| spread(symbols[id as usize].hash));
         }
+    }
+
+    /// The symbols in use, their uses, and the bytes of their texts.
+    pub(crate) fn counts(&self) -> (usize, usize, usize) {
+        (self.by_text.len(), self.uses, self.text_bytes)
     }
 
     /// All symbols have numbers below.

@@ -1,9 +1,78 @@
-//! Connects the admission of new series to the head.
+//! Keeps the charge for the head current between commits: during and after replay, and when series are dropped.
 
-use crate::state::Core;
-use std::sync::Arc;
+use crate::{
+    head::{
+        chunk::{FLAG_FREE, FLAG_HISTOGRAM},
+        shard::SHARD_SLOTS,
+    },
+    state::Core,
+};
+use std::{sync::Arc, time::Duration};
 
-/// Charges the memory of the head to the budget.
+const REPLAY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Charges the memory of the head to the budget until the ingester closes.
 pub(super) fn follow_head(core: &Arc<Core>) {
-    core.series_admission.charge.set(core.head.memory().index);
+    let (weak, clock, mut closing) = (
+        Arc::downgrade(core),
+        Arc::clone(&core.env.clock),
+        core.closing.subscribe(),
+    );
+    let follow = async move {
+        let mut is_replayed = false;
+        while let Some(core) = weak.upgrade().filter(|core| core.replay.failure.lock().is_none()) {
+            let pause = if core.wal().is_some() {
+                if !std::mem::replace(&mut is_replayed, true) {
+                    add_replayed_histograms(&core);
+                }
+                measure(&core);
+                core.settings.maintenance_interval
+            } else {
+                estimate(&core);
+                REPLAY_INTERVAL
+            };
+            drop(core);
+            let closed = std::pin::pin!(closing.wait_for(|closing| *closing));
+            if let futures::future::Either::Left(_) = futures::future::select(closed, clock.sleep(pause)).await {
+                return;
+            }
+        }
+    };
+    core.env.spawn.task("series-memory", Box::pin(follow));
+}
+
+/// Does not wait for replay, which holds the index for long.
+fn estimate(core: &Core) {
+    let ledger = core.series_admission.ledger.lock();
+    if let Some(index) = core.head.index.try_read() {
+        core.series_admission.charge.set(ledger.footprint.bytes(&index));
+    }
+}
+
+fn measure(core: &Core) {
+    let admission = &core.series_admission;
+    let ends = core
+        .committer
+        .lock()
+        .tenants
+        .iter()
+        .map(|tenant| tenant.ends.memory())
+        .sum();
+    admission.extras.set(core.extras.lock().bytes());
+    let mut ledger = admission.ledger.lock();
+    let index = core.head.index.read();
+    ledger.footprint.measure(&index, ends);
+    admission.charge.set(ledger.footprint.bytes(&index));
+}
+
+fn add_replayed_histograms(core: &Core) {
+    for (number, shard) in core.head.shards().iter().enumerate() {
+        let mut ledger = core.series_admission.ledger.lock_behind();
+        for (place, hot) in shard.lock().hot.iter().enumerate() {
+            if hot.flags & (FLAG_HISTOGRAM | FLAG_FREE) == FLAG_HISTOGRAM {
+                let slot = (number * SHARD_SLOTS + place) as u32;
+                ledger.footprint.add_replayed_histogram(slot, hot.number);
+            }
+        }
+    }
 }

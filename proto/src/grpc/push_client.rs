@@ -8,6 +8,7 @@
 //! twice, above 32 bits of the session's own number: a number of an earlier session is told as unknown and never sent.
 
 mod latency;
+mod queue;
 mod session;
 
 use super::security::Security;
@@ -20,16 +21,17 @@ use futures::{
 use latency::Latency;
 use model::{
     env::{Clock, Env},
-    push::{Push, PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
+    push::{Push, PushError, RefusalNotes, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
+    tenant::Tenant,
     time::Timestamp,
 };
 use parking_lot::Mutex;
+use queue::{Queue, Waiting};
 use session::{keep_open, within};
 use std::{
-    collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -42,7 +44,8 @@ pub struct PushClientSettings {
     pub security: Security,
     /// What the ring of this node is told apart by; a node of another ring refuses the session.
     pub ring: Option<u64>,
-    /// Bytes of messages without an answer, whether somebody waits for it or not; beyond it pushes fail at once.
+    /// Bytes of messages without an answer, whether somebody waits for it or not; beyond it pushes fail at once. A small memory budget
+    /// lowers it.
     pub queue_bytes_max: usize,
     /// Longest time for a session to come about.
     pub open_time_max: Duration,
@@ -131,9 +134,9 @@ struct Shared {
     silent: AtomicBool,
     /// The peer was reached and knows nothing of push sessions.
     foreign: AtomicBool,
-    /// Pushes without an answer, in the order in which they were sent.
-    waiting: Mutex<BTreeMap<u64, Waiting>>,
-    queued_bytes: AtomicUsize,
+    queue: Mutex<Queue>,
+    /// Why the peer refused series.
+    notes: RefusalNotes,
     next_id: AtomicU64,
     latency: Mutex<Latency>,
     writers: Mutex<Vec<PushWriter>>,
@@ -146,15 +149,6 @@ enum State {
     Dialling,
     Open(Session),
     Away(Arc<str>),
-}
-
-/// A push without an answer. It stays when nobody waits any more: its message may still lie in a queue, and tells how late the peer is.
-struct Waiting {
-    /// When it was sent.
-    since: Duration,
-    /// Bytes of its message.
-    bytes: usize,
-    answered: oneshot::Sender<Result<WriteOutcome, PushError>>,
 }
 
 #[derive(Clone)]
@@ -175,6 +169,8 @@ impl PushClient {
     /// Dials the peer at `address` and keeps dialling.
     pub fn new(address: String, lives: Arc<Lives>, env: &Env, settings: PushClientSettings) -> Self {
         let shared = Arc::new(Shared {
+            queue: Mutex::new(Queue::new(settings.queue_bytes_max, env.memory())),
+            notes: RefusalNotes::default(),
             address,
             clock: Arc::clone(&env.clock),
             settings,
@@ -182,8 +178,6 @@ impl PushClient {
             state: watch::Sender::new(State::Dialling),
             silent: AtomicBool::new(false),
             foreign: AtomicBool::new(false),
-            waiting: Mutex::default(),
-            queued_bytes: AtomicUsize::new(0),
             next_id: AtomicU64::new(1),
             latency: Mutex::default(),
             writers: Mutex::default(),
@@ -307,6 +301,10 @@ impl Push for PushClient {
             let result = self.shared.push(batch, received).await;
             self.shared.count_failure(result)
         })
+    }
+
+    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
+        self.shared.notes.get(tenant)
     }
 }
 
@@ -455,7 +453,7 @@ impl Shared {
             let written = writer.write(id, batch, received, first, &series);
             first = written.next;
             if !written.sent.is_empty() || !batch.metadata.is_empty() {
-                waits.push(self.send(session, id, written)?);
+                waits.push(self.send(session, id, &batch.tenant, written)?);
             }
             if first >= batch.series.len() {
                 break;
@@ -487,7 +485,7 @@ impl Shared {
         }
         let by_labels = part.numbers.iter().filter(|number| **number == BY_LABELS);
         let (samples, labels) = (written.samples, by_labels.count());
-        let sent = self.send(session, id, written);
+        let sent = self.send(session, id, &batch.tenant, written);
         if sent.is_ok() {
             self.count_sent(labels, samples);
         }
@@ -499,22 +497,16 @@ impl Shared {
         self.counts.samples.fetch_add(samples as u64, Ordering::Relaxed);
     }
 
-    fn send(&self, session: &Session, id: u64, written: Written) -> Result<Wait, PushError> {
-        let bytes = written.message.len();
-        let max = self.settings.queue_bytes_max;
-        let queued = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if queued > max {
-            self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            return Err(self.unavailable(format_args!("{queued} bytes are queued for it, the limit is {max}")));
-        }
-        let (answered, answer) = oneshot::channel();
-        let since = self.clock.monotonic();
-        let waiting = Waiting { since, bytes, answered };
-        self.waiting.lock().insert(id, waiting);
-        if session.send.unbounded_send(written.message.into()).is_err() {
-            drop(self.end_wait(id));
-            return Err(self.unavailable("the session has ended"));
-        }
+    fn send(&self, session: &Session, id: u64, tenant: &Tenant, written: Written) -> Result<Wait, PushError> {
+        let (bytes, (answered, answer)) = (written.message.len(), oneshot::channel());
+        let push = Waiting {
+            tenant: tenant.clone(),
+            since: self.clock.monotonic(),
+            bytes,
+            answered,
+        };
+        let queued = self.queue.lock().push(id, push, written.message.into(), &session.send);
+        queued.map_err(|reason| self.unavailable(reason))?;
         self.counts.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         Ok(Wait {
             answer,
@@ -522,16 +514,9 @@ impl Shared {
         })
     }
 
-    /// Takes a push off the list: it is answered, or never will be.
-    fn end_wait(&self, id: u64) -> Option<Waiting> {
-        let push = self.waiting.lock().remove(&id)?;
-        self.queued_bytes.fetch_sub(push.bytes, Ordering::Relaxed);
-        Some(push)
-    }
-
     /// For how long the oldest push without an answer has been under way.
     fn unanswered_for(&self) -> Option<Duration> {
-        let oldest = self.waiting.lock().first_key_value().map(|(_, push)| push.since)?;
+        let oldest = self.queue.lock().oldest()?;
         Some(self.clock.monotonic().saturating_sub(oldest))
     }
 
@@ -549,9 +534,8 @@ impl Shared {
 
     /// Fails everything that waits.
     fn fail_all(&self, reason: &str) {
-        let waiting = std::mem::take(&mut *self.waiting.lock());
-        for push in waiting.into_values() {
-            self.queued_bytes.fetch_sub(push.bytes, Ordering::Relaxed);
+        let waiting = self.queue.lock().take_all();
+        for push in waiting {
             // Whoever waited may have gone.
             let _ = push.answered.send(Err(self.unavailable(reason)));
         }

@@ -2,6 +2,7 @@
 //!
 //! The taker is the ingester itself. So what one node forwarded can never be forwarded again: there is no way to say it.
 
+mod intake;
 mod numbers;
 
 use super::{
@@ -9,8 +10,8 @@ use super::{
     raw::{Raw, unimplemented},
 };
 use crate::push::{
-    ClientMessage, MESSAGE_BYTES_MAX, PROTOCOL_VERSION, PushRequest, read_client_message, write_hello, write_outcome,
-    write_pong,
+    ClientMessage, MESSAGE_BYTES_MAX, PROTOCOL_VERSION, PushRequest, read_client_message, read_push_header,
+    write_hello, write_note, write_outcome, write_pong,
 };
 use bytes::Bytes;
 use futures::{
@@ -19,8 +20,12 @@ use futures::{
     ready,
     stream::FuturesUnordered,
 };
-use model::push::{Push, PushError, WriteBatch, WriteOutcome};
-use numbers::{NUMBERS_MAX, Numbered};
+use intake::{Admitted, Intake};
+use model::{
+    memory::Budget,
+    push::{Push, PushError, WriteBatch, WriteOutcome},
+};
+use numbers::Numbered;
 use parking_lot::Mutex;
 use std::{
     convert::Infallible,
@@ -45,8 +50,8 @@ pub(super) const PATH: &str = "/narthex.v1.Push/Session";
 /// The header that tells the ring of who opens a session.
 pub(super) const RING: &str = "narthex-ring";
 
-/// Messages of one session that are being taken at the same time. They share an fsync.
-const MESSAGES_MAX: usize = 64;
+/// Messages of one session that are being taken at the same time. They share an fsync. One tenant may have half as many.
+const MESSAGES_MAX: usize = 4096;
 
 /// The service.
 #[derive(Clone)]
@@ -54,6 +59,7 @@ pub struct PushService {
     taker: Arc<dyn Push>,
     process: u64,
     welcome: Welcome,
+    intake: Arc<Intake>,
 }
 
 /// Says why a node of a ring, if it is of one, may not push to this one.
@@ -67,7 +73,14 @@ impl PushService {
             taker,
             process,
             welcome: Arc::new(|_| Ok(())),
+            intake: Intake::new(&Budget::new(usize::MAX), MESSAGES_MAX / 2),
         }
+    }
+
+    /// Charges pushes in progress and the sessions' series numbers to `memory`.
+    pub fn with_memory(self, memory: &Arc<Budget>) -> Self {
+        let intake = Intake::new(memory, MESSAGES_MAX / 2);
+        Self { intake, ..self }
     }
 
     /// The same for those whose ring is `welcome`. Addresses outlive nodes: who opens a session may be looking for another one.
@@ -123,7 +136,8 @@ impl StreamingService<Bytes> for Open {
         write_hello(PROTOCOL_VERSION, self.0.process, &mut hello);
         Box::pin(ready(Ok(Response::new(Session {
             taker: Arc::clone(&self.0.taker),
-            series: Arc::new(Mutex::new(Numbered::new(NUMBERS_MAX))),
+            series: Arc::new(Mutex::new(Numbered::within(self.0.intake.budget()))),
+            intake: Arc::clone(&self.0.intake),
             spares: Arc::default(),
             messages: request.into_inner(),
             under_way: FuturesUnordered::new(),
@@ -139,6 +153,7 @@ impl StreamingService<Bytes> for Open {
 struct Session {
     taker: Arc<dyn Push>,
     series: Arc<Mutex<Numbered>>,
+    intake: Arc<Intake>,
     spares: Arc<Spares>,
     messages: Streaming<Bytes>,
     /// Batches that are being taken; each gives its answer.
@@ -159,9 +174,20 @@ impl Session {
             self.under_way.clear();
             return None;
         }
+        let mut admitted = None;
+        if let Some((id, tenant, bytes)) = read_push_header(message) {
+            match self.intake.admit(tenant, bytes) {
+                Ok(push) => admitted = Some(push),
+                Err(reason) => {
+                    let mut refusal = Vec::new();
+                    write_outcome(id, &Err(unavailable(&reason)), &mut refusal);
+                    return Some(Ok(refusal.into()));
+                }
+            }
+        }
         match read_client_message(message, self.spares.take()) {
             Ok(ClientMessage::Push(request)) => {
-                self.under_way.push(Box::pin(self.outcome(request)));
+                self.under_way.push(Box::pin(self.outcome(request, admitted)));
                 None
             }
             Ok(ClientMessage::Ping { id }) => {
@@ -179,7 +205,11 @@ impl Session {
     }
 
     /// Takes a batch; gives the answer.
-    fn outcome(&self, request: PushRequest) -> impl Future<Output = Bytes> + Send + 'static {
+    fn outcome(
+        &self,
+        request: PushRequest,
+        admitted: Option<Admitted>,
+    ) -> impl Future<Output = Bytes> + Send + 'static {
         let PushRequest {
             id,
             received,
@@ -193,9 +223,15 @@ impl Session {
             // A fault in the taker costs this batch its answer, not the others their session.
             let result = AssertUnwindSafe(taken).catch_unwind().await;
             let result = result.unwrap_or_else(|_| Err(unavailable("internal ingester error; see its log")));
-            spares.keep(batch);
             let mut message = Vec::new();
             write_outcome(id, &result, &mut message);
+            if result.is_ok_and(|outcome| outcome.has_refused_series())
+                && let Some(note) = taker.explain_refusal(&batch.tenant)
+            {
+                write_note(&note, &mut message);
+            }
+            spares.keep(batch);
+            drop(admitted);
             message.into()
         }
     }

@@ -283,6 +283,49 @@ pub fn read_server_message(bytes: &[u8]) -> Result<ServerMessage, MessageError> 
     })
 }
 
+/// Why an outcome refuses series, if it says so.
+#[cfg(feature = "grpc")]
+pub(crate) fn read_note(bytes: &[u8]) -> Option<&str> {
+    let mut reader = Reader::new(bytes);
+    loop {
+        let tag = reader.tag().ok()??;
+        if tag.field == field::NOTE && tag.expect(wire::BYTES).is_ok() {
+            return str::from_utf8(reader.bytes().ok()?).ok();
+        }
+        reader.skip(tag).ok()?;
+    }
+}
+
+/// The id and the tenant of a push, and an estimate of its memory once it is decoded. `None` for another or an invalid
+/// message.
+#[cfg(feature = "grpc")]
+pub(crate) fn read_push_header(bytes: &[u8]) -> Option<(u64, Tenant, usize)> {
+    let (mut reader, mut id, mut tenant, mut memory) = (Reader::new(bytes), 0, None, bytes.len());
+    while let Some(tag) = reader.tag().ok()? {
+        if tag.field == field::ID && tag.expect(wire::VARINT).is_ok() {
+            id = reader.varint().ok()?;
+        } else if tag.expect(wire::BYTES).is_ok() {
+            let value = reader.bytes().ok()?;
+            memory += match tag.field {
+                field::TENANT => {
+                    tenant = Tenant::new(text(value).ok()?).ok();
+                    0
+                }
+                // A series takes at least a byte, and a float half of one. Each may also get an entry in the outcome.
+                field::SERIES => 48 * value.len(),
+                field::LENGTHS => 64 * value.len(),
+                field::LABELS => 2 * value.len(),
+                field::HISTOGRAM => 256 + 8 * value.len(),
+                field::EXEMPLAR | field::METADATA => 96 + value.len(),
+                _ => 0,
+            };
+        } else {
+            reader.skip(tag).ok()?;
+        }
+    }
+    Some((id, tenant?, memory))
+}
+
 fn small(value: u64) -> Result<u32, MessageError> {
     u32::try_from(value).map_err(|_| MessageError::Column("an index out of range"))
 }

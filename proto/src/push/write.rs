@@ -349,3 +349,9 @@ pub fn write_outcome(id: u64, result: &Result<WriteOutcome, PushError>, out: &mu
         put_bytes(out, field::UNKNOWN, &column);
     }
 }
+
+/// Adds to an outcome why series were refused.
+#[cfg(feature = "grpc")]
+pub(crate) fn write_note(note: &str, out: &mut Vec<u8>) {
+    put_bytes(out, field::NOTE, note.as_bytes());
+}

@@ -4,6 +4,7 @@
 
 mod node_minimum;
 mod persist;
+mod share;
 mod thanos;
 
 use crate::{
@@ -33,6 +34,7 @@ use prometheus_client::{
     metrics::{MetricType, gauge::ConstGauge},
 };
 use receiver::limits::LimitSource;
+use share::PeakFractions;
 use std::{
     collections::HashMap,
     fmt,
@@ -67,6 +69,7 @@ pub struct LimitBook {
     /// The extended limits of the ring that this process belongs to or follows.
     shared: OnceLock<Arc<SharedLimits>>,
     fewest_nodes: Mutex<NodeMinimum>,
+    peak_fractions: Mutex<PeakFractions>,
 }
 
 impl LimitBook {
@@ -135,16 +138,20 @@ impl LimitBook {
         Some(self.share_of(tenant, self.limits(tenant).active_series_max?))
     }
 
-    fn share_of(&self, _tenant: &Tenant, limit: u64) -> u64 {
-        let (Some(ring), Some(nodes)) = (self.ring.get(), self.fewest_nodes()) else {
+    fn share_of(&self, tenant: &Tenant, limit: u64) -> u64 {
+        let (Some(ring), Some(fewest)) = (self.ring.get(), self.fewest_nodes()) else {
             return limit;
         };
-        if nodes <= 1 {
-            return limit;
+        let (copies, nodes) = ring.copies_and_nodes();
+        let mut fraction = ring.replicator.share_of(tenant);
+        fraction = self.peak_fractions.lock().note(tenant, fraction, ring.monotonic());
+        // Peaks are lost in a restart, but the number of nodes is not.
+        let reachable = nodes.saturating_sub(ring.away());
+        if fewest < reachable && fraction > 0.0 {
+            let scaled = ring.replicator.share_of(tenant) * reachable as f64;
+            fraction = fraction.max(scaled.max(copies as f64) / fewest.max(1) as f64);
         }
-        let copies = ring.copies_and_nodes().0;
-        let share = u128::from(limit) * copies.min(nodes) as u128;
-        u64::try_from(share.div_ceil(nodes as u128)).unwrap_or(u64::MAX)
+        share::part_of(limit, fraction)
     }
 
     /// Series that all tenants together may have in this node's head.
@@ -171,7 +178,7 @@ impl LimitSource for LimitBook {
     }
 
     fn taken_elsewhere(&self, tenant: &Tenant) -> f64 {
-        self.ring.get().map_or(0.0, |ring| ring.taken_elsewhere(tenant))
+        self.ring.get().map_or(0.0, |ring| ring.rate_elsewhere(tenant))
     }
 
     fn of_process(&self) -> Limits {

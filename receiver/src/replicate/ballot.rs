@@ -15,7 +15,7 @@ use std::collections::{HashMap, HashSet};
 pub(crate) struct Ballot {
     rule: Rule,
     series: Vec<SeriesVotes>,
-    /// Samples that some replica did not simply write, by series.
+    /// Samples that some replica did not simply write, by series, and then ordered by kind and position.
     diverging: HashMap<u32, Vec<Diverging>>,
     /// Series that are not decided yet.
     open: usize,
@@ -153,16 +153,18 @@ impl Ballot {
 
     fn note(&mut self, exception: &Exception) {
         let samples = self.diverging.entry(exception.series).or_default();
-        let same = |sample: &Diverging| sample.kind == exception.kind && sample.sample == exception.sample;
-        let place = samples.iter().position(same).unwrap_or_else(|| {
-            samples.push(Diverging {
+        let key = (exception.kind as u8, exception.sample);
+        let found = samples.binary_search_by_key(&key, |sample| (sample.kind as u8, sample.sample));
+        let place = found.unwrap_or_else(|place| {
+            let sample = Diverging {
                 kind: exception.kind,
                 sample: exception.sample,
                 duplicates: 0,
                 rejected: 0,
                 reason: None,
-            });
-            samples.len() - 1
+            };
+            samples.insert(place, sample);
+            place
         });
         let sample = &mut samples[place];
         match exception.verdict {
@@ -191,6 +193,9 @@ impl Ballot {
             }
             match sample.votes(judged).decide(self.rule, pending) {
                 Decision::Open => return None,
+                // Replicas reach a series limit at different moments. If they disagree while another is down, a retry would
+                // fail in the same way and hold back the sender's other series, so the refusal stands.
+                Decision::Unavailable if sample.reason == Some(Reason::SeriesLimit) => {}
                 Decision::Unavailable => whole = Decision::Unavailable,
                 Decision::Accepted(_) | Decision::Rejected(_) => {}
             }
@@ -433,5 +438,20 @@ mod tests {
         ballot.judge(&[0, 1], &duplicate);
         ballot.judge(&[0, 1], &duplicate);
         assert_eq!(ballot.close(), Some(duplicate));
+    }
+
+    #[test]
+    fn a_split_vote_on_a_series_limit_is_a_refusal_while_a_replica_is_down() {
+        for (reason, is_decided) in [(Reason::SeriesLimit, true), (Reason::TooOld, false)] {
+            let mut ballot = Ballot::new(Rule::new(3), 1);
+            let refusal = WriteOutcome {
+                exceptions: vec![exception(0, 0, Verdict::Rejected(reason))],
+                ..WriteOutcome::default()
+            };
+            (0..2).for_each(|_| ballot.ask(0));
+            ballot.judge(&[0], &WriteOutcome::default());
+            ballot.judge(&[0], &refusal);
+            assert_eq!(ballot.close(), is_decided.then_some(refusal));
+        }
     }
 }

@@ -1,19 +1,27 @@
 //! The replicator's own numbers of series, and under them the numbers that each taker gave.
 //!
-//! A series gets an entry when it first comes with labels: where it belongs on the ring, and a few numbers, one for each taker that has
+//! A series gets an entry when a taker has accepted it: where it belongs on the ring, and a few numbers, one for each taker that has
 //! taken it. Labels are not kept. An entry without the number of a taker that is to have the series makes the caller repeat it with labels.
 //!
-//! Memory is bounded by generations: one that is full or two hours old becomes the old one, the old one is forgotten, and what is used moves over, since its
-//! number is not known any more and it comes again with labels. Numbers carry their generation, so none ever means another series.
+//! Each tenant has two generations. Every two hours the young one becomes the old one, and the old one is forgotten; a series that is
+//! still in use then comes with its labels again. When the catalog is full, the same happens early to the tenants with the most entries.
+//! Numbers carry their generation, so none ever means another series.
 
 use hashbrown::HashTable;
-use model::{env::Rng, label::Labels, push::SeriesRef, tenant::Tenant, time::Timestamp};
+use model::{
+    env::Rng,
+    label::Labels,
+    memory::{Budget, Charge, Consumer},
+    push::SeriesRef,
+    tenant::Tenant,
+    time::Timestamp,
+};
 use parking_lot::RwLock;
 use std::{
-    collections::HashMap,
+    collections::{BinaryHeap, HashMap},
     sync::{
         Arc,
-        atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering},
     },
 };
 use xxhash_rust::xxh3::xxh3_128_with_secret;
@@ -33,13 +41,23 @@ const STRIDE_MIN: usize = 4;
 /// The longest that a generation takes new series. Every series is sent with its labels again after two of these.
 const GENERATION_MS: u64 = 2 * 3_600_000;
 
+/// An entry with its key, its part of the index and the numbers of three copies.
+const ENTRY_BYTES: usize = 80;
+
+/// Stands for a series that has no entry.
+pub(crate) const UNREGISTERED: SeriesRef = SeriesRef(NONE);
+
+/// How many series a generation may hold for the catalog to take at most a quarter of the series' share of `memory`.
+pub fn series_max(memory: &Budget) -> usize {
+    memory.share(Consumer::Series) / 4 / (2 * ENTRY_BYTES)
+}
+
 const SECRET_BYTES: usize = 192;
 
 /// What each push of a series looks at.
 #[derive(Debug)]
 struct Entry {
     hash: u64,
-    tenant: u32,
     near: AtomicU64,
 }
 
@@ -54,6 +72,16 @@ pub(crate) struct Known<'a> {
 }
 
 impl Known<'_> {
+    /// A series that no taker has a number for.
+    pub(crate) fn unregistered(hash: u64) -> Self {
+        static NO_NUMBER: AtomicU64 = AtomicU64::new(NONE);
+        Self {
+            hash,
+            near: &NO_NUMBER,
+            far: &[],
+        }
+    }
+
     /// The near taker's number.
     #[inline]
     pub(crate) fn near(&self) -> Option<SeriesRef> {
@@ -93,7 +121,6 @@ impl Known<'_> {
 #[derive(Debug)]
 struct Generation {
     number: u32,
-    tenants: HashMap<Tenant, u32>,
     index: HashTable<u32>,
     entries: Vec<Entry>,
     /// Keys of the entries; apart, since only a series that comes with labels is looked up by its key.
@@ -109,7 +136,6 @@ impl Generation {
             number,
             far: Vec::new(),
             stride,
-            tenants: HashMap::new(),
             index: HashTable::new(),
             entries: Vec::new(),
             keys: Vec::new(),
@@ -137,6 +163,7 @@ impl Generation {
     }
 }
 
+/// The series of one tenant.
 #[derive(Debug)]
 struct Generations {
     young: Generation,
@@ -144,18 +171,31 @@ struct Generations {
 }
 
 impl Generations {
-    /// Starts a new generation, and returns the one that is forgotten.
-    fn rotate(&mut self, stride: usize) -> Option<Generation> {
-        let next = Generation::new(self.young.number.wrapping_add(1), stride);
-        self.old.replace(std::mem::replace(&mut self.young, next))
+    fn len(&self) -> usize {
+        self.young.entries.len() + self.old.as_ref().map_or(0, |old| old.entries.len())
+    }
+
+    #[inline]
+    fn get(&self, number: SeriesRef) -> Option<Known<'_>> {
+        let generation = (number.0 >> 32) as u32;
+        let found = match generation == self.young.number {
+            true => &self.young,
+            false => self.old.as_ref().filter(|old| old.number == generation)?,
+        };
+        // Without our mark, the index is out of range.
+        found.get((number.0 as u32 ^ OURS as u32) as usize)
     }
 }
 
 /// All series that this node has forwarded lately.
 pub(crate) struct Catalog {
-    generations: RwLock<Generations>,
+    /// Each has its own lock, so that one tenant's new series do not delay another's lookups.
+    tenants: RwLock<HashMap<Tenant, Arc<RwLock<Generations>>>>,
     secret: Box<[u8; SECRET_BYTES]>,
     entries_max: usize,
+    entries: AtomicUsize,
+    charge: Charge,
+    next_generation: AtomicU32,
     /// Far takers that a series may have at a time.
     stride: AtomicUsize,
     /// When [`Self::expire`] last started a generation, or was first called.
@@ -171,17 +211,16 @@ pub(crate) enum Side {
 
 impl Catalog {
     /// Keeps up to `entries_max` series, and for a while as many again.
-    pub(crate) fn new(rng: &dyn Rng, entries_max: usize) -> Arc<Self> {
+    pub(crate) fn new(rng: &dyn Rng, entries_max: usize, memory: &Arc<Budget>) -> Arc<Self> {
         let mut secret = Box::new([0; SECRET_BYTES]);
         for chunk in secret.chunks_exact_mut(8) {
             chunk.copy_from_slice(&rng.next_u64().to_le_bytes());
         }
-        let generations = Generations {
-            young: Generation::new(1, STRIDE_MIN),
-            old: None,
-        };
         Arc::new(Self {
-            generations: RwLock::new(generations),
+            tenants: RwLock::default(),
+            entries: AtomicUsize::new(0),
+            charge: memory.charge(Consumer::Series),
+            next_generation: AtomicU32::new(1),
             secret,
             entries_max: entries_max.clamp(1, ENTRIES_MAX),
             stride: AtomicUsize::new(STRIDE_MIN),
@@ -217,40 +256,74 @@ impl Catalog {
             .expired_at
             .compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed);
         if claim.is_ok() && last != Timestamp::MIN {
-            let forgotten = self.generations.write().rotate(self.stride.load(Ordering::Relaxed));
+            let mut tenants = self.tenants.write();
+            let forgotten: Vec<_> = tenants.values().map(|own| self.rotate(&mut own.write())).collect();
+            // Whoever holds a tenant may still add to it.
+            tenants.retain(|_, own| own.read().len() > 0 || Arc::strong_count(own) > 1);
             // Freed outside the lock.
+            drop(tenants);
             drop(forgotten);
         }
     }
 
     /// Series kept.
     pub(crate) fn len(&self) -> usize {
-        let generations = self.generations.read();
-        generations.young.entries.len() + generations.old.as_ref().map_or(0, |old| old.entries.len())
+        self.entries.load(Ordering::Relaxed)
+    }
+
+    fn of(&self, tenant: &Tenant) -> Option<Arc<RwLock<Generations>>> {
+        self.tenants.read().get(tenant).cloned()
+    }
+
+    fn generation(&self) -> Generation {
+        let number = self.next_generation.fetch_add(1, Ordering::Relaxed);
+        Generation::new(number, self.stride.load(Ordering::Relaxed))
+    }
+
+    /// Starts a new generation, and returns the one that is forgotten.
+    fn rotate(&self, own: &mut Generations) -> Option<Generation> {
+        let forgotten = own.old.replace(std::mem::replace(&mut own.young, self.generation()))?;
+        self.entries.fetch_sub(forgotten.entries.len(), Ordering::Relaxed);
+        self.charge.shrink(forgotten.entries.len() * ENTRY_BYTES);
+        Some(forgotten)
+    }
+
+    /// Our numbers of the series with these keys, or [`UNREGISTERED`].
+    pub(crate) fn find(&self, tenant: &Tenant, keys: impl Iterator<Item = u128>) -> Vec<SeriesRef> {
+        let own = self.of(tenant);
+        let own = own.as_ref().map(|own| own.read());
+        let young = own.as_ref().map(|own| &own.young);
+        let young = young.filter(|young| young.stride >= self.stride.load(Ordering::Relaxed));
+        let number = |key| young.and_then(|young| Some(young.number_of(young.find(key)?)));
+        keys.map(|key| number(key).unwrap_or(UNREGISTERED)).collect()
     }
 
     /// Adds the series with these keys and places unless they are there; gives our numbers of them.
     pub(crate) fn register(&self, tenant: &Tenant, series: &[(u128, u64)]) -> Vec<SeriesRef> {
-        let mut generations = self.generations.write();
-        let mut numbers = Vec::with_capacity(series.len());
+        let own = self.of(tenant).unwrap_or_else(|| {
+            let (young, old) = (self.generation(), None);
+            let empty = Arc::new(RwLock::new(Generations { young, old }));
+            Arc::clone(self.tenants.write().entry(tenant.clone()).or_insert(empty))
+        });
+        let mut own = own.write();
+        let (mut numbers, mut forgotten) = (Vec::with_capacity(series.len()), Vec::new());
         let stride = self.stride.load(Ordering::Relaxed);
         for (key, hash) in series {
-            let fits = generations.young.stride >= stride;
-            if let Some(index) = generations.young.find(*key).filter(|_| fits) {
-                numbers.push(generations.young.number_of(index));
+            let fits = own.young.stride >= stride;
+            if let Some(index) = own.young.find(*key).filter(|_| fits) {
+                numbers.push(own.young.number_of(index));
                 continue;
             }
-            if generations.young.entries.len() >= self.entries_max || !fits {
-                generations.rotate(stride);
+            if own.young.entries.len() >= self.entries_max || !fits {
+                forgotten.push(self.rotate(&mut own));
             }
-            let young = &mut generations.young;
-            let next_tenant = young.tenants.len() as u32;
-            let owner = *young.tenants.entry(tenant.clone()).or_insert(next_tenant);
+            self.entries.fetch_add(1, Ordering::Relaxed);
+            self.charge.grow(ENTRY_BYTES);
+            let young = &mut own.young;
             let index = young.entries.len() as u32;
             young.keys.push(*key);
             young.entries.push(Entry {
                 hash: *hash,
-                tenant: owner,
                 near: AtomicU64::new(NONE),
             });
             young.far.extend((0..young.stride).map(|_| AtomicU64::new(NONE)));
@@ -259,7 +332,29 @@ impl Catalog {
             young.index.insert_unique(*key as u64, index, hash_of);
             numbers.push(young.number_of(index));
         }
+        drop(own);
+        if self.len() > 2 * self.entries_max {
+            self.make_room();
+        }
         numbers
+    }
+
+    /// Ages the tenants with the most entries until an eighth of the catalog is free.
+    #[cold]
+    fn make_room(&self) {
+        let all: Vec<_> = self.tenants.read().values().cloned().collect();
+        let rank = |position: usize| {
+            let own = all[position].read();
+            (own.len(), own.young.number, position)
+        };
+        let mut largest: BinaryHeap<_> = (0..all.len()).map(rank).collect();
+        while self.len() > 2 * self.entries_max - self.entries_max / 4
+            && let Some((1.., _, position)) = largest.pop()
+        {
+            let forgotten = self.rotate(&mut all[position].write());
+            drop(forgotten);
+            largest.push(rank(position));
+        }
     }
 
     /// Hands the entries of some of our numbers to `look`, in their order; `None` for one that is not known, or not this tenant's.
@@ -269,45 +364,37 @@ impl Catalog {
         numbers: impl Iterator<Item = SeriesRef>,
         mut look: impl FnMut(Option<Known<'_>>),
     ) {
-        let generations = self.generations.read();
-        let (young, old) = (&generations.young, generations.old.as_ref());
-        let owner = young.tenants.get(tenant).copied();
-        let old_owner = old.and_then(|old| old.tenants.get(tenant).copied());
+        let own = self.of(tenant);
+        let own = own.as_ref().map(|own| own.read());
+        let own = own.as_deref();
         for number in numbers {
-            let generation = (number.0 >> 32) as u32;
-            let (found, owner) = if generation == young.number {
-                (Some(young), owner)
-            } else {
-                (old.filter(|old| old.number == generation), old_owner)
-            };
-            let index = (number.0 & (OURS - 1)) as usize;
-            let ours = number.0 & OURS != 0;
-            let found = found.filter(|_| ours);
-            let mine = found.filter(|found| found.entries.get(index).map(|entry| entry.tenant) == owner);
-            look(mine.and_then(|found| found.get(index)));
+            look(own.and_then(|own| own.get(number)));
         }
     }
 
     /// Remembers what a taker called some series.
-    pub(crate) fn learn(&self, side: Side, learnt: impl Iterator<Item = (SeriesRef, SeriesRef)>) {
-        self.each(learnt, |entry, number| match side {
+    pub(crate) fn learn(&self, tenant: &Tenant, side: Side, learnt: impl Iterator<Item = (SeriesRef, SeriesRef)>) {
+        self.each(tenant, learnt, |entry, number| match side {
             Side::Near => entry.near.store(number.0, Ordering::Relaxed),
             Side::Far => entry.learn_far(number),
         });
     }
 
     /// Forgets numbers that a taker does not know.
-    pub(crate) fn forget(&self, forgotten: impl Iterator<Item = (SeriesRef, SeriesRef)>) {
-        self.each(forgotten, |entry, number| entry.forget(number));
+    pub(crate) fn forget(&self, tenant: &Tenant, forgotten: impl Iterator<Item = (SeriesRef, SeriesRef)>) {
+        self.each(tenant, forgotten, |entry, number| entry.forget(number));
     }
 
-    fn each(&self, pairs: impl Iterator<Item = (SeriesRef, SeriesRef)>, act: impl Fn(Known<'_>, SeriesRef)) {
-        let generations = self.generations.read();
+    fn each(
+        &self,
+        tenant: &Tenant,
+        pairs: impl Iterator<Item = (SeriesRef, SeriesRef)>,
+        act: impl Fn(Known<'_>, SeriesRef),
+    ) {
+        let Some(own) = self.of(tenant) else { return };
+        let own = own.read();
         for (ours, number) in pairs {
-            let generation = (ours.0 >> 32) as u32;
-            let found = [Some(&generations.young), generations.old.as_ref()];
-            let found = found.into_iter().flatten().find(|found| found.number == generation);
-            if let Some(entry) = found.and_then(|found| found.get((ours.0 & (OURS - 1)) as usize)) {
+            if let Some(entry) = own.get(ours) {
                 act(entry, number);
             }
         }
@@ -353,7 +440,7 @@ mod tests {
 
     #[test]
     fn an_entry_holds_what_each_taker_said() {
-        let catalog = Catalog::new(&Seven, 100);
+        let catalog = Catalog::new(&Seven, 100, &Budget::new(1 << 30));
         let (a, b) = (Tenant::new("a").unwrap(), Tenant::new("b").unwrap());
         let number = register(&catalog, &a, 5);
         assert_eq!(register(&catalog, &a, 5), number);
@@ -362,24 +449,27 @@ mod tests {
         assert_eq!(seen(&catalog, &b, number, 9), None);
 
         let far = |life: u64, number: u64| SeriesRef(life << 32 | number);
-        catalog.learn(Side::Near, [(number, SeriesRef(77))].into_iter());
-        catalog.learn(Side::Far, [(number, far(9, 1))].into_iter());
-        catalog.learn(Side::Far, [(number, far(9, 2))].into_iter());
+        catalog.learn(&a, Side::Near, [(number, SeriesRef(77))].into_iter());
+        catalog.learn(&a, Side::Far, [(number, far(9, 1))].into_iter());
+        catalog.learn(&a, Side::Far, [(number, far(9, 2))].into_iter());
         assert_eq!(seen(&catalog, &a, number, 9), Some((5, Some(77), Some(far(9, 2).0))));
         assert_eq!(seen(&catalog, &a, number, 8), Some((5, Some(77), None)));
-        catalog.forget([(number, far(9, 2)), (number, SeriesRef(77))].into_iter());
+        catalog.forget(&a, [(number, far(9, 2)), (number, SeriesRef(77))].into_iter());
         assert_eq!(seen(&catalog, &a, number, 9), Some((5, None, None)));
 
         // More takers than there is room for: the newest stay.
         for life in 10..16 {
-            catalog.learn(Side::Far, [(number, far(life, 3))].into_iter());
+            catalog.learn(&a, Side::Far, [(number, far(life, 3))].into_iter());
         }
         assert_eq!(seen(&catalog, &a, number, 15), Some((5, None, Some(far(15, 3).0))));
     }
 
     #[test]
     fn series_that_have_ended_are_forgotten_long_before_the_catalog_is_full() {
-        let (catalog, tenant) = (Catalog::new(&Seven, 1_000_000), Tenant::default());
+        let (catalog, tenant) = (
+            Catalog::new(&Seven, 1_000_000, &Budget::new(1 << 30)),
+            Tenant::default(),
+        );
         let mut numbers = Vec::new();
         for hour in 0..100 {
             catalog.expire(hour as Timestamp * 3_600_000);
@@ -393,8 +483,26 @@ mod tests {
     }
 
     #[test]
+    fn churning_tenants_evict_only_their_own_series() {
+        let memory = Budget::new(1 << 30);
+        let catalog = Catalog::new(&Seven, 100, &memory);
+        let [quiet, one, two] = ["quiet", "one", "two"].map(|id| Tenant::new(id).unwrap());
+        let numbers: Vec<_> = (0..20).map(|number| register(&catalog, &quiet, number)).collect();
+        for number in 0..2_000 {
+            register(&catalog, [&one, &two][number % 2], number);
+            assert!(catalog.len() <= 200);
+        }
+        assert!(
+            numbers
+                .iter()
+                .all(|number| seen(&catalog, &quiet, *number, 1).is_some())
+        );
+        assert_eq!(memory.charged(Consumer::Series), catalog.len() * ENTRY_BYTES);
+    }
+
+    #[test]
     fn memory_is_bounded_and_numbers_never_mean_another_series() {
-        let catalog = Catalog::new(&Seven, 10);
+        let catalog = Catalog::new(&Seven, 10, &Budget::new(1 << 30));
         let tenant = Tenant::default();
         let first = register(&catalog, &tenant, 0);
         for number in 1..15 {

@@ -10,13 +10,14 @@
 use super::{
     ANSWER_WITHIN, RETRY_AFTER,
     ballot::Ballot,
-    catalog::{Catalog, Known, Side},
+    catalog::{Known, Side},
+    identities::Identities,
     no_answer, not_now,
     part::Part,
     shared::Shared,
     view::{Pushed, Taker, View},
 };
-use crate::ring::{NodeIndex, OWNERS_MAX, Owners, TenantPlacement, series_hash::SeriesHasher};
+use crate::ring::{NodeIndex, OWNERS_MAX, Owners, TenantPlacement};
 use futures::{
     FutureExt, StreamExt,
     future::{BoxFuture, Either, poll_fn, ready, select},
@@ -24,6 +25,7 @@ use futures::{
 };
 use model::{
     label::Labels,
+    memory::Consumer,
     push::{PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
     time::Timestamp,
 };
@@ -54,8 +56,7 @@ pub(super) struct Round<'a> {
     batch: &'a WriteBatch,
     received: Timestamp,
     ballot: Ballot,
-    /// Our number of each series.
-    ours: Arc<[SeriesRef]>,
+    ours: Arc<Identities>,
     /// The place of each series on the ring.
     hashes: Vec<u64>,
     /// Nodes that could be asked when the round began.
@@ -80,6 +81,8 @@ pub(super) struct Round<'a> {
     voted: SmallVec<[(u64, NodeIndex); OWNERS_MAX]>,
     /// What stood in the way, for the answer.
     hindrance: Option<String>,
+    /// Whether a node has explained why it refused series.
+    is_explained: bool,
 }
 
 impl<'a> Round<'a> {
@@ -114,13 +117,14 @@ impl<'a> Round<'a> {
             lives: lives.collect(),
             excluded: vec![false; view.takers.len()],
             ballot: Ballot::new(view.rule, batch.series.len()),
-            ours: register(&shared.catalog, batch),
+            ours: Arc::new(Identities::new(&shared.catalog, batch)),
             hashes: vec![0; batch.series.len()],
             substitutes: HashMap::new(),
             repeated: HashSet::new(),
             in_flight: HashMap::new(),
             voted: SmallVec::new(),
             hindrance: None,
+            is_explained: false,
             shared,
             view,
             placement,
@@ -184,14 +188,15 @@ impl<'a> Round<'a> {
             batch,
             view,
             lives,
+            ours,
             ..
         } = self;
         self.shared
             .catalog
-            .look(&batch.tenant, self.ours.iter().copied(), |entry| {
+            .look(&batch.tenant, ours.numbers.iter().copied(), |entry| {
                 let series = index as u32;
                 index += 1;
-                let Some(entry) = entry else {
+                let Some(entry) = entry.or_else(|| ours.unregistered(series)) else {
                     ballot.set_unknown(series);
                     return;
                 };
@@ -252,7 +257,7 @@ impl<'a> Round<'a> {
             let result = result.unwrap_or_else(|_| Err(fault()));
             let process = before.or_else(|| process(&shared));
             if let Ok(outcome) = &result {
-                shared.remember(side, &part, &ours, outcome);
+                ours.remember(&shared.catalog, side, &part, outcome);
             }
             if !result.as_ref().is_ok_and(|outcome| outcome.unknown.is_empty()) {
                 shared.has_missed.store(true, Ordering::Relaxed);
@@ -268,7 +273,11 @@ impl<'a> Round<'a> {
             Taker::Near => {
                 let shared = Arc::clone(self.shared);
                 let copy = part.copy(self.batch, shared.spares.take());
+                // The copy outlives its request if a quorum is reached without this node.
+                let charge = shared.env.memory().charge(Consumer::Writes);
+                charge.grow(proto::push::batch_bytes(&copy));
                 Box::pin(async move {
+                    let _charge = charge;
                     give_way().await;
                     let taken = shared.push_near(&copy, received).await;
                     shared.spares.keep(copy);
@@ -318,6 +327,9 @@ impl<'a> Round<'a> {
         };
         match outcome {
             Some(outcome) => {
+                if outcome.has_refused_series() {
+                    self.note_refusal(node);
+                }
                 self.ballot.judge(series, &outcome);
                 if outcome.unknown.is_empty() && self.ballot.only_gains() {
                     return Ok(());
@@ -342,6 +354,20 @@ impl<'a> Round<'a> {
             }
         }
         Ok(())
+    }
+
+    #[cold]
+    fn note_refusal(&mut self, node: NodeIndex) {
+        let tenant = &self.batch.tenant;
+        let note = match &self.view.takers[node as usize] {
+            Taker::Near => self.shared.near.explain_refusal(tenant),
+            Taker::Far(peer) => peer.explain_refusal(tenant),
+        };
+        // A member of an older version gives none, which must not replace that of another member.
+        if note.is_some() || !self.is_explained {
+            self.is_explained = note.is_some();
+            self.shared.notes.set(tenant, note.as_deref());
+        }
     }
 
     /// Whether the answer of a node counts: not when its process has voted as another node.
@@ -426,12 +452,14 @@ impl<'a> Round<'a> {
             .collect();
         let mut parts: HashMap<NodeIndex, Part> = HashMap::new();
         let mut asked = Vec::new();
-        let numbers = open.iter().map(|series| self.ours[*series as usize]);
+        let numbers = open.iter().map(|series| self.ours.numbers[*series as usize]);
         let mut place = 0;
         self.shared.catalog.look(&self.batch.tenant, numbers, |entry| {
             let index = open[place];
             place += 1;
-            let Some(entry) = entry else { return };
+            let Some(entry) = entry.or_else(|| self.ours.unregistered(index)) else {
+                return;
+            };
             let labels = labels_of(self.batch, index);
             for node in self.candidates(index) {
                 let number = number_for(self.view, &self.lives, node, &entry);
@@ -455,9 +483,7 @@ impl<'a> Round<'a> {
 
     /// Adds our numbers of the series that came with labels.
     fn with_numbers(&self, mut outcome: WriteOutcome) -> WriteOutcome {
-        let new = self.batch.series.iter().zip(self.ours.iter()).enumerate();
-        let new = new.filter(|(_, (series, _))| matches!(series.id, SeriesId::New(_)));
-        outcome.refs.extend(new.map(|(index, (_, ours))| (index as u32, *ours)));
+        outcome.refs = self.ours.refs(&self.shared.catalog);
         outcome
     }
 
@@ -542,28 +568,4 @@ fn number_for(view: &View, lives: &[u32], node: NodeIndex, entry: &Known<'_>) ->
         Taker::Near => entry.near(),
         Taker::Far(_) => entry.far(lives[node as usize]),
     }
-}
-
-/// Our number of each series; those that come with labels are added to the catalog.
-fn register(catalog: &Catalog, batch: &WriteBatch) -> Arc<[SeriesRef]> {
-    let mut hasher = SeriesHasher::new(batch.tenant.as_str());
-    let mut scratch = Vec::new();
-    let mut new = Vec::new();
-    for series in &batch.series {
-        if let SeriesId::New(labels) = &series.id {
-            let key = catalog.key(&batch.tenant, labels, &mut scratch);
-            new.push((key, hasher.hash(labels.iter())));
-        }
-    }
-    let numbers = if new.is_empty() {
-        Vec::new()
-    } else {
-        catalog.register(&batch.tenant, &new)
-    };
-    let mut numbers = numbers.into_iter();
-    let ours = batch.series.iter().map(|series| match series.id {
-        SeriesId::Known(number) => number,
-        SeriesId::New(_) => numbers.next().unwrap_or(SeriesRef(u64::MAX)),
-    });
-    ours.collect()
 }

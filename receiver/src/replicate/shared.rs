@@ -1,13 +1,11 @@
 //! What all batches on their way have in common: the near taker, and what was learnt from the answers.
 
-use super::{
-    catalog::{Catalog, Side},
-    part::Part,
-};
+use super::catalog::Catalog;
 use crate::metrics::ReplicationMetrics;
 use model::{
     env::Env,
-    push::{Push, PushError, SeriesRef, WriteBatch, WriteOutcome},
+    memory::Consumer,
+    push::{Push, PushError, RefusalNotes, WriteBatch, WriteOutcome},
     time::Timestamp,
 };
 use proto::grpc::batch_pool::Spares;
@@ -19,6 +17,9 @@ use std::sync::{
 /// Samples that the near taker may have under way beyond those that a request waits for.
 const NEAR_SAMPLES_MAX: usize = 8 << 20;
 
+/// A sample of a copied part, with its series.
+const SAMPLE_BYTES: usize = 56;
+
 /// What all rounds of a replicator share.
 pub(super) struct Shared {
     pub(super) env: Env,
@@ -29,6 +30,8 @@ pub(super) struct Shared {
     pub(super) spares: Spares,
     /// Samples on their way to the near taker.
     pub(super) near_samples: AtomicUsize,
+    /// What the takers said when they refused series.
+    pub(super) notes: RefusalNotes,
     /// The number of this process.
     pub(super) process: u64,
     /// Whether a write went to fewer nodes than the replication factor, since this was last cleared.
@@ -49,7 +52,8 @@ impl Drop for UnderWay<'_> {
 impl Shared {
     /// Whether the near taker keeps up. One whose disk hangs is not asked again before it has answered.
     pub(super) fn near_is_free(&self) -> bool {
-        self.near_samples.load(Ordering::Relaxed) < NEAR_SAMPLES_MAX
+        let max = NEAR_SAMPLES_MAX.min(self.env.memory().share(Consumer::Writes) / SAMPLE_BYTES);
+        self.near_samples.load(Ordering::Relaxed) < max
     }
 
     pub(super) async fn push_near(&self, batch: &WriteBatch, received: Timestamp) -> Result<WriteOutcome, PushError> {
@@ -57,24 +61,5 @@ impl Shared {
         self.near_samples.fetch_add(samples, Ordering::Relaxed);
         let _under_way = UnderWay(&self.near_samples, samples);
         self.near.push(batch, received).await
-    }
-
-    /// Keeps the numbers that a taker gave, forgets those that it does not know.
-    pub(super) fn remember(&self, side: Side, part: &Part, ours: &[SeriesRef], outcome: &WriteOutcome) {
-        let our_number = |place: usize| part.series.get(place).map(|index| ours[*index as usize]);
-        if !outcome.refs.is_empty() {
-            let learnt = outcome.refs.iter();
-            self.catalog.learn(
-                side,
-                learnt.filter_map(|(place, number)| Some((our_number(*place as usize)?, *number))),
-            );
-        }
-        if !outcome.unknown.is_empty() {
-            let forgotten = outcome.unknown.iter().filter_map(|place| {
-                let place = *place as usize;
-                Some((our_number(place)?, *part.numbers.get(place)?))
-            });
-            self.catalog.forget(forgotten);
-        }
     }
 }

@@ -5,8 +5,10 @@ use crate::ring::{NodeIndex, Placement};
 use futures::future::BoxFuture;
 use model::{
     push::{Push, PushError, WriteBatch, WriteOutcome},
+    tenant::Tenant,
     time::Timestamp,
 };
+use parking_lot::Mutex;
 use proto::grpc::push_client::PushClient;
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -96,6 +98,16 @@ pub(super) struct View {
     pub(super) rule: Rule,
     /// This node is all there is.
     pub(super) alone: bool,
+    pub(super) shares: Mutex<Shares>,
+}
+
+/// This node's fraction of the series of tenants, as far as it was asked for.
+#[derive(Default)]
+pub(super) struct Shares {
+    /// The nodes that were unreachable when they were computed.
+    pub(super) away: Vec<NodeIndex>,
+    /// `None` stands for all tenants that use the whole ring.
+    pub(super) by_tenant: HashMap<Option<Tenant>, f64>,
 }
 
 impl View {
@@ -118,6 +130,7 @@ impl View {
         Self {
             rule: Rule::new(placement.replication_factor()),
             alone: matches!(takers[..], [Taker::Near]) && placement.replication_factor() == 1,
+            shares: Mutex::default(),
             takers,
             placement,
         }

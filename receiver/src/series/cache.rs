@@ -4,46 +4,52 @@
 //! encoding ("spelling") of a series has its own entry ("route"). A lost entry costs one decoding, and a stale one a
 //! rejected reference.
 //!
-//! Size is bounded over all tenants by two generations. When the young generations are full, and every half hour, each
-//! replaces its tenant's old one. A hit in the old generation moves the entry back.
+//! Each tenant has two generations. Every half hour the young one replaces the old one, and a hit in the old one moves
+//! the entry back. When the cache is full, the same happens early to the tenants with the most entries.
 
 mod key;
 mod table;
 mod tables;
 
+use crate::settings::SPELLING_BYTES;
 use hashbrown::HashMap;
-use model::{env::Rng, push::SeriesRef, tenant::Tenant};
+use model::{
+    env::Rng,
+    memory::{Budget, Charge, Consumer},
+    push::SeriesRef,
+    tenant::Tenant,
+};
 use parking_lot::RwLock;
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+    atomic::{AtomicU64, AtomicUsize, Ordering},
 };
-use std::time::Duration;
+use std::{collections::BinaryHeap, time::Duration};
 
 pub(crate) use key::{Key, KeyHasher, Mixer, ReferencesHasher};
+use table::Half;
 pub(crate) use table::{FETCHED_MAX, Found, RouteReader, Routes};
 use tables::Tables;
 
 /// What was not asked for during one to two of these is forgotten. To learn again what is still asked for costs less than a scrape.
 const KEPT_FOR: Duration = Duration::from_secs(30 * 60);
 
+type Tenants = HashMap<Tenant, Arc<Routes>>;
+
 /// The routes of all tenants.
 pub(crate) struct Resolver {
-    tenants: RwLock<HashMap<Tenant, Arc<Routes>>>,
+    tenants: RwLock<Tenants>,
     hasher: KeyHasher,
-    /// Spellings in the young halves of all tenants.
-    young: AtomicUsize,
-    /// The same of the old halves.
-    old: AtomicUsize,
-    young_max: usize,
+    /// Spellings of all tenants, in both halves.
+    spellings: AtomicUsize,
+    spellings_max: usize,
+    charge: Option<Charge>,
     tenants_max: usize,
     tables: Tables,
     /// Requests of tenants that there was no room for, since the last sweep.
     turned_away: AtomicUsize,
     /// When the next sweep is due in any case, in seconds since 1970.
     next_sweep: AtomicU64,
-    /// Whether there was one since the last that was due: two in a row would forget what is in use.
-    swept: AtomicBool,
     /// What they get: nothing is ever learnt into it.
     nobodys: Arc<Routes>,
 }
@@ -53,16 +59,21 @@ impl Resolver {
         Self {
             tenants: RwLock::default(),
             hasher: KeyHasher::new(rng),
-            young: AtomicUsize::new(0),
-            old: AtomicUsize::new(0),
-            young_max: (spellings_max / 2).max(1),
+            spellings: AtomicUsize::new(0),
+            spellings_max: spellings_max.max(2),
+            charge: None,
             tenants_max: tenants_max.max(1),
-            tables: Tables::default(),
+            tables: Tables::new(spellings_max),
             turned_away: AtomicUsize::new(0),
             next_sweep: AtomicU64::new(0),
-            swept: AtomicBool::new(false),
             nobodys: Arc::default(),
         }
+    }
+
+    /// Charges the cache to `memory`.
+    pub(crate) fn charged_to(self, memory: &Arc<Budget>) -> Self {
+        let charge = Some(memory.charge(Consumer::Series));
+        Self { charge, ..self }
     }
 
     pub(crate) fn hasher(&self) -> &KeyHasher {
@@ -87,7 +98,12 @@ impl Resolver {
         }
         drop(tenants);
         if self.turned_away.fetch_add(1, Ordering::Relaxed) + 1 >= self.tenants_max {
-            self.sweep_if(|| self.turned_away.load(Ordering::Relaxed) >= self.tenants_max);
+            self.sweep(
+                |tenants| match self.turned_away.load(Ordering::Relaxed) >= self.tenants_max {
+                    true => tenants.values().map(|routes| routes.rotate()).collect(),
+                    false => Vec::new(),
+                },
+            );
         }
         Arc::clone(&self.nobodys)
     }
@@ -98,8 +114,44 @@ impl Resolver {
             return;
         }
         let added = routes.learn(learnt);
-        if self.young.fetch_add(added, Ordering::Relaxed) + added > self.young_max {
-            self.sweep_if(|| self.young.load(Ordering::Relaxed) > self.young_max);
+        let spellings = self.spellings.fetch_add(added, Ordering::Relaxed) + added;
+        self.charge();
+        if spellings > self.spellings_max || routes.young_len() > self.spellings_max / 2 {
+            self.sweep(|tenants| self.make_room(tenants));
+        }
+    }
+
+    /// Ages the tenants with the most entries until the cache has room. Returns what they forget.
+    fn make_room(&self, tenants: &Tenants) -> Vec<Half> {
+        let full = tenants
+            .values()
+            .filter(|routes| routes.young_len() > self.spellings_max / 2);
+        let mut forgotten: Vec<Half> = full.map(|routes| routes.rotate()).collect();
+        let all: Vec<&Arc<Routes>> = tenants.values().collect();
+        let mut largest: BinaryHeap<_> = all.iter().map(|routes| routes.len()).zip(0..).collect();
+        let mut spellings: usize = largest.iter().map(|(len, _)| len).sum();
+        // With slack, so that the next request does not need a sweep again.
+        let target = self.spellings_max
+            - if spellings > self.spellings_max {
+                self.spellings_max / 8
+            } else {
+                0
+            };
+        while spellings > target
+            && let Some((len, position)) = largest.pop()
+        {
+            let routes: &Routes = all[position];
+            forgotten.push(routes.rotate());
+            let left = routes.len().min(len);
+            spellings -= len - left;
+            largest.push((left, position));
+        }
+        forgotten
+    }
+
+    fn charge(&self) {
+        if let Some(charge) = &self.charge {
+            charge.set(self.spellings() * SPELLING_BYTES);
         }
     }
 
@@ -118,17 +170,16 @@ impl Resolver {
         }
         // There is nothing to forget when the first request comes.
         if due > 0 {
-            self.sweep_if(|| !self.swept.load(Ordering::Relaxed));
+            self.sweep(|tenants| tenants.values().filter_map(|routes| routes.age()).collect());
         }
-        self.swept.store(false, Ordering::Relaxed);
     }
 
     /// Forgets all routes. What requests still learn that began before is learnt into tables that nobody asks any more.
     pub(crate) fn forget(&self) {
         let mut tenants = self.tenants.write();
         let forgotten = std::mem::take(&mut *tenants);
-        self.young.store(0, Ordering::Relaxed);
-        self.old.store(0, Ordering::Relaxed);
+        self.spellings.store(0, Ordering::Relaxed);
+        self.charge();
         drop(tenants);
         // Memory is given back after the lock.
         drop(forgotten);
@@ -136,23 +187,22 @@ impl Resolver {
 
     /// Spellings remembered, in both halves.
     pub(crate) fn spellings(&self) -> usize {
-        self.young.load(Ordering::Relaxed) + self.old.load(Ordering::Relaxed)
+        self.spellings.load(Ordering::Relaxed)
     }
 
-    /// Forgets the old halves; tenants with nothing left are forgotten as a whole. `due` is asked under the lock, so that
-    /// of two callers only one sweeps.
-    fn sweep_if(&self, due: impl Fn() -> bool) {
+    /// Lets `rotate` age tenants under the lock, so that two callers do not both. Tenants with nothing left are forgotten.
+    fn sweep(&self, rotate: impl FnOnce(&Tenants) -> Vec<Half>) {
         let mut tenants = self.tenants.write();
-        if !due() {
-            return;
+        let forgotten = rotate(&tenants);
+        if !forgotten.is_empty() {
+            self.turned_away.store(0, Ordering::Relaxed);
         }
-        self.swept.store(true, Ordering::Relaxed);
-        // Memory is given back after the lock.
-        let forgotten: Vec<_> = tenants.values().map(|routes| routes.rotate()).collect();
-        self.old.store(self.young.swap(0, Ordering::Relaxed), Ordering::Relaxed);
-        self.turned_away.store(0, Ordering::Relaxed);
         tenants.retain(|_, routes| routes.len() > 0);
+        self.spellings
+            .store(tenants.values().map(|routes| routes.len()).sum(), Ordering::Relaxed);
+        self.charge();
         drop(tenants);
+        // Memory is given back after the lock.
         drop(forgotten);
     }
 }

@@ -102,6 +102,11 @@ impl Tally {
                 self.counts.dropped_exemplars += 1;
                 continue;
             }
+            if reason == Reason::SeriesLimit {
+                self.rejections
+                    .limited_tenant
+                    .get_or_insert_with(|| batch.tenant.clone());
+            }
             let series = slice.origins.get(exception.series as usize);
             request.reject(series, (reason, 1, at), &mut self.rejections, || {
                 let labels = series.map_or_else(String::new, |origin| request.describe(origin));

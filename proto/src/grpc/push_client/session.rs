@@ -8,7 +8,7 @@ use crate::{
         raw::Raw,
         said,
     },
-    push::{MESSAGE_BYTES_MAX, PROTOCOL_VERSION, ServerMessage, read_server_message, write_ping},
+    push::{MESSAGE_BYTES_MAX, PROTOCOL_VERSION, ServerMessage, read_note, read_server_message, write_ping},
 };
 use bytes::Bytes;
 use futures::{
@@ -190,7 +190,11 @@ impl Shared {
     fn dispatch(&self, message: &[u8]) -> Result<(), String> {
         match read_server_message(message).map_err(|error| error.to_string())? {
             ServerMessage::Outcome { id, result } => {
-                if let Some(push) = self.end_wait(id) {
+                let push = self.queue.lock().finish(id, self.clock.monotonic());
+                if let Some(push) = push {
+                    if result.as_ref().is_ok_and(|outcome| outcome.has_refused_series()) {
+                        self.notes.set(&push.tenant, read_note(message));
+                    }
                     // Whoever waited may have gone.
                     let _ = push.answered.send(result);
                 }

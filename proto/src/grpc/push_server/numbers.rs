@@ -4,14 +4,19 @@
 //! client that still uses it is told to send the labels.
 
 use model::{
+    memory::{Budget, Charge, Consumer},
     push::{SeriesId, SeriesRef, WriteBatch, WriteOutcome},
     tenant::Tenant,
     time::Timestamp,
 };
-use std::{collections::HashMap, mem};
+use std::{collections::HashMap, mem, sync::Arc};
 
-/// Series that one generation numbers, in some 400 MB at most. Then the session ends, and the next one begins anew.
-pub(super) const NUMBERS_MAX: usize = 1 << 23;
+/// A generation numbers one series for so many bytes of the budget, which is more than the head accepts in that time.
+/// Then the session ends, and the next one begins anew.
+const BUDGET_BYTES_PER_NUMBER: usize = 256;
+
+/// An entry of [`Numbered::numbers`] with the table's spare room.
+const INDEX_BYTES: usize = 40;
 
 /// Numbers have 31 bits.
 const NUMBERS_END: usize = 1 << 31;
@@ -37,11 +42,26 @@ pub(super) struct Numbered {
     numbers: HashMap<Series, u32>,
     /// When the young generation began, by the client's clock.
     began: Option<Timestamp>,
+    charge: Option<Charge>,
 }
 
 impl Numbered {
-    pub(super) fn new(max: usize) -> Self {
+    fn new(max: usize) -> Self {
         Self { max, ..Self::default() }
+    }
+
+    /// Numbers that are bounded by `memory` and charged to it.
+    pub(super) fn within(memory: &Arc<Budget>) -> Self {
+        Self {
+            charge: Some(memory.charge(Consumer::Series)),
+            ..Self::new(memory.limit() / BUDGET_BYTES_PER_NUMBER)
+        }
+    }
+
+    fn charge(&self) {
+        if let Some(charge) = &self.charge {
+            charge.set((self.young.len() + self.old.len()) * size_of::<Series>() + self.numbers.len() * INDEX_BYTES);
+        }
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -54,6 +74,7 @@ impl Numbered {
             self.old = mem::take(&mut self.young);
             self.numbers = HashMap::new();
             self.began = Some(now);
+            self.charge();
         }
     }
 
@@ -102,6 +123,7 @@ impl Numbered {
             *reference = SeriesRef(u64::from(number));
             true
         });
+        self.charge();
     }
 }
 

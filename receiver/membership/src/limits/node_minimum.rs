@@ -7,7 +7,7 @@ use model::time::Timestamp;
 use std::{collections::VecDeque, time::Duration};
 
 /// How long a head may have series that nobody sends to it any more: its window, half of one more, and the cut.
-const KEPT: Duration = Duration::from_secs(3 * 3600 + 600);
+pub(super) const KEPT: Duration = Duration::from_secs(3 * 3600 + 600);
 
 /// Longest text that is read: more lines than a ring has members.
 pub(super) const TEXT_BYTES_MAX: u64 = 64 << 10;

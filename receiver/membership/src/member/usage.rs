@@ -3,6 +3,7 @@
 //! The owners of a series receive its samples whichever node they were sent to, so the replicated traffic that arrives
 //! here is a sample of the ring's. Cluster-wide rate limits need no further coordination.
 
+use super::Membership;
 use model::tenant::Tenant;
 use parking_lot::Mutex;
 use std::{collections::HashMap, time::Duration};
@@ -64,6 +65,20 @@ impl Usage {
         counted.go_to(span_of(now));
         let passed = (now.as_secs_f64() / SPAN.as_secs_f64()).fract();
         (counted.before as f64 * (1.0 - passed) + counted.present as f64) / SPAN.as_secs_f64()
+    }
+}
+
+impl Membership {
+    /// The samples per second of a tenant that other nodes accept, scaled by this node's real share of its series.
+    pub(crate) fn rate_elsewhere(&self, tenant: &Tenant) -> f64 {
+        let received = self.usage.per_second(tenant, self.monotonic());
+        if received == 0.0 {
+            return 0.0;
+        }
+        match self.replicator.share_of(tenant) {
+            share if share > 0.0 => received / share,
+            _ => self.taken_elsewhere(tenant),
+        }
     }
 }
 

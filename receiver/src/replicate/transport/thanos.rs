@@ -74,6 +74,10 @@ impl Push for MixedPeer {
             self.thanos.push(batch).await
         })
     }
+
+    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
+        self.client.explain_refusal(tenant)
+    }
 }
 
 impl Peer for MixedPeer {

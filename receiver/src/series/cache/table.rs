@@ -91,6 +91,8 @@ impl Half {
 struct Halves {
     young: Half,
     old: Half,
+    /// Whether they rotated since [`Routes::age`]: twice in a row would forget what is in use.
+    has_rotated: bool,
 }
 
 /// The routes of one tenant.
@@ -126,8 +128,21 @@ impl Routes {
     /// Makes the young half the old one. The one forgotten is handed out, to be dropped where no lock is held.
     pub(super) fn rotate(&self) -> Half {
         let mut halves = self.halves.write();
+        halves.has_rotated = true;
         let young = std::mem::take(&mut halves.young);
         std::mem::replace(&mut halves.old, young)
+    }
+
+    /// Rotates, unless that has happened since the last call.
+    pub(super) fn age(&self) -> Option<Half> {
+        let has_rotated = self.halves.read().has_rotated;
+        let forgotten = (!has_rotated).then(|| self.rotate());
+        self.halves.write().has_rotated = false;
+        forgotten
+    }
+
+    pub(super) fn young_len(&self) -> usize {
+        self.halves.read().young.slots.len()
     }
 
     pub(super) fn len(&self) -> usize {

@@ -8,16 +8,26 @@ use super::Key;
 use hashbrown::HashSet;
 use parking_lot::Mutex;
 
-/// Tables remembered at least; up to twice as many take 1 MiB or so. Those of a scrape of tens of millions of series.
+/// Tables remembered at least; up to twice as many take 1 MiB or so.
 const TABLES_MAX: usize = 16_384;
 
-#[derive(Default)]
+/// A larger cache remembers a table for so many of its spellings.
+const SPELLINGS_PER_TABLE: usize = 512;
+
 pub(super) struct Tables {
+    max: usize,
     /// Those that came lately, and those of a while ago.
     halves: Mutex<(HashSet<Key>, HashSet<Key>)>,
 }
 
 impl Tables {
+    pub(super) fn new(spellings_max: usize) -> Self {
+        Self {
+            max: TABLES_MAX.max(spellings_max / SPELLINGS_PER_TABLE),
+            halves: Mutex::default(),
+        }
+    }
+
     /// Whether a table came before; it is remembered from now on.
     pub(super) fn came_before(&self, table: Key) -> bool {
         let mut halves = self.halves.lock();
@@ -26,7 +36,7 @@ impl Tables {
             return true;
         }
         let known = old.contains(&table);
-        if young.len() >= TABLES_MAX {
+        if young.len() >= self.max {
             *old = std::mem::take(young);
         }
         known
@@ -39,7 +49,7 @@ mod tests {
 
     #[test]
     fn tables_are_known_from_the_second_time_on_until_many_others_came() {
-        let tables = Tables::default();
+        let tables = Tables::new(0);
         let key = |number: usize| Key::from_number(number as u64);
         assert!(!tables.came_before(key(0)));
         assert!(tables.came_before(key(0)));

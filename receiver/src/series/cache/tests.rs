@@ -110,6 +110,28 @@ fn spellings_are_bounded_and_what_is_used_stays() {
 }
 
 #[test]
+fn churning_tenants_evict_only_their_own_routes_and_stay_within_the_charge() {
+    let memory = Budget::new(1 << 30);
+    let resolver = resolver(1_000, 10).charged_to(&memory);
+    learn(&resolver, &resolver.routes(&tenant("quiet")), 0..100);
+    for round in 0..200u64 {
+        let noisy = resolver.routes(&tenant(&format!("noisy-{}", round % 3)));
+        learn(&resolver, &noisy, round * 70..round * 70 + 70);
+        assert!(resolver.spellings() <= 1_000);
+        assert_eq!(memory.charged(Consumer::Series), resolver.spellings() * SPELLING_BYTES);
+    }
+    let quiet = resolver.routes(&tenant("quiet"));
+    for number in 0..100 {
+        assert_eq!(
+            quiet.reader().find(key(&resolver, number)),
+            Found::Known(SeriesRef(number))
+        );
+    }
+    resolver.forget();
+    assert_eq!(memory.used(), 0);
+}
+
+#[test]
 fn a_flood_of_tenants_makes_room_only_now_and_then() {
     let resolver = resolver(1_000, 3);
     for id in ["a", "b", "c"] {

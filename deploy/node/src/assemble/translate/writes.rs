@@ -15,7 +15,7 @@ const WINDOW_DEFAULT: Duration = Duration::from_secs(2 * 60 * 60);
 const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(in crate::assemble) fn ingest(settings: &ServerSettings, book: &Arc<LimitBook>) -> IngestSettings {
-    let (windows, series, all) = (book.clone(), book.clone(), book.clone());
+    let [windows, series, all, selectors] = [(); 4].map(|()| book.clone());
     let mut window = OutOfOrderWindows::all(settings.write_out_of_order_window);
     let is_given = settings.given.iter().any(|flag| flag == "write.out-of-order-window");
     // Settings that were built in code have no list of given flags.
@@ -32,7 +32,8 @@ pub(in crate::assemble) fn ingest(settings: &ServerSettings, book: &Arc<LimitBoo
         external_labels: labels,
         future_max: settings.write_future_max,
         out_of_order: window.with_tenants(move |tenant| windows.window_of(tenant)),
-        series_limits: SeriesLimits::new(move |tenant| series.series_of(tenant), move || all.series_of_process()),
+        series_limits: SeriesLimits::new(move |tenant| series.series_of(tenant), move || all.series_of_process())
+            .with_selectors(move |tenant| selectors.selector_limits_of(tenant)),
         sync: match settings.wal_sync.as_str() {
             "interval" => SyncPolicy::Interval(SYNC_INTERVAL),
             "never" => SyncPolicy::Never,
@@ -44,7 +45,8 @@ pub(in crate::assemble) fn ingest(settings: &ServerSettings, book: &Arc<LimitBoo
 
 pub(in crate::assemble) fn receiver(settings: &Settings, env: &Env) -> ReceiverSettings {
     ReceiverSettings {
-        in_flight_bytes_max: env.memory().share(Consumer::Writes).clamp(96 << 20, 256 << 20),
+        in_flight_bytes_max: env.memory().share(Consumer::Writes),
+        spellings_max: receiver::settings::spellings_max(env.memory()),
         body_bytes_max: settings.write_body_bytes_max,
         decoded_bytes_max: settings.write_body_bytes_max,
         type_and_unit_labels: enabled(settings, "type-and-unit-labels"),

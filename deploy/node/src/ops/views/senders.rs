@@ -134,6 +134,11 @@ fn fix(reason: &str, example: &str) -> &'static str {
         "duplicate_label" => "Send each label name once per series.",
         "too_many_labels" => "Drop labels at the sender, or raise labels_per_series_max in --limits.file.",
         "invalid_histogram" => "Correct the exporter: the histogram's count, spans and buckets must agree.",
+        "series_limit" if says(" fastest, by label") => {
+            "Drop or bound the label that the example names. Its series are accepted again once they stop changing and fit."
+        }
+        "series_limit" if says("(series_limits") => "Drop series at the sender, or raise that entry of series_limits.",
+        "series_limit" if says("--memory.limit") => "Drop series at the sender, add memory, or add nodes to the ring.",
         "series_limit" => "Drop series at the sender, or raise active_series_max in --limits.file.",
         "invalid_symbol_ref" | "no_samples" => "Update the sender: it writes invalid remote write 2.0.",
         "invalid_exemplar" => "Send exemplars in time order and with short labels, or turn them off at the sender.",

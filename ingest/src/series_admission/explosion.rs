@@ -1,0 +1,312 @@
+//! Finds what most of a tenant's newest series have in common.
+//!
+//! Series numbers increase, so a sample of the index shows recent growth. The search needs no state of its own, and
+//! its cost does not depend on how many metrics or values an explosion creates.
+
+use crate::head::{index::Index, postings::Postings};
+use model::{label::Labels, matcher::Matcher};
+use std::{cmp::Reverse, collections::BTreeMap, fmt};
+
+const NAME: &str = "__name__";
+
+/// The series that a search looks at, and the labels of each.
+const SAMPLE_MAX: u64 = 4096;
+const LABELS_MAX: usize = 64;
+
+/// A label explodes if it has at least so many values, with at most so many series each. A pod has more series.
+const VALUES_MIN: usize = 16;
+const SERIES_PER_VALUE_MAX: f64 = 64.0;
+const SERIES_PER_NAME_MAX: f64 = 8.0;
+
+/// How much of a name appears in messages and metrics.
+const SHOWN_BYTES_MAX: usize = 100;
+
+/// The series of an explosion.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Pattern {
+    /// Those of one metric that have a label.
+    Metric { metric: String, label: String },
+    /// All that have a label; `metric` has most of them.
+    Label { metric: String, label: String },
+    /// Those of metrics whose names begin alike.
+    Names { prefix: String },
+}
+
+impl Pattern {
+    pub(super) fn matches<'a>(&self, value: impl Fn(&str) -> Option<&'a str>) -> bool {
+        match self {
+            Self::Metric { metric, label } => value(NAME) == Some(metric) && value(label).is_some(),
+            Self::Label { label, .. } => value(label).is_some(),
+            Self::Names { prefix } => value(NAME).is_some_and(|name| name.starts_with(prefix.as_str())),
+        }
+    }
+
+    /// Whether a new series belongs to the explosion.
+    pub(super) fn covers(&self, labels: &Labels, index: &Index) -> bool {
+        // Without a prefix, only the novelty of a name tells it from the others.
+        let is_spared =
+            matches!(self, Self::Names { prefix } if prefix.is_empty()) && index.symbol(labels.metric_name()).is_some();
+        !is_spared && self.matches(|name| labels.get(name))
+    }
+
+    /// The metric and the label, shortened.
+    pub(super) fn shown(&self) -> (String, String) {
+        let short = |text: &str| text[..text.floor_char_boundary(SHOWN_BYTES_MAX)].to_owned();
+        match self {
+            Self::Metric { metric, label } | Self::Label { metric, label } => (short(metric), short(label)),
+            Self::Names { prefix } => (short(prefix) + "*", NAME.to_owned()),
+        }
+    }
+}
+
+impl fmt::Display for Pattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (metric, label) = self.shown();
+        match self {
+            Self::Metric { .. } => write!(f, "metric {metric:?} grows fastest, by label {label:?}"),
+            Self::Label { .. } => write!(f, "metric {metric:?} and others grow fastest, by label {label:?}"),
+            Self::Names { .. } => write!(f, "metrics {metric:?} grow fastest, by label {label:?}"),
+        }
+    }
+}
+
+/// The circumstances of a search.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Search {
+    /// The series that the tenant has room for in total.
+    pub(super) capacity: u64,
+    /// Series from this number on are recent.
+    pub(super) recent_from: u64,
+    /// Series are about to be refused in any case, so whatever dominates the newest ones is the cause.
+    pub(super) is_urgent: bool,
+    /// The reserve is for this tenant alone, so it is pointless unless the tenant has other series.
+    pub(super) needs_others: bool,
+}
+
+struct Row {
+    number: u64,
+    metric: u32,
+    pairs: Vec<(u32, u32)>,
+}
+
+impl Row {
+    fn value(&self, label: u32) -> Option<u32> {
+        self.pairs.iter().find(|pair| pair.0 == label).map(|pair| pair.1)
+    }
+}
+
+/// A uniform sample of a tenant's series, newest first, without those of known explosions.
+struct Sample<'a> {
+    index: &'a Index,
+    postings: &'a Postings,
+    search: Search,
+    name: u32,
+    rows: Vec<Row>,
+    /// The series that each row stands for.
+    weight: f64,
+    /// The rows that make up a twentieth of the capacity, and how many of the newest so many are recent and in `rows`.
+    window: usize,
+    newest: usize,
+    /// The recent rows, including those of known explosions.
+    recent: usize,
+}
+
+/// The explosion among the tenant's newest series, if there is one besides those that are `known`.
+pub(super) fn find(index: &Index, tenant: u32, search: Search, known: &[&Pattern]) -> Option<Pattern> {
+    let sample = Sample::new(index, tenant, search, known)?;
+    sample
+        .by_label()
+        .or_else(|| sample.by_metric())
+        .or_else(|| sample.by_names())
+}
+
+/// The most frequent item and its count.
+fn most_frequent<T: Ord>(items: impl Iterator<Item = T>) -> Option<(T, usize)> {
+    counts(items).into_iter().max_by_key(|(_, count)| *count)
+}
+
+fn counts<T: Ord>(items: impl Iterator<Item = T>) -> BTreeMap<T, usize> {
+    let mut counts = BTreeMap::new();
+    items.for_each(|item| *counts.entry(item).or_default() += 1);
+    counts
+}
+
+/// The part of a metric name before the word that probably varies: the first with a digit, or else the last.
+fn stem(name: &str) -> &str {
+    let digit = name.find(|c: char| c.is_ascii_digit());
+    let separator = name[..digit.unwrap_or(name.len())].rfind(|c: char| c.is_ascii_punctuation());
+    &name[..separator.map(|at| at + 1).or(digit).unwrap_or(0)]
+}
+
+impl<'a> Sample<'a> {
+    fn new(index: &'a Index, tenant: u32, search: Search, known: &[&Pattern]) -> Option<Self> {
+        let (postings, name) = (&index.tenants().get(tenant as usize)?.postings, index.symbol(NAME)?);
+        let total = postings.len();
+        let size = total.min(SAMPLE_MAX);
+        // One series from each stratum. The offset varies, because requests repeat their metrics periodically.
+        let rank = |stratum: u64| {
+            let (from, to) = (stratum * total / size, (stratum + 1) * total / size);
+            from + (stratum.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) % (to - from)
+        };
+        let row = |slot| {
+            let pairs: Vec<_> = index.pairs(slot).take(LABELS_MAX).collect();
+            let metric = pairs.iter().find(|pair| pair.0 == name)?.1;
+            let number = index.number(slot);
+            Some(Row { number, metric, pairs })
+        };
+        let slots = (0..size).filter_map(|stratum| postings.all().select(rank(stratum) as u32));
+        let mut rows: Vec<Row> = slots.filter_map(row).collect();
+        rows.sort_unstable_by_key(|row| Reverse(row.number));
+        let weight = total as f64 / size.max(1) as f64;
+        let window = (((search.capacity / 20) as f64 / weight) as usize).max(VALUES_MIN);
+        let recent = rows.partition_point(|row| row.number >= search.recent_from);
+        let oldest = rows.get(window.min(recent).checked_sub(1)?)?.number;
+        rows.retain(|row| {
+            let value = |label: &str| Some(index.text(row.value(index.symbol(label)?)?));
+            !known.iter().any(|pattern| pattern.matches(value))
+        });
+        Some(Self {
+            newest: rows.partition_point(|row| row.number >= oldest),
+            index,
+            postings,
+            search,
+            name,
+            rows,
+            weight,
+            window,
+            recent,
+        })
+    }
+
+    fn newest(&self) -> impl Iterator<Item = &Row> {
+        self.rows[..self.newest].iter()
+    }
+
+    fn fills_window(&self, rows: usize, percent: usize) -> bool {
+        rows * 100 >= self.window * percent
+    }
+
+    fn series(&self, is_member: impl Fn(&Row) -> bool) -> f64 {
+        self.rows.iter().filter(|row| is_member(row)).count() as f64 * self.weight
+    }
+
+    /// Whether these series are more than the latest of many similar metrics: they are most of the recent growth, or
+    /// clearly more than any other metric.
+    fn stands_out(&self, is_member: impl Fn(&Row) -> bool) -> bool {
+        let series = self.series(&is_member);
+        let recent = self.series(|row| row.number >= self.search.recent_from && is_member(row));
+        let others = self.rows.iter().filter(|row| !is_member(row));
+        let largest_other = most_frequent(others.map(|row| row.metric)).map_or(0, |(_, rows)| rows);
+        let leads =
+            recent * 2.0 > self.recent as f64 * self.weight || series >= 1.5 * largest_other as f64 * self.weight;
+        self.search.is_urgent || (leads && series * 10.0 >= self.search.capacity as f64)
+    }
+
+    /// Whether a label names scrape targets. New targets are what the reserve is for.
+    fn is_target_label(&self, label: u32) -> bool {
+        let name = self.index.text(label);
+        let of_up = [Matcher::equal(NAME, "up"), Matcher::not_equal(name, "")];
+        matches!(name, "instance" | "pod") || self.has_series(&of_up)
+    }
+
+    fn has_series(&self, matchers: &[Matcher]) -> bool {
+        let (slots, _) = self.postings.narrow(matchers, |text| self.index.symbol(text));
+        !slots.is_empty()
+    }
+
+    /// A label with few series per value, in one metric or many.
+    fn by_label(&self) -> Option<Pattern> {
+        let labels = counts(self.newest().flat_map(|row| &row.pairs).map(|pair| pair.0));
+        let explodes = |label: &u32| {
+            let (values, has_label) = (self.postings.value_count(*label), |row: &Row| {
+                row.value(*label).is_some()
+            });
+            let without = [Matcher::equal(self.index.text(*label), "")];
+            values >= VALUES_MIN
+                && self.series(has_label) <= values as f64 * SERIES_PER_VALUE_MAX
+                && !self.is_target_label(*label)
+                && self.stands_out(has_label)
+                && (!self.search.needs_others || self.has_series(&without))
+        };
+        let common = labels
+            .into_iter()
+            .filter(|(label, rows)| *label != self.name && self.fills_window(*rows, 40));
+        let label = common
+            .map(|(label, _)| label)
+            .max_by_key(|label| self.variety(*label, None))
+            .filter(explodes)?;
+        let members = || self.newest().filter(|row| row.value(label).is_some());
+        let (metric, rows) = most_frequent(members().map(|row| row.metric))?;
+        let is_spread = self.fills_window(members().count() - rows, 5);
+        // One series per metric says more about the names than about the label.
+        if self.variety(self.name, None).0 > self.variety(label, None).0 && self.by_names().is_some() {
+            return None;
+        }
+        let (metric, label) = (self.index.text(metric).to_owned(), self.index.text(label).to_owned());
+        Some(match is_spread {
+            true => Pattern::Label { metric, label },
+            false => Pattern::Metric { metric, label },
+        })
+    }
+
+    /// The values of a label among the newest series of a metric or of all, and in the whole tenant.
+    fn variety(&self, label: u32, metric: Option<u32>) -> (usize, usize) {
+        let rows = self
+            .newest()
+            .filter(|row| metric.is_none_or(|metric| row.metric == metric));
+        let values = counts(rows.filter_map(|row| row.value(label))).len();
+        (values, self.postings.value_count(label))
+    }
+
+    /// One metric, however its labels combine.
+    fn by_metric(&self) -> Option<Pattern> {
+        let (metric, rows) = most_frequent(self.newest().map(|row| row.metric))?;
+        let is_alone = self.search.needs_others && self.postings.value_count(self.name) == 1;
+        if !self.fills_window(rows, 60) || is_alone || !self.stands_out(|row| row.metric == metric) {
+            return None;
+        }
+        let pairs = self
+            .newest()
+            .filter(|row| row.metric == metric)
+            .flat_map(|row| &row.pairs);
+        let labels = counts(pairs.map(|pair| pair.0)).into_iter();
+        // If the names of the labels vary, no other label covers the explosion.
+        let common = labels.filter(|(_, count)| count * 2 > rows).map(|(label, _)| label);
+        let varying = common.map(|label| (self.variety(label, Some(metric)), label)).max();
+        let label = varying
+            .filter(|((values, _), _)| *values > 1)
+            .map_or(self.name, |(_, label)| label);
+        let (metric, label) = (self.index.text(metric).to_owned(), self.index.text(label).to_owned());
+        Some(Pattern::Metric { metric, label })
+    }
+
+    /// Metric names that contain an id.
+    fn by_names(&self) -> Option<Pattern> {
+        let name = |row: &Row| self.index.text(row.metric);
+        let (prefix, rows) = most_frequent(self.newest().map(|row| stem(name(row))))?;
+        let prefix = match self.fills_window(rows, 60) && !prefix.is_empty() {
+            true => prefix,
+            false if self.search.is_urgent && self.fills_window(self.variety(self.name, None).0, 60) => "",
+            false => return None,
+        };
+        let is_member = |row: &Row| name(row).starts_with(prefix);
+        let names = self.postings.value_count(self.name);
+        let is_other = |(name, _)| !self.index.text(name).starts_with(prefix);
+        let has_others = || prefix.is_empty() || self.postings.values(self.name).any(is_other);
+        let explodes = self.variety(self.name, None).0 * 8 >= rows
+            && names >= VALUES_MIN
+            && self.series(is_member) <= names as f64 * SERIES_PER_NAME_MAX
+            && self.stands_out(is_member)
+            && (!self.search.needs_others || has_others());
+        explodes.then(|| Pattern::Names { prefix: prefix.into() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_stem_ends_before_the_varying_word() {
+        let names = ["job_a7f3_seconds", "queue.depth.orders", "m17", "up", "7é"];
+        assert_eq!(names.map(super::stem), ["job_", "queue.depth.", "m", "", ""]);
+    }
+}

@@ -1,0 +1,119 @@
+//! Estimates the memory of the head from counts, without visiting its series.
+//!
+//! A series is charged from its first sample for what it needs later, so that admitted series can always continue.
+
+use crate::head::index::Index;
+use hashbrown::HashMap;
+use model::{histogram::Histogram, label::Labels};
+
+/// Its record, identity and shard entries (144), its list of complete chunks (112) and an open chunk (192). Chunks end
+/// at different times, so on average one is half full.
+const SERIES_BYTES: usize = 448;
+
+/// A name or a value in a series' record, and its part of a posting list.
+const SYMBOL_USE_BYTES: usize = 3;
+
+/// A symbol without its text.
+const SYMBOL_BYTES: usize = 48;
+
+/// The posting list of a label value, when it is short.
+const POSTING_BYTES: usize = 48;
+
+/// The posting lists of a label name of one tenant, when they are empty.
+const NAME_BYTES: usize = 256;
+
+/// What the commit, the index and the admission keep of a tenant.
+pub(super) const TENANT_BYTES: usize = 2048;
+
+/// An open chunk of histograms without its buckets.
+const HISTOGRAM_BYTES: usize = 1536;
+
+/// The encoder's state of a bucket (48) and its values in the shortest chunk.
+const BUCKET_BYTES: usize = 96;
+
+/// The most that a new series of floats adds: none of its labels is known.
+pub(crate) fn series_bytes_max(labels: &Labels) -> usize {
+    SERIES_BYTES + labels.text_len() + labels.len() * 2 * (SYMBOL_USE_BYTES + SYMBOL_BYTES + POSTING_BYTES)
+}
+
+/// What a series needs in addition for an open chunk of such histograms.
+pub(crate) fn histogram_bytes(histogram: &Histogram) -> usize {
+    let buckets = histogram.positive_buckets.len() + histogram.negative_buckets.len();
+    let spans = histogram.positive_spans.len() + histogram.negative_spans.len();
+    HISTOGRAM_BYTES + buckets * BUCKET_BYTES + (spans + histogram.custom_values.len()) * 16
+}
+
+/// What a series of histograms is charged.
+#[derive(Debug, Clone, Copy)]
+struct HistogramCharge {
+    /// The number of the series; slots are reused.
+    number: u64,
+    /// `None` for a replayed series until its next sample.
+    bytes: Option<usize>,
+}
+
+impl HistogramCharge {
+    fn bytes(self) -> usize {
+        self.bytes.unwrap_or(HISTOGRAM_BYTES + 20 * BUCKET_BYTES)
+    }
+}
+
+/// The parts of the estimate that the index cannot give at once.
+#[derive(Debug, Default)]
+pub(crate) struct Footprint {
+    /// By slot.
+    histograms: HashMap<u32, HistogramCharge>,
+    histogram_bytes: usize,
+    /// What the last [`Self::measure`] found.
+    measured_bytes: usize,
+    dropped: u64,
+}
+
+impl Footprint {
+    pub(crate) fn bytes(&self, index: &Index) -> usize {
+        let (symbols, uses, text_bytes) = index.symbols().counts();
+        index.len() * SERIES_BYTES
+            + uses * SYMBOL_USE_BYTES
+            + symbols * (SYMBOL_BYTES + POSTING_BYTES)
+            + text_bytes
+            + index.tenants().len() * TENANT_BYTES
+            + self.histogram_bytes
+            + self.measured_bytes
+    }
+
+    /// What a series is charged for histograms, if that is known.
+    pub(super) fn histogram(&self, slot: u32, number: u64) -> Option<usize> {
+        self.histograms
+            .get(&slot)
+            .filter(|charge| charge.number == number)?
+            .bytes
+    }
+
+    pub(crate) fn set_histogram(&mut self, slot: u32, number: u64, bytes: Option<usize>) {
+        let charge = HistogramCharge { number, bytes };
+        self.histogram_bytes += charge.bytes();
+        self.histogram_bytes -= self.histograms.insert(slot, charge).map_or(0, HistogramCharge::bytes);
+    }
+
+    /// Charges a series that replay has restored, unless a sample has shown its size since.
+    pub(crate) fn add_replayed_histogram(&mut self, slot: u32, number: u64) {
+        if self.histogram(slot, number).is_none() {
+            self.set_histogram(slot, number, None);
+        }
+    }
+
+    /// Counts posting lists and forgets dropped series. `other_bytes` are held outside the head.
+    pub(crate) fn measure(&mut self, index: &Index, other_bytes: usize) {
+        let names = index.tenants().iter().flat_map(|tenant| tenant.postings.names());
+        let (names, postings) = names.fold((0, 0), |(names, postings), (_, values)| (names + 1, postings + values));
+        // Each symbol is charged for one list already. A value has more under several names or tenants.
+        let postings = usize::saturating_sub(postings, index.symbols().counts().0);
+        self.measured_bytes = other_bytes + names * NAME_BYTES + postings * POSTING_BYTES;
+        if std::mem::replace(&mut self.dropped, index.dropped()) != index.dropped() {
+            self.histograms
+                .retain(|slot, charge| index.number(*slot) == charge.number);
+            self.histograms.shrink_to(2 * self.histograms.len());
+            self.histogram_bytes = self.histograms.values().map(|charge| charge.bytes()).sum();
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! What the admission remembers between batches. Its size is bounded for each tenant.
+
+use super::{footprint::Footprint, offender::Offender};
+use hashbrown::HashMap;
+use model::tenant::Tenant;
+use std::{sync::Arc, time::Duration};
+
+/// Growth is recent in the current epoch and the one before.
+const EPOCH: Duration = Duration::from_secs(30 * 60);
+
+/// A value for the previous epoch and one for the current epoch.
+#[derive(Debug, Default)]
+pub(super) struct Recent<T> {
+    epoch: u64,
+    pub(super) values: [T; 2],
+}
+
+impl<T: Copy> Recent<T> {
+    /// Each epoch that has begun since the last call starts with `initial`.
+    pub(super) fn advance(&mut self, now: Duration, initial: T) {
+        let epoch = now.as_secs() / EPOCH.as_secs();
+        match epoch.saturating_sub(std::mem::replace(&mut self.epoch, epoch)) {
+            0 => {}
+            1 => self.values = [self.values[1], initial],
+            _ => self.values = [initial; 2],
+        }
+    }
+}
+
+impl Recent<f64> {
+    pub(super) fn add(&mut self, value: f64) {
+        self.values[1] += value;
+    }
+
+    pub(super) fn sum(&self) -> f64 {
+        self.values[0] + self.values[1]
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Ledger {
+    pub(crate) footprint: Footprint,
+    /// By the tenant's number in the index.
+    pub(super) tenants: HashMap<u32, TenantLedger>,
+    /// The largest [`TenantLedger::growth`].
+    pub(super) top_growth: Recent<f64>,
+    /// The sum of [`TenantLedger::borrowed`].
+    pub(super) borrowed: Recent<f64>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct TenantLedger {
+    pub(super) tenant: Tenant,
+    /// The first series number of each epoch.
+    pub(super) first_numbers: Recent<u64>,
+    /// Its new series, as a fraction of what the process may hold.
+    pub(super) growth: Recent<f64>,
+    /// The part of that which went into the process's reserve.
+    pub(super) reserve_used: Recent<f64>,
+    /// The bytes that it got although memory was short.
+    pub(super) borrowed: Recent<f64>,
+    pub(super) offenders: Vec<Offender>,
+    /// The limits under which the offenders were found.
+    pub(super) limits: (u64, Option<u64>),
+    /// A bit for each kind of search that has run, and the series created since the first of them.
+    pub(super) searches: u8,
+    pub(super) created_since_search: u64,
+    pub(super) selectors: Vec<SelectorCount>,
+}
+
+impl TenantLedger {
+    pub(super) fn clear_offenders(&mut self) {
+        self.offenders.clear();
+        self.searches = 0;
+    }
+}
+
+/// The series that match a selector. Dropped ones are included until the next count.
+#[derive(Debug)]
+pub(super) struct SelectorCount {
+    pub(super) text: Arc<str>,
+    pub(super) series: u64,
+    pub(super) counted_at: Duration,
+    /// The index's count of dropped series at that time.
+    pub(super) dropped: u64,
+}

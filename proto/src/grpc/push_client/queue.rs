@@ -1,0 +1,167 @@
+//! The pushes to one peer that have no response yet.
+//!
+//! A session is one ordered stream, so whatever is sent delays all that follows. Each tenant may therefore have only a
+//! window of bytes on the stream. Its further messages wait here, and those of other tenants pass them.
+
+use bytes::Bytes;
+use futures::channel::{mpsc::UnboundedSender, oneshot};
+use model::{
+    memory::{Budget, Charge, Consumer, Demand},
+    push::{PushError, WriteOutcome},
+    tenant::Tenant,
+};
+use std::{
+    collections::{BTreeMap, HashMap, VecDeque},
+    mem,
+    sync::Arc,
+    time::Duration,
+};
+
+/// A tenant's next message is sent while less than this is on the stream: some 200,000 samples of known series.
+const WINDOW_BYTES: usize = 1 << 20;
+
+/// A push without an answer. It stays when nobody waits any more: its message may still lie in a queue, and tells how late the peer is.
+pub(super) struct Waiting {
+    pub(super) tenant: Tenant,
+    /// When it was sent, or queued if it is not sent yet.
+    pub(super) since: Duration,
+    /// Bytes of its message.
+    pub(super) bytes: usize,
+    pub(super) answered: oneshot::Sender<Result<WriteOutcome, PushError>>,
+}
+
+#[derive(Default)]
+struct TenantQueue {
+    /// The bytes of all its pushes, and of those on the stream.
+    bytes: usize,
+    sent_bytes: usize,
+    held: VecDeque<(u64, Bytes, UnboundedSender<Bytes>)>,
+}
+
+pub(super) struct Queue {
+    waiting: BTreeMap<u64, Waiting>,
+    tenants: HashMap<Tenant, TenantQueue>,
+    charge: Charge,
+    bytes_max: usize,
+}
+
+impl Queue {
+    pub(super) fn new(bytes_max: usize, memory: &Arc<Budget>) -> Self {
+        Self {
+            waiting: BTreeMap::new(),
+            tenants: HashMap::new(),
+            charge: memory.charge(Consumer::Writes),
+            bytes_max,
+        }
+    }
+
+    /// Sends a message on `stream` now or later, or says why it does not.
+    pub(super) fn push(
+        &mut self,
+        id: u64,
+        push: Waiting,
+        message: Bytes,
+        stream: &UnboundedSender<Bytes>,
+    ) -> Result<(), String> {
+        if stream.is_closed() {
+            return Err("the session has ended".to_owned());
+        }
+        let before = self.tenants.get(&push.tenant).map_or(0, |queue| queue.bytes);
+        let (own, all) = (before + push.bytes, self.charge.bytes() + push.bytes);
+        let (budget, others) = (self.charge.budget(), all - own);
+        // One message may be larger than a small budget's part.
+        let max = match others == 0 && before == 0 {
+            true => self.bytes_max,
+            false => self.bytes_max.min(budget.share(Consumer::Writes) / 4),
+        };
+        // A tenant with a backlog leaves the last quarter to the others.
+        let max = if before > max / 16 { max - max / 4 } else { max };
+        if all > max {
+            return Err(format!("{all} bytes are queued for it, the limit is {max}"));
+        }
+        self.charge
+            .try_grow(Demand::Write, push.bytes)
+            .map_err(|error| error.to_string())?;
+        let (tenant, now) = (push.tenant.clone(), push.since);
+        let queue = self.tenants.entry(tenant.clone()).or_default();
+        queue.bytes = own;
+        queue.held.push_back((id, message, stream.clone()));
+        self.waiting.insert(id, push);
+        self.release(&tenant, now);
+        Ok(())
+    }
+
+    /// Sends what the tenant's window has room for.
+    fn release(&mut self, tenant: &Tenant, now: Duration) {
+        let Some(queue) = self.tenants.get_mut(tenant) else {
+            return;
+        };
+        while queue.sent_bytes < WINDOW_BYTES
+            && let Some((id, message, stream)) = queue.held.pop_front()
+        {
+            let Some(push) = self.waiting.get_mut(&id) else {
+                continue;
+            };
+            queue.sent_bytes += push.bytes;
+            push.since = now;
+            // A session that has ended fails all its pushes.
+            let _ = stream.unbounded_send(message);
+        }
+        if queue.bytes == 0 {
+            self.tenants.remove(tenant);
+        }
+    }
+
+    /// Removes a push that has its response.
+    pub(super) fn finish(&mut self, id: u64, now: Duration) -> Option<Waiting> {
+        let push = self.waiting.remove(&id)?;
+        self.charge.shrink(push.bytes);
+        if let Some(queue) = self.tenants.get_mut(&push.tenant) {
+            queue.bytes -= push.bytes;
+            queue.sent_bytes = queue.sent_bytes.saturating_sub(push.bytes);
+        }
+        self.release(&push.tenant, now);
+        Some(push)
+    }
+
+    /// When the first push was sent.
+    pub(super) fn oldest(&self) -> Option<Duration> {
+        self.waiting.first_key_value().map(|(_, push)| push.since)
+    }
+
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = Waiting> + use<> {
+        self.tenants.clear();
+        self.charge.set(0);
+        mem::take(&mut self.waiting).into_values()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::{FutureExt, StreamExt, channel::mpsc::unbounded};
+
+    #[test]
+    fn a_quiet_tenant_passes_a_backlog_and_finds_room() {
+        let memory = Budget::new(512 << 20);
+        let (mut queue, (stream, mut sent)) = (Queue::new(64 << 20, &memory), unbounded());
+        let push = |queue: &mut Queue, id: u8, tenant: &str, bytes: usize| {
+            let (tenant, since, answered) = (Tenant::new(tenant).unwrap(), Duration::ZERO, oneshot::channel().0);
+            let push = Waiting {
+                tenant,
+                since,
+                bytes,
+                answered,
+            };
+            queue.push(id.into(), push, vec![id].into(), &stream).is_ok()
+        };
+        let mut sent = || Vec::from_iter(std::iter::from_fn(|| Some(sent.next().now_or_never()??[0])));
+        let queued = (0..100).filter(|id| push(&mut queue, *id, "noisy", 1 << 20)).count();
+        assert_eq!((queued, memory.charged(Consumer::Writes)), (14, 14 << 20));
+        assert!((100..103).all(|id| push(&mut queue, id, "quiet", 100_000)));
+        assert_eq!(sent(), [0, 100, 101, 102]);
+        queue.finish(0, Duration::from_secs(1)).unwrap();
+        assert_eq!((sent(), queue.oldest()), (vec![1], Some(Duration::from_secs(1))));
+        assert_eq!((queue.take_all().count(), memory.used()), (16, 0));
+    }
+}

@@ -1,0 +1,72 @@
+//! Turns a cluster-wide series limit into this node's part of it.
+
+use super::node_minimum::KEPT;
+use model::tenant::Tenant;
+use std::{collections::HashMap, time::Duration};
+
+/// The allowance for the error of a measured fraction.
+const FRACTION_MARGIN: f64 = 1.03;
+
+/// The allowance for uneven hashing, in standard deviations.
+const DEVIATIONS: f64 = 4.0;
+
+/// The series that a node needs room for if it stores `fraction` of a tenant that is at its `limit`.
+pub(super) fn part_of(limit: u64, fraction: f64) -> u64 {
+    // A node outside the shard only substitutes for others, whose part it does not know.
+    if fraction <= 0.0 || fraction * FRACTION_MARGIN >= 1.0 {
+        return limit;
+    }
+    let expected = limit as f64 * fraction * FRACTION_MARGIN;
+    limit.min((expected + DEVIATIONS * (expected * (1.0 - fraction)).sqrt()).ceil() as u64)
+}
+
+/// The largest recent fraction of each tenant. After the ring changes, the head still holds the series of the old one.
+#[derive(Default)]
+pub(super) struct PeakFractions(HashMap<Tenant, Peak>);
+
+struct Peak {
+    fraction: f64,
+    /// Since when the current fraction has been lower.
+    lower_since: Option<Duration>,
+}
+
+impl PeakFractions {
+    /// Notes the current fraction of a tenant that is in the head, and returns the peak.
+    pub(super) fn note(&mut self, tenant: &Tenant, fraction: f64, now: Duration) -> f64 {
+        let lower_since = None;
+        let peak = self.0.entry(tenant.clone()).or_insert(Peak { fraction, lower_since });
+        if fraction >= peak.fraction || now >= *peak.lower_since.get_or_insert(now) + KEPT {
+            *peak = Peak { fraction, lower_since };
+        }
+        peak.fraction
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_part_allows_for_uneven_hashing_and_never_exceeds_the_limit() {
+        let parts = [
+            (6000, 1.0),
+            (6000, 0.0),
+            (0, 0.5),
+            (3, 0.5),
+            (6000, 0.5),
+            (10_000_000, 0.1),
+        ];
+        let parts = parts.map(|(limit, fraction)| part_of(limit, fraction));
+        assert_eq!(parts, [6000, 6000, 0, 3, 3248, 1_033_852]);
+    }
+
+    #[test]
+    fn a_lower_fraction_applies_once_the_head_is_cut() {
+        let (mut peaks, tenant) = (PeakFractions::default(), Tenant::default());
+        let mut note = |fraction, hours: u64| peaks.note(&tenant, fraction, Duration::from_secs(hours * 3600));
+        assert_eq!(
+            [note(0.5, 0), note(0.2, 9), note(0.2, 12), note(0.2, 13), note(0.7, 13)],
+            [0.5, 0.5, 0.5, 0.2, 0.7]
+        );
+    }
+}

@@ -1,0 +1,103 @@
+//! How the catalog knows the series of one batch.
+//!
+//! A series that comes with labels enters the catalog only when a taker has accepted it, so refused series take no room.
+
+use super::{
+    catalog::{Catalog, Known, Side, UNREGISTERED},
+    part::Part,
+};
+use crate::ring::series_hash::SeriesHasher;
+use model::{
+    push::{SeriesId, SeriesRef, WriteBatch, WriteOutcome},
+    tenant::Tenant,
+};
+
+/// A series that came with labels.
+struct Labelled {
+    /// Its position in the batch.
+    index: u32,
+    key: u128,
+    hash: u64,
+}
+
+pub(super) struct Identities {
+    tenant: Tenant,
+    /// Our number of each series when the batch came, or [`UNREGISTERED`].
+    pub(super) numbers: Vec<SeriesRef>,
+    labelled: Vec<Labelled>,
+}
+
+impl Identities {
+    pub(super) fn new(catalog: &Catalog, batch: &WriteBatch) -> Self {
+        let number = |id: &SeriesId| match id {
+            SeriesId::Known(number) => *number,
+            SeriesId::New(_) => UNREGISTERED,
+        };
+        let mut numbers: Vec<_> = batch.series.iter().map(|series| number(&series.id)).collect();
+        let mut hasher = SeriesHasher::new(batch.tenant.as_str());
+        let (mut scratch, mut labelled) = (Vec::new(), Vec::new());
+        for (index, series) in batch.series.iter().enumerate() {
+            if let SeriesId::New(labels) = &series.id {
+                labelled.push(Labelled {
+                    index: index as u32,
+                    key: catalog.key(&batch.tenant, labels, &mut scratch),
+                    hash: hasher.hash(labels.iter()),
+                });
+            }
+        }
+        let tenant = batch.tenant.clone();
+        for (index, number) in registered(catalog, &tenant, &labelled) {
+            numbers[index as usize] = number;
+        }
+        Self {
+            tenant,
+            numbers,
+            labelled,
+        }
+    }
+
+    fn labelled(&self, index: u32) -> Option<&Labelled> {
+        let position = self.labelled.binary_search_by_key(&index, |series| series.index);
+        position.ok().map(|position| &self.labelled[position])
+    }
+
+    /// What is known of a series that has no entry: its place on the ring, if it came with labels.
+    #[cold]
+    pub(super) fn unregistered(&self, index: u32) -> Option<Known<'static>> {
+        self.labelled(index).map(|series| Known::unregistered(series.hash))
+    }
+
+    /// Our numbers of the series that came with labels and are in the catalog by now.
+    pub(super) fn refs(&self, catalog: &Catalog) -> Vec<(u32, SeriesRef)> {
+        registered(catalog, &self.tenant, &self.labelled)
+    }
+
+    /// Keeps the numbers that a taker gave, and forgets those that it does not know.
+    pub(super) fn remember(&self, catalog: &Catalog, side: Side, part: &Part, outcome: &WriteOutcome) {
+        if !outcome.refs.is_empty() {
+            let accepted = |(place, number): &(u32, SeriesRef)| {
+                let series = self.labelled(*part.series.get(*place as usize)?)?;
+                Some(((series.key, series.hash), *number))
+            };
+            let (series, theirs): (Vec<_>, Vec<_>) = outcome.refs.iter().filter_map(accepted).unzip();
+            let ours = catalog.register(&self.tenant, &series);
+            catalog.learn(&self.tenant, side, ours.into_iter().zip(theirs));
+        }
+        if !outcome.unknown.is_empty() {
+            let forgotten = outcome.unknown.iter().filter_map(|place| {
+                let index = *part.series.get(*place as usize)?;
+                Some((self.numbers[index as usize], *part.numbers.get(*place as usize)?))
+            });
+            catalog.forget(&self.tenant, forgotten);
+        }
+    }
+}
+
+fn registered(catalog: &Catalog, tenant: &Tenant, labelled: &[Labelled]) -> Vec<(u32, SeriesRef)> {
+    if labelled.is_empty() {
+        return Vec::new();
+    }
+    let numbers = catalog.find(tenant, labelled.iter().map(|series| series.key));
+    let indexed = labelled.iter().map(|series| series.index).zip(numbers);
+    indexed.filter(|(_, number)| *number != UNREGISTERED).collect()
+}
