@@ -148,14 +148,14 @@ impl Receiver {
         Arc::new(Self {
             budget: Arc::new(Budget::new(settings.in_flight_bytes_max, env.memory())),
             metrics: Metrics::new(registry),
-            resolver: Resolver::new(&*env.rng, settings.spellings_max, settings.tenants_max),
+            resolver: Resolver::new(&*env.rng, settings.spellings_max, settings.tenants_max).charged_to(env.memory()),
             push,
             limits,
             shaping: RwLock::default(),
             otlp: RwLock::default(),
             deltas: otlp::Accumulator::within(env.memory()),
             log: RejectionLog::default(),
-            senders: Arc::default(),
+            senders: Arc::new(Senders::new(env.memory())),
             pool: ScratchPool::new(settings.in_flight_bytes_max / 4),
             env,
             settings,
@@ -170,7 +170,8 @@ impl Receiver {
             env: self.env.clone(),
             budget: Arc::clone(&self.budget),
             metrics: self.metrics.clone(),
-            resolver: Resolver::new(&*self.env.rng, settings.spellings_max, settings.tenants_max),
+            resolver: Resolver::new(&*self.env.rng, settings.spellings_max, settings.tenants_max)
+                .charged_to(self.env.memory()),
             push,
             limits: Arc::default(),
             shaping: RwLock::default(),
@@ -372,6 +373,7 @@ impl Receiver {
         let others = tally.counts.elsewhere;
         self.limits
             .sent(&tenant, &allowance, tally.counts.seen.saturating_sub(others));
+        tally.rejections.explain(&*self.push);
         self.log.note(&tally.rejections, &tenant, self.env.clock.monotonic());
         (tally.tenant, tally.received) = (Some(tenant), received);
         stored?;

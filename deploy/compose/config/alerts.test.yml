@@ -52,6 +52,31 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: warning}
             exp_annotations: {summary: bad keeps rejecting samples, runbook: "docs/runbook.md#narthexsamplesrejected"}
+  - name: NarthexSeriesExplosion
+    interval: 1m
+    input_series:
+      - {series: 'narthex_ingest_series_explosion_refusals{job="narthex", instance="a", tenant="bad", metric="hits", label="user"}', values: 1+100x90}
+      - {series: 'narthex_ingest_series_explosion_refusals{job="narthex", instance="b", tenant="bad", metric="hits", label="user"}', values: 1+100x90}
+      - {series: 'narthex_ingest_series_explosion_refusals{job="narthex", instance="a", tenant="good", metric="up", label="pod"}', values: 9x3 stale}
+    alert_rule_test:
+      - {alertname: NarthexSeriesExplosion, eval_time: 4m}
+      - alertname: NarthexSeriesExplosion
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {job: narthex, tenant: bad, metric: hits, label: user, severity: warning}
+            exp_annotations: {summary: New series of hits in tenant bad are refused because of the label user, runbook: "docs/runbook.md#narthexseriesexplosion"}
+  - name: NarthexMemoryExhausted
+    interval: 1m
+    input_series:
+      - {series: 'narthex_memory_refusals_total{job="narthex", instance="bad", demand="new_series"}', values: 0+1x90}
+      - {series: 'narthex_memory_refusals_total{job="narthex", instance="good", demand="large_read"}', values: 0+1x90}
+    alert_rule_test:
+      - {alertname: NarthexMemoryExhausted, eval_time: 9m}
+      - alertname: NarthexMemoryExhausted
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, demand: new_series, severity: critical}
+            exp_annotations: {summary: bad keeps refusing work for lack of memory, runbook: "docs/runbook.md#narthexmemoryexhausted"}
   - name: NarthexPeerUnreachable
     interval: 1m
     input_series:

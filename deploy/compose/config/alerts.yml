@@ -24,6 +24,16 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} keeps rejecting samples", runbook: "docs/runbook.md#narthexsamplesrejected"}
+      - alert: NarthexSeriesExplosion
+        expr: max by (job, tenant, metric, label) (narthex_ingest_series_explosion_refusals) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "New series of {{ $labels.metric }} in tenant {{ $labels.tenant }} are refused because of the label {{ $labels.label }}", runbook: "docs/runbook.md#narthexseriesexplosion"}
+      - alert: NarthexMemoryExhausted
+        expr: sum by (job, instance, demand) (increase(narthex_memory_refusals_total{demand=~"new_series|small_read|write"}[5m])) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} keeps refusing work for lack of memory", runbook: "docs/runbook.md#narthexmemoryexhausted"}
       - alert: NarthexPeerUnreachable
         expr: min by (job, instance) (narthex_receiver_peer_up) == 0
         for: 5m

@@ -48,7 +48,7 @@ pub(crate) fn check(role: Role, server: &ServerSettings, env: &Env) -> anyhow::R
         tenancy::follow_shaping(tenants, &files, drop)?;
     }
     if role.reads_bucket(settings.objstore_config.is_some() || settings.objstore_config_file.is_some()) {
-        translate::gateway(settings, env)?;
+        translate::gateway(server, env)?;
         check_bucket(role, settings, env)?;
         if let Err(error) = env.fs.list(&settings.data_dir)
             && error.kind() == io::ErrorKind::NotADirectory
