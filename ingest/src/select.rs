@@ -8,7 +8,6 @@
 //! question for everything holds such a thread for some 50 ms, and with it the acknowledgements that are ready to go out. It gives way
 //! in the manner of the runtime, which looks at its sockets first; nobody may block a thread of the runtime on these sources.
 
-mod first;
 mod head;
 mod join;
 mod ordered;
@@ -18,16 +17,18 @@ use crate::state::{
     Core,
     local_blocks::{LocalBlock, Pin},
 };
-use first::FirstTexts;
+
 use futures::future::BoxFuture;
 use head::HeadSeries;
 use join::IdentityJoin;
 use model::{
-    matcher::Matcher,
+    label::Labels,
+    matcher::{Matcher, Pace},
     metadata::Metadata,
+    quota,
     select::{
-        Catalog, ExemplarSeries, IdentifiedSet, LabelList, Listed, Select, SelectError, SelectRequest, SelectTenants,
-        SeriesSet,
+        Catalog, ExemplarSeries, FirstTexts, IdentifiedSet, LabelList, Listed, Select, SelectError, SelectRequest,
+        SelectTenants, SeriesSet,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -37,9 +38,13 @@ use std::{
     sync::Arc,
 };
 use storage::merge::hash_join::JOINED_SERIES_MAX;
+use tokio::task::yield_now;
 
 /// Series handed out in one go.
 const BATCH_SERIES: usize = 256;
+
+/// Memory of an exemplar or a metadata entry, besides its text.
+const ITEM_BYTES: usize = 128;
 
 /// The read side of one tenant.
 pub(crate) struct TenantSelect {
@@ -81,15 +86,15 @@ impl TenantSelect {
         let (mut blocks, pin) = self.core.blocks.read(&self.tenant, request.range);
         blocks.retain(|local| request.asks_block(&local.ulid.to_string()));
         if !blocks.is_empty() && !request.sorted {
-            let joined = self.join(&request, self.core.env.rng.next_u64(), &blocks, &pin).await;
+            let joined = self.join(&request, self.core.env.rng.next_u64(), &blocks, &pin).await?;
             if joined.table_max() <= JOINED_SERIES_MAX {
                 return Ok(Box::new(joined));
             }
         }
         // Series of a block come sorted; to join them with those of the head, the head's must be sorted as well.
         let sorted = request.sorted || !blocks.is_empty();
-        let head = HeadSeries::new(&self.core, &self.tenant, &request, &pin, sorted).await;
-        Ok(ordered::merge(head, &blocks, &request).await)
+        let head = HeadSeries::new(&self.core, &self.tenant, &request, &pin, sorted).await?;
+        ordered::merge(head, &blocks, &request).await
     }
 
     /// Whether the head may have samples of that time that are in no block. Names and values are those of all series of a source that does.
@@ -109,8 +114,8 @@ impl TenantSelect {
         key: u64,
         blocks: &[Arc<LocalBlock>],
         pin: &Arc<Pin>,
-    ) -> IdentityJoin {
-        let head = HeadSeries::identified(&self.core, &self.tenant, request, pin, key);
+    ) -> Result<IdentityJoin, SelectError> {
+        let head = HeadSeries::identified(&self.core, &self.tenant, request, pin, key).await?;
         IdentityJoin::new(head, blocks, request, key).await
     }
 
@@ -120,18 +125,24 @@ impl TenantSelect {
         let mut items = FirstTexts::new(limit);
         if self.head_reaches(range) {
             let emptied = self.core.head.emptied_series(&self.tenant);
-            let (mut slots, index) = self.core.head.find(&self.tenant, &matchers).exact(&self.core.head);
+            let selection = self
+                .core
+                .head
+                .search(&self.tenant, &matchers, &mut Pace::default())
+                .await;
+            let (mut slots, index) = selection.exact(&self.core.head);
             slots -= &emptied;
             let postings = index.postings(&self.tenant).into_iter();
-            let names = postings.flat_map(|postings| postings.names_among(&slots));
-            names.for_each(|name| items.add(index.text(name)));
+            let mut names = postings.flat_map(|postings| postings.names_among(&slots));
+            names.try_for_each(|name| items.add(index.text(name)))?;
         }
         let mut warnings = Vec::new();
         for local in self.core.blocks.served(&self.tenant, range) {
             match local.block.label_names(matchers.clone(), range, limit).await {
-                Ok(list) => list.items.iter().for_each(|item| items.add(item)),
-                Err(error) => warnings.push(damaged(&error)),
+                Ok(list) => list.items.iter().try_for_each(|item| items.add(item))?,
+                Err(error) => warnings.push(damaged(error)?),
             }
+            yield_now().await;
         }
         Ok(items.into_list(warnings))
     }
@@ -148,50 +159,52 @@ impl TenantSelect {
         let mut items = FirstTexts::new(limit);
         if self.head_reaches(range) {
             let emptied = self.core.head.emptied_series(&self.tenant);
-            let (mut slots, index) = self.core.head.find(&self.tenant, &matchers).exact(&self.core.head);
-            slots -= &emptied;
-            let label = index.postings(&self.tenant).zip(index.symbol(&name));
-            if let Some((postings, name)) = label {
-                let mut add = |value: u32| items.add(index.text(value));
-                if matchers.is_empty() && emptied.is_empty() {
-                    postings.values(name).for_each(|(value, _)| add(value));
-                } else if slots.len() < postings.value_count(name) as u64 {
-                    // Few series: what they have is told faster by them than by all values.
-                    let pairs = slots.iter().flat_map(|slot| index.pairs(slot));
-                    let values: BTreeSet<u32> = pairs.filter(|pair| pair.0 == name).map(|pair| pair.1).collect();
-                    values.into_iter().for_each(add);
-                } else {
-                    postings.values_among(name, &slots).for_each(add);
-                }
-            }
+            let head = &self.core.head;
+            let selection = head.search(&self.tenant, &matchers, &mut Pace::default()).await;
+            let among = (matchers.is_empty(), &emptied);
+            selection.values(head, &name, among, |value| items.add(value)).await?;
         }
         let mut warnings = Vec::new();
         for local in self.core.blocks.served(&self.tenant, range) {
             let list = local.block.label_values(name.clone(), matchers.clone(), range, limit);
             match list.await {
-                Ok(list) => list.items.iter().for_each(|item| items.add(item)),
-                Err(error) => warnings.push(damaged(&error)),
+                Ok(list) => list.items.iter().try_for_each(|item| items.add(item))?,
+                Err(error) => warnings.push(damaged(error)?),
             }
+            yield_now().await;
         }
         Ok(items.into_list(warnings))
     }
 
-    fn find_exemplars(&self, selectors: &[Vec<Matcher>], range: TimeRange) -> Result<Vec<ExemplarSeries>, SelectError> {
+    async fn find_exemplars(
+        &self,
+        selectors: &[Vec<Matcher>],
+        range: TimeRange,
+    ) -> Result<Vec<ExemplarSeries>, SelectError> {
         self.check_ready()?;
         let tenant = self.core.head.index.read().tenant_id(&self.tenant);
         let Some(tenant) = tenant else { return Ok(Vec::new()) };
         let range = self.core.retained(&self.tenant, range);
         let all = self.core.extras.lock().exemplars(tenant, range);
-        let index = self.core.head.index.read();
-        let mut found: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let mut by_series: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let _all = quota::Hold::of(2 * size_of_val(&*all))?;
         for stored in all {
-            let labels = index
-                .labels(stored.slot)
-                .filter(|_| index.number(stored.slot) == stored.number);
+            by_series
+                .entry((stored.slot, stored.number))
+                .or_default()
+                .push(stored.exemplar);
+        }
+        let (mut found, mut pace) = (BTreeMap::<_, Vec<_>>::new(), Pace::default());
+        for ((slot, number), exemplars) in by_series {
+            let labels = {
+                let index = self.core.head.index.read();
+                index.labels(slot).filter(|_| index.number(slot) == number)
+            };
             let Some(labels) = labels else { continue };
-            let fits = |matcher: &Matcher| matcher.matches(labels.get(&matcher.name).unwrap_or(""));
-            if selectors.iter().any(|matchers| matchers.iter().all(fits)) {
-                found.entry(labels).or_default().push(stored.exemplar);
+            if matches_any(selectors, &labels, &mut pace).await {
+                let text: usize = exemplars.iter().map(|exemplar| exemplar.labels.text_len()).sum();
+                quota::hold(ITEM_BYTES * (1 + exemplars.len()) + labels.text_len() + text)?;
+                found.entry(labels).or_default().extend(exemplars);
             }
         }
         let series = |(labels, mut exemplars): (_, Vec<model::sample::Exemplar>)| {
@@ -204,10 +217,28 @@ impl TenantSelect {
     fn find_metadata(&self, family: Option<&str>) -> Result<Vec<Metadata>, SelectError> {
         self.check_ready()?;
         let tenant = self.core.head.index.read().tenant_id(&self.tenant);
-        Ok(tenant
-            .map(|tenant| self.core.extras.lock().metadata(tenant, family))
-            .unwrap_or_default())
+        let found = tenant.map(|tenant| self.core.extras.lock().metadata(tenant, family));
+        let found = found.unwrap_or_default();
+        let bytes = |entry: &Metadata| ITEM_BYTES + entry.family.len() + entry.help.len() + entry.unit.len();
+        quota::hold(found.iter().map(bytes).sum())?;
+        Ok(found)
     }
+}
+
+async fn matches_any(selectors: &[Vec<Matcher>], labels: &Labels, pace: &mut Pace) -> bool {
+    'selectors: for matchers in selectors {
+        for matcher in matchers {
+            let value = labels.get(&matcher.name).unwrap_or("");
+            if pace.spend(matcher, value) {
+                pace.pause().await;
+            }
+            if !matcher.matches(value) {
+                continue 'selectors;
+            }
+        }
+        return true;
+    }
+    false
 }
 
 impl Select for TenantSelect {
@@ -226,7 +257,7 @@ impl Select for TenantSelect {
             self.check_ready()?;
             let (mut blocks, pin) = self.core.blocks.read(&self.tenant, request.range);
             blocks.retain(|local| request.asks_block(&local.ulid.to_string()));
-            Ok(Box::new(self.join(&request, key, &blocks, &pin).await) as Box<dyn IdentifiedSet>)
+            Ok(Box::new(self.join(&request, key, &blocks, &pin).await?) as Box<dyn IdentifiedSet>)
         }))
     }
 
@@ -268,7 +299,7 @@ impl Select for TenantSelect {
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> BoxFuture<'_, Result<Listed<ExemplarSeries>, SelectError>> {
-        Box::pin(async move { self.find_exemplars(&selectors, range).map(Listed::from) })
+        Box::pin(async move { self.find_exemplars(&selectors, range).await.map(Listed::from) })
     }
 
     fn metadata(&self, family: Option<String>) -> BoxFuture<'_, Result<Listed<Metadata>, SelectError>> {
@@ -277,6 +308,12 @@ impl Select for TenantSelect {
 }
 
 /// What an answer says about a local block that could not be read: it goes on without the block (promises P6 and P7).
-fn damaged(error: &SelectError) -> String {
-    format!("a local block could not be read, its samples are missing: {error}")
+/// A limit is no damage, and fails the read.
+fn damaged(error: SelectError) -> Result<String, SelectError> {
+    match error {
+        SelectError::Limit(_) => Err(error),
+        _ => Ok(format!(
+            "a local block could not be read, its samples are missing: {error}"
+        )),
+    }
 }

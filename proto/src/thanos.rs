@@ -9,6 +9,7 @@ mod message;
 mod aggregate;
 mod series;
 mod convert;
+mod metered;
 pub mod inventory;
 pub mod session;
 mod server;

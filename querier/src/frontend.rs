@@ -27,6 +27,7 @@ use grid::Grid;
 use lru::{Key, Lru};
 use model::{
     env::Env,
+    quota,
     select::Account,
     time::{TimeRange, Timestamp},
 };
@@ -36,7 +37,10 @@ use sha2::{Digest as _, Sha256};
 use std::{
     collections::HashMap,
     ops::Range,
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 use tokio::sync::OnceCell;
@@ -109,6 +113,8 @@ pub(crate) enum Versions {
 pub(crate) enum Uncut {
     /// It is an error, which the whole query would have too.
     Error,
+    /// It met a limit or a full queue, perhaps only because several parts ran at once.
+    Refused,
     /// It has warnings, is too large, or depends on its range.
     Unmergeable,
 }
@@ -163,7 +169,7 @@ struct Metrics {
 pub struct Frontend {
     env: Env,
     settings: FrontendSettings,
-    cache: Cache,
+    cache: Arc<Cache>,
     flights: Mutex<HashMap<Key, Weak<Flight>>>,
     /// Queries that are evaluated whole, with the monotonic second until which.
     whole: Mutex<Lru>,
@@ -340,23 +346,34 @@ impl Frontend {
         let missing = Vec::from_iter((0..cells.len()).filter(|index| cells[*index].is_none()));
         let parts = grid.parts(&missing, self.split_ms(), self.settings.parts_max.max(1));
         let is_whole = matches!(&*parts, [only] if only.len() == cells.len());
+        let is_given_up = AtomicBool::new(false);
         let evaluate = async |part: Range<usize>| {
+            if is_given_up.load(Relaxed) {
+                return None;
+            }
             self.metrics.parts.inc();
             let response = backend.evaluate((!is_whole).then(|| grid.span(&part))).await;
-            (part, response)
+            Some((part, response))
         };
         let parts = Vec::from_iter(parts.into_iter().map(evaluate));
         let mut responses = stream::iter(parts).buffer_unordered(self.settings.parallelism.max(1));
         let mut entries = Vec::new();
-        while let Some((part, response)) = responses.next().await {
+        while let Some((part, response)) = responses.next().await.flatten() {
             let mut cutter = Cutter::new(grid, part, RESULT_BYTES_MAX);
             let encoded: Option<Vec<(usize, Bytes)>> = match backend.cut(&response, &mut cutter) {
                 Err(Uncut::Error) => return Some(Served::Whole(response)),
                 Ok(()) if merge::are_mergeable(&cutter.infos) => Some(cutter.finish().collect()),
-                Ok(()) | Err(Uncut::Unmergeable) => None,
+                Ok(()) | Err(Uncut::Unmergeable | Uncut::Refused) => None,
             };
             let Some(encoded) = encoded.filter(|encoded| hold(encoded.iter().map(|(_, cell)| cell.len()).sum())) else {
-                return is_whole.then_some(Served::Whole(response));
+                if is_whole {
+                    return Some(Served::Whole(response));
+                }
+                // A part that is dropped frees its memory only later, and the whole query may need all of it.
+                drop(response);
+                is_given_up.store(true, Relaxed);
+                while responses.next().await.is_some() {}
+                return None;
             };
             for (index, encoded) in encoded {
                 entries.extend(plan.keys[index].map(|key| (key, encoded.clone())));
@@ -373,7 +390,11 @@ impl Frontend {
 
     /// The cached cells that have all steps that the query needs of them.
     async fn cached(&self, plan: &Plan<'_>) -> Vec<Option<Cell>> {
-        let values = self.cache.get(&plan.keys, RESULT_BYTES_MAX).await;
+        // What Redis sends is charged only once it has arrived.
+        let bytes_max = quota::current()
+            .map_or(usize::MAX, |lease| lease.bytes_max() / 8)
+            .min(RESULT_BYTES_MAX);
+        let values = self.cache.get(&plan.keys, bytes_max).await;
         let usable = |(index, value): (usize, Option<Bytes>)| {
             let needed = plan.grid.span(&(index..index + 1));
             Cell::decode(value?).filter(|cell| cell.steps.intersect(needed) == needed)

@@ -15,6 +15,8 @@ mod scan;
 pub mod fanout;
 pub mod endpoint;
 pub mod tenants;
+pub mod limits;
+
 pub mod cluster;
 mod activity;
 pub mod frontend;

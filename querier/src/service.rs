@@ -8,6 +8,7 @@ use crate::{
     cluster::Cluster,
     dedup::{Downsampling, Reading},
     frontend::Frontend,
+    limits::{Limits, ReadLimits},
     metrics::Metrics,
     settings::QuerierSettings,
     status::StatusProvider,
@@ -22,6 +23,8 @@ use gate::{Bounds, Full, Gate, Permit};
 use model::{
     env::Env,
     matcher::{MatchOp, Matcher},
+    memory::Consumer,
+    quota::{self, Quota},
     select::{Resolution, Select, SelectTenants},
     tenant::Tenant,
 };
@@ -58,6 +61,7 @@ pub struct Querier {
     pub(crate) versions_retry_at: Mutex<Duration>,
     pub(crate) activity: Arc<Activity>,
     cluster: OnceLock<Arc<Cluster>>,
+    limits: OnceLock<ReadLimits>,
     /// Whether a range query without `max_source_resolution` is treated as `auto`.
     pub(crate) auto_downsampling: AtomicBool,
     select: Arc<dyn SelectTenants>,
@@ -138,6 +142,7 @@ impl Querier {
             frontend: OnceLock::new(),
             versions_retry_at: Mutex::default(),
             cluster: OnceLock::new(),
+            limits: OnceLock::new(),
             env,
             settings,
             status,
@@ -166,6 +171,15 @@ impl Querier {
         self.activity.serve(self.cluster.get_or_init(|| cluster));
     }
 
+    /// Sets the memory quota and the tenants' limits. Call it once, before [`crate::http::routes`].
+    pub fn set_limits(&self, limits: ReadLimits) {
+        self.limits.get_or_init(|| limits);
+    }
+
+    pub(crate) fn limits(&self) -> &ReadLimits {
+        (self.limits).get_or_init(|| ReadLimits::of_memory(Quota::new(self.env.memory(), Consumer::Reads, 0)))
+    }
+
     pub(crate) fn cluster(&self) -> &Cluster {
         self.cluster.get_or_init(|| {
             let alone = Cluster::new(self.env.clone(), "local".to_owned(), Vec::new());
@@ -180,19 +194,24 @@ impl Querier {
         tenants: &TenantSet,
         reading: &Reading,
         downsampling: &Arc<Downsampling>,
+        limits: &Limits,
     ) -> Arc<dyn Select> {
         let source = tenants.select(&*self.select, downsampling.resolution);
-        reading.of_downsampled(source, Arc::clone(downsampling))
+        limits.source(source, |source| {
+            reading.of_downsampled(source, Arc::clone(downsampling))
+        })
     }
 
     /// What a tenant may read, in the way that its request wants.
-    pub(crate) fn select_of(&self, tenant: &Tenant, reading: &Reading) -> Arc<dyn Select> {
-        reading.of(self.select.tenant(tenant))
+    pub(crate) fn select_of(&self, tenant: &Tenant, reading: &Reading, limits: &Limits) -> Arc<dyn Select> {
+        limits.source(self.select.tenant(tenant), |source| reading.of(source))
     }
 
     /// The same for a request that may name several tenants.
-    pub(crate) fn select_for(&self, tenants: &TenantSet, reading: &Reading) -> Arc<dyn Select> {
-        reading.of(tenants.select(&*self.select, Resolution::RAW))
+    pub(crate) fn select_for(&self, tenants: &TenantSet, reading: &Reading, limits: &Limits) -> Arc<dyn Select> {
+        limits.source(tenants.select(&*self.select, Resolution::RAW), |source| {
+            reading.of(source)
+        })
     }
 
     /// Runs a request for names, metadata or the like: when its turn comes, and not for longer than allowed. Where there are many blocks or
@@ -217,7 +236,7 @@ impl Querier {
             }
         };
         let done = async {
-            self.env.spawn.blocking("lookup", Box::new(work)).await;
+            self.compute("lookup", work).await;
             receiver.await
         };
         let done = self.within(self.settings.timeout.saturating_sub(waited), done).await;
@@ -242,11 +261,7 @@ impl Querier {
         name: &'static str,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let (sender, receiver) = oneshot::channel();
-        // Nobody may be waiting any more; then the output is for nobody.
-        let work = Box::new(move || drop(sender.send(work())));
-        self.env.spawn.blocking(name, work).await;
-        receiver.await.ok()
+        quota::offload(&*self.env.spawn, name, work).await
     }
 
     /// The output of `work`, or `None` when it takes longer than `duration`.

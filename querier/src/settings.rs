@@ -53,7 +53,7 @@ pub struct QuerierSettings {
     /// Samples that one query may hold in memory.
     pub samples_max: usize,
     /// Samples that all queries may hold in memory together, and no single one more; those of one tenant may hold half of it, or as many
-    /// as its largest query.
+    /// as its largest query. With `usize::MAX`, only the memory quota bounds them.
     pub samples_together_max: usize,
     /// Series that one call of `series` or `/federate` may return, and names or values one call for labels.
     pub items_max: usize,

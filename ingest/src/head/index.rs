@@ -13,7 +13,6 @@ use hashbrown::HashMap;
 use model::{
     cpu::prefetch::prefetch,
     label::{Labels, LabelsBuilder},
-    matcher::Matcher,
     slots::SlotTable,
     tenant::Tenant,
 };
@@ -401,18 +400,6 @@ impl Index {
     pub(crate) fn postings(&self, tenant: &Tenant) -> Option<&Postings> {
         self.tenant_id(tenant)
             .map(|tenant| &self.tenants[tenant as usize].postings)
-    }
-
-    /// Whether the series in a slot is one of this tenant and satisfies all matchers.
-    pub(crate) fn satisfies(&self, slot: u32, tenant: u32, matchers: &[Matcher]) -> bool {
-        let Some(record) = self.records.get(slot as usize).filter(|record| record.number != 0) else {
-            return false;
-        };
-        let value = |wanted: &str| {
-            let pair = record.pairs().find(|(name, _)| self.text(*name) == wanted);
-            pair.map_or("", |(_, value)| self.text(value))
-        };
-        record.tenant == tenant && matchers.iter().all(|matcher| matcher.matches(value(&matcher.name)))
     }
 
     /// Bytes of memory, allocator overhead and posting lists apart.

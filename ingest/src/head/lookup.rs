@@ -1,25 +1,27 @@
 //! Finding series by matchers, without holding the lock of the index for long: a commit with new series waits for it, and all
 //! other commits behind that one.
 //!
-//! Matchers that name values are looked up at once. Regular expressions are tried value by value, in small steps; or not at all, when
-//! the others leave so few series that it is cheaper to try each of those.
+//! Matchers that name values are looked up at once. Regular expressions are tried on copies of the values, outside the lock:
+//! on all values of the label, or on those of the remaining series if these are fewer.
 
 use super::{Head, index::Index, projection::Projection, shard::FETCHED};
-use model::{identity::Identity, label::Labels, matcher::Matcher, tenant::Tenant};
+use model::{
+    identity::Identity,
+    label::Labels,
+    matcher::{Matcher, Pace},
+    tenant::Tenant,
+};
 use parking_lot::RwLockReadGuard;
 use roaring::RoaringBitmap;
 
 /// Values or series tried under one lock.
 const STEP: usize = 1024;
 
-/// Slots of series that satisfy matchers, as far as they were tried.
+/// Slots of series that satisfy matchers.
 #[derive(Debug, Default)]
 pub(crate) struct Selection {
     slots: RoaringBitmap,
     tenant: u32,
-    matchers: Vec<Matcher>,
-    /// Whether each series must still be tried.
-    untried: bool,
     /// State of the index at the beginning: when it has changed, slots may hold other series.
     dropped: u64,
     /// Series with higher numbers came since. They are left out: one that left and came back may have been given already.
@@ -46,10 +48,14 @@ impl Selection {
         slots
     }
 
-    /// Whether a candidate is a series that satisfies the matchers.
+    /// How many candidates there are.
+    pub(crate) fn len(&self) -> usize {
+        self.slots.len() as usize
+    }
+
+    /// Whether a candidate is still the series that was selected. A later one in its slot has a higher number.
     fn holds(&self, index: &Index, slot: u32) -> bool {
-        let certain = !self.untried && index.dropped() == self.dropped;
-        certain || (index.number(slot) <= self.number_max && index.satisfies(slot, self.tenant, &self.matchers))
+        index.dropped() == self.dropped || (1..=self.number_max).contains(&index.number(slot))
     }
 
     /// Those of some candidates that satisfy the matchers, with the labels that are wanted of them.
@@ -59,7 +65,7 @@ impl Selection {
             let index = head.index.read();
             projection.begin(&index);
             for near in step.chunks(FETCHED) {
-                if self.untried || projection.looks_at_labels() {
+                if projection.looks_at_labels() {
                     index.prefetch(near.iter().copied());
                 }
                 for &slot in near.iter().filter(|slot| self.holds(&index, **slot)) {
@@ -79,82 +85,162 @@ impl Selection {
 
     /// Exactly the slots that satisfy the matchers, under a lock of the index during which they stay so.
     pub(crate) fn exact<'h>(&self, head: &'h Head) -> (RoaringBitmap, RwLockReadGuard<'h, Index>) {
-        let mut slots = RoaringBitmap::new();
-        if self.untried {
-            for step in self.candidates().chunks(STEP) {
-                let index = head.index.read();
-                slots.extend(step.iter().filter(|slot| self.holds(&index, **slot)));
-            }
-        } else {
-            slots.clone_from(&self.slots);
-        }
-        let index = head.index.read();
+        let (mut slots, index) = (self.slots.clone(), head.index.read());
         if index.dropped() != self.dropped {
-            slots = slots
-                .iter()
-                .filter(|slot| index.satisfies(*slot, self.tenant, &self.matchers))
-                .collect();
+            slots = slots.iter().filter(|slot| self.holds(&index, *slot)).collect();
         }
         (slots, index)
+    }
+
+    /// Passes each value that the label `name` has among the selected series, but for `except`, to `add`, some of them
+    /// repeatedly. `is_all` says that all series of the tenant are selected.
+    pub(crate) async fn values<E>(
+        &self,
+        head: &Head,
+        name: &str,
+        (is_all, except): (bool, &RoaringBitmap),
+        mut add: impl FnMut(&str) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let (mut slots, mut dropped) = (&self.slots - except, self.dropped);
+        if slots.is_empty() {
+            return Ok(());
+        }
+        let (is_all, tenant) = (is_all && except.is_empty(), self.tenant as usize);
+        let (mut texts, mut pace) = (Texts::default(), Pace::default());
+        let (by_series, keys) = self.keys(head, name, &slots);
+        for step in keys.chunks(STEP) {
+            {
+                let index = head.index.read();
+                let Some(name) = index.symbol(name) else { break };
+                if !by_series && !is_all && std::mem::replace(&mut dropped, index.dropped()) != index.dropped() {
+                    slots = slots.iter().filter(|slot| self.holds(&index, *slot)).collect();
+                }
+                // A symbol may have got another text, even of another tenant, since the keys were listed.
+                let (postings, among) = (&index.tenants()[tenant].postings, (!is_all).then_some(&slots));
+                let value = |key: &u32| match by_series {
+                    true => self.value_of(&index, *key, name),
+                    false => postings.occurs((name, *key), among).then_some(*key),
+                };
+                texts.set(step.iter().filter_map(value).map(|value| index.text(value)));
+            }
+            texts.iter().try_for_each(&mut add)?;
+            if pace.visit(step.len()) {
+                pace.pause().await;
+            }
+        }
+        Ok(())
+    }
+
+    /// The shorter way to the values of a label: with `true` the `slots`, else the symbols of all its values.
+    fn keys(&self, head: &Head, name: &str, slots: &RoaringBitmap) -> (bool, Vec<u32>) {
+        let index = head.index.read();
+        let postings = &index.tenants()[self.tenant as usize].postings;
+        match index.symbol(name) {
+            Some(name) if slots.len() > postings.value_count(name) as u64 / 2 => {
+                (false, postings.values(name).map(|(value, _)| value).collect())
+            }
+            Some(_) => (true, slots.iter().collect()),
+            None => (false, Vec::new()),
+        }
+    }
+
+    fn value_of(&self, index: &Index, slot: u32, name: u32) -> Option<u32> {
+        let pair = self
+            .holds(index, slot)
+            .then(|| index.pairs(slot).find(|pair| pair.0 == name));
+        pair.flatten().map(|(_, value)| value)
+    }
+
+    /// Narrows the selection by a matcher that must be tried on values.
+    async fn try_values(&mut self, head: &Head, matcher: &Matcher, pace: &mut Pace) {
+        let (by_series, keys) = self.keys(head, &matcher.name, &self.slots);
+        // A matcher that a missing label satisfies takes away what does not match; others keep what does.
+        let keeps = !matcher.matches_empty();
+        let (mut texts, mut hits) = (Texts::default(), Vec::new());
+        for step in keys.chunks(STEP) {
+            {
+                let index = head.index.read();
+                let Some(name) = index.symbol(&matcher.name) else { break };
+                texts.set(step.iter().map(|key| match by_series {
+                    true => self.value_of(&index, *key, name).map_or("", |value| index.text(value)),
+                    false => index.text(*key),
+                }));
+            }
+            for (key, text) in step.iter().zip(texts.iter()) {
+                if matcher.matches(text) == keeps {
+                    hits.push(*key);
+                }
+                if pace.spend(matcher, text) {
+                    pace.pause().await;
+                }
+            }
+        }
+        let ids = if by_series {
+            hits.into_iter().collect()
+        } else {
+            let index = head.index.read();
+            let postings = &index.tenants()[self.tenant as usize].postings;
+            let name = index.symbol(&matcher.name);
+            name.map(|name| postings.having(name, &hits)).unwrap_or_default()
+        };
+        if keeps {
+            self.slots &= ids;
+        } else {
+            self.slots -= ids;
+        }
+    }
+}
+
+/// Copies of some values, in one buffer.
+#[derive(Default)]
+struct Texts {
+    bytes: String,
+    ends: Vec<usize>,
+}
+
+impl Texts {
+    fn set<'t>(&mut self, texts: impl Iterator<Item = &'t str>) {
+        self.bytes.clear();
+        self.ends.clear();
+        for text in texts {
+            self.bytes.push_str(text);
+            self.ends.push(self.bytes.len());
+        }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &str> {
+        let mut start = 0;
+        (self.ends.iter()).map(move |end| &self.bytes[std::mem::replace(&mut start, *end)..*end])
     }
 }
 
 impl Head {
     /// The series of a tenant that satisfy all matchers.
     pub(crate) fn find(&self, tenant: &Tenant, matchers: &[Matcher]) -> Selection {
-        let index = self.index.read();
-        let Some(id) = index.tenant_id(tenant) else {
-            return Selection::default();
-        };
-        let (slots, rest) = index.tenants()[id as usize]
-            .postings
-            .narrow(matchers, |text| index.symbol(text));
-        let (dropped, number_max) = (index.dropped(), index.number_max());
-        drop(index);
-        let mut selection = Selection {
-            slots,
-            tenant: id,
-            matchers: matchers.to_vec(),
-            untried: false,
-            dropped,
-            number_max,
-        };
-        for matcher in rest {
-            self.try_values(&mut selection, matcher);
-        }
-        selection
+        Pace::at_once(async |pace| self.search(tenant, matchers, pace).await)
     }
 
-    /// Narrows a selection by a matcher of which every value must be tried.
-    fn try_values(&self, selection: &mut Selection, matcher: &Matcher) {
-        let tenant = selection.tenant as usize;
-        let index = self.index.read();
-        let Some(name) = index.symbol(&matcher.name) else {
-            return;
-        };
-        let postings = &index.tenants()[tenant].postings;
-        if selection.slots.len() <= postings.value_count(name) as u64 {
-            selection.untried = true;
-            return;
-        }
-        let values: Vec<u32> = postings.values(name).map(|(value, _)| value).collect();
-        drop(index);
-        // A matcher that a missing label satisfies takes away what does not match; others keep what does.
-        let keeps = !matcher.matches_empty();
-        let mut hits = Vec::new();
-        for step in values.chunks(STEP) {
+    /// Like [`Self::find`], but it yields, and so stops when its future is dropped.
+    pub(crate) async fn search(&self, tenant: &Tenant, matchers: &[Matcher], pace: &mut Pace) -> Selection {
+        let (mut selection, rest) = {
             let index = self.index.read();
-            hits.extend(
-                step.iter()
-                    .filter(|value| matcher.matches(index.text(**value)) == keeps),
-            );
+            let Some(id) = index.tenant_id(tenant) else {
+                return Selection::default();
+            };
+            let postings = &index.tenants()[id as usize].postings;
+            let (slots, rest) = postings.narrow(matchers, |text| index.symbol(text));
+            let selection = Selection {
+                slots,
+                tenant: id,
+                dropped: index.dropped(),
+                number_max: index.number_max(),
+            };
+            (selection, rest)
+        };
+        for matcher in rest {
+            selection.try_values(self, matcher, pace).await;
         }
-        let ids = self.index.read().tenants()[tenant].postings.having(name, &hits);
-        if keeps {
-            selection.slots &= ids;
-        } else {
-            selection.slots -= ids;
-        }
+        selection
     }
 }
 
@@ -230,11 +316,13 @@ mod tests {
             let (slots, index) = selection.exact(&head);
             let expected_slots: BTreeSet<u32> = expected.iter().map(|(slot, _)| *slot).collect();
             prop_assert!(slots.iter().eq(expected_slots));
+            drop(index);
             for name in ["a", "b", "c"] {
-                let (Some(postings), Some(symbol)) = (index.postings(&tenant), index.symbol(name)) else { continue };
-                let values = postings.values_among(symbol, &slots).map(|value| index.text(value).to_owned());
+                let (mut values, none) = (BTreeSet::new(), RoaringBitmap::new());
+                let add = |value: &str| Ok::<_, ()>(_ = values.insert(value.to_owned()));
+                futures::executor::block_on(selection.values(&head, name, (matchers.is_empty(), &none), add)).unwrap();
                 let expected = expected.iter().filter_map(|(_, labels)| labels.get(name)).map(str::to_owned);
-                prop_assert_eq!(values.collect::<BTreeSet<_>>(), expected.collect::<BTreeSet<_>>());
+                prop_assert_eq!(values, expected.collect::<BTreeSet<_>>());
             }
         }
     }
@@ -251,5 +339,30 @@ mod tests {
         slots.iter().for_each(|slot| head.index.write().drop_series(*slot));
         assert_eq!(head.index.write().create(id, 3, &labels("x")), slots[1]);
         assert_eq!(given(slots[1]), 0);
+    }
+
+    #[test]
+    fn an_expensive_search_yields_without_the_lock() {
+        use futures::FutureExt as _;
+        let (head, tenant) = (Head::new(1), Tenant::default());
+        let id = head.index.write().ensure_tenant(&tenant);
+        for number in 1..=200 {
+            let labels = Labels::new([("a", format!("{number:040}"))]).unwrap();
+            head.index.write().create(id, number, &labels);
+        }
+        let (matchers, mut pace) = (
+            [Matcher::new(MatchOp::Regex, "a", ".*7|.{1000}").unwrap()],
+            Pace::default(),
+        );
+        let (mut search, mut yields) = (Box::pin(head.search(&tenant, &matchers, &mut pace)), 0);
+        let selection = loop {
+            match search.as_mut().now_or_never() {
+                Some(selection) => break selection,
+                None => yields += 1,
+            }
+            // This would hang under a read lock.
+            drop(head.index.write());
+        };
+        assert_eq!((selection.len(), yields >= 10), (20, true));
     }
 }

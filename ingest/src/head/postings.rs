@@ -214,16 +214,10 @@ impl Postings {
             .map(|(&name, _)| name)
     }
 
-    /// Values of a label that occur among `ids`.
-    pub(crate) fn values_among(&self, name: u32, ids: &RoaringBitmap) -> impl Iterator<Item = u32> {
-        let index = self.names.get(&name);
-        index.into_iter().flat_map(|index| {
-            index
-                .values
-                .iter()
-                .filter(|(_, posting)| posting.meets(ids))
-                .map(|(&value, _)| value)
-        })
+    /// Whether one of `ids`, or without them any series, has this label.
+    pub(crate) fn occurs(&self, (name, value): (u32, u32), ids: Option<&RoaringBitmap>) -> bool {
+        let posting = self.names.get(&name).and_then(|index| index.values.get(&value));
+        posting.is_some_and(|posting| ids.is_none_or(|ids| posting.meets(ids)))
     }
 
     /// The series that satisfy the matchers that can be judged without looking at values; the others come back, to be judged by the

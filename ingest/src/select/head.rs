@@ -21,6 +21,8 @@ use bytes::Bytes;
 use model::{
     cpu::give_way,
     identity::Identity,
+    matcher::Pace,
+    quota::Hold,
     sample::SampleBuffer,
     select::{Chunk, Samples, SelectError, SelectRequest, Series},
     tenant::Tenant,
@@ -33,12 +35,22 @@ use tokio::task::yield_now;
 /// What errors call this source.
 const ORIGIN: &str = "head";
 
+/// Memory of a series that waits to be sorted, besides the text of its labels. The queue may be half empty.
+const FOUND_BYTES: usize = 2 * size_of::<Found>() + 32;
+
+fn bytes_of<'f>(found: impl IntoIterator<Item = &'f Found>) -> usize {
+    let bytes = |found: &Found| FOUND_BYTES + found.labels.text_len() + 4 * found.labels.len();
+    found.into_iter().map(bytes).sum()
+}
+
 /// Series of the head that match, resolved bit by bit so that the index is never locked for long.
 struct HeadScan {
     core: Arc<Core>,
     selection: Selection,
     candidates: std::vec::IntoIter<u32>,
     projection: Projection,
+    /// Covers the candidates.
+    hold: Hold,
 }
 
 impl HeadScan {
@@ -78,6 +90,8 @@ pub(super) struct HeadSeries {
     wanted: Wanted,
     /// Everything, sorted, when order matters; else what the scan gave last.
     found: VecDeque<Found>,
+    /// Covers `found` when it is everything.
+    sorting: Hold,
     /// Series that come next.
     pub(super) ready: VecDeque<Series>,
     /// What tells those apart, if that is asked for.
@@ -94,22 +108,23 @@ impl HeadSeries {
         request: &SelectRequest,
         pin: &Arc<Pin>,
         sorted: bool,
-    ) -> Self {
+    ) -> Result<Self, SelectError> {
         let names = request.hints.labels.clone().filter(|_| !sorted);
-        let mut series = Self::showing(core, tenant, request, pin, Projection::new(names));
+        let mut series = Self::showing(core, tenant, request, pin, Projection::new(names)).await?;
         if sorted {
             loop {
                 let more = series.scan.next(series.wanted.together());
                 if more.is_empty() {
                     break;
                 }
+                series.sorting.grow(bytes_of(&more))?;
                 series.found.extend(more);
                 series.keep_first(request.limit);
                 yield_now().await;
             }
             series.sort();
         }
-        series
+        Ok(series)
     }
 
     fn sort(&mut self) {
@@ -134,40 +149,42 @@ impl HeadSeries {
         self.found.retain(has_samples);
         self.sort();
         self.found.truncate(limit);
+        self.sorting.shrink(self.sorting.bytes() - bytes_of(&self.found));
     }
 
     /// The series of a tenant that match, in no particular order, with identities made with `key`.
-    pub(super) fn identified(
+    pub(super) async fn identified(
         core: &Arc<Core>,
         tenant: &Tenant,
         request: &SelectRequest,
         pin: &Arc<Pin>,
         key: u64,
-    ) -> Self {
+    ) -> Result<Self, SelectError> {
         let projection = Projection::new(request.hints.labels.clone()).identifying(Some(key));
-        Self::showing(core, tenant, request, pin, projection)
+        Self::showing(core, tenant, request, pin, projection).await
     }
 
-    fn showing(
+    async fn showing(
         core: &Arc<Core>,
         tenant: &Tenant,
         request: &SelectRequest,
         pin: &Arc<Pin>,
         projection: Projection,
-    ) -> Self {
-        let selection = core.head.find(tenant, &request.matchers);
+    ) -> Result<Self, SelectError> {
         // What the head holds is in no block.
-        let candidates = match request.asks_block("") {
-            true => selection.candidates(),
-            false => Vec::new(),
+        let selection = match request.asks_block("") {
+            true => core.head.search(tenant, &request.matchers, &mut Pace::default()).await,
+            false => Selection::default(),
         };
-        Self {
+        let hold = Hold::of(selection.len() * size_of::<u32>())?;
+        Ok(Self {
             core: Arc::clone(core),
             scan: HeadScan {
                 core: Arc::clone(core),
-                candidates: candidates.into_iter(),
+                candidates: selection.candidates().into_iter(),
                 selection,
                 projection,
+                hold,
             },
             wanted: Wanted {
                 range: request.range,
@@ -176,10 +193,11 @@ impl HeadSeries {
                 origin: ORIGIN.into(),
             },
             found: VecDeque::new(),
+            sorting: Hold::current(),
             ready: VecDeque::new(),
             identities: Vec::new(),
             pin: Arc::clone(pin),
-        }
+        })
     }
 
     /// How many series may still be found at most.
@@ -210,6 +228,11 @@ impl HeadSeries {
                 return;
             }
             let count = self.found.len().min(self.wanted.together());
+            if self.sorting.bytes() > 0 {
+                // The queue keeps its capacity.
+                self.sorting
+                    .shrink(bytes_of(self.found.range(..count)) - count * size_of::<Found>());
+            }
             let mut ready = VecDeque::with_capacity(count);
             self.identities.clear();
             let mut batch = self.found.drain(..count).peekable();

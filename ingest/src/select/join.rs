@@ -39,7 +39,12 @@ pub(super) struct IdentityJoin {
 
 impl IdentityJoin {
     /// The series of `head` and `blocks`, identified with `key`.
-    pub(super) async fn new(head: HeadSeries, blocks: &[Arc<LocalBlock>], request: &SelectRequest, key: u64) -> Self {
+    pub(super) async fn new(
+        head: HeadSeries,
+        blocks: &[Arc<LocalBlock>],
+        request: &SelectRequest,
+        key: u64,
+    ) -> Result<Self, SelectError> {
         // A limit counts joined series, and which of a block's go into them is not known before.
         let inner = SelectRequest {
             limit: 0,
@@ -56,10 +61,10 @@ impl IdentityJoin {
                     sets.push(set);
                     ulids.push(local.ulid);
                 }
-                Err(error) => warnings.push(damaged(&error)),
+                Err(error) => warnings.push(damaged(error)?),
             }
         }
-        Self {
+        Ok(Self {
             head,
             blocks: sets,
             table: JoinTable::counted(request.account.clone()),
@@ -68,7 +73,7 @@ impl IdentityJoin {
             warnings,
             left: if request.limit == 0 { usize::MAX } else { request.limit },
             is_whole: request.limit == 0 && !request.labels_only,
-        }
+        })
     }
 
     /// How many series the table will hold at most.
@@ -89,7 +94,7 @@ impl IdentityJoin {
                             .for_each(|(identity, series)| self.table.add(identity, series));
                     }
                     Err(error) => {
-                        self.warnings.push(damaged(&error));
+                        self.warnings.push(damaged(error)?);
                         break;
                     }
                 }

@@ -9,10 +9,14 @@ use storage::merge::{MergedSet, OnFailure};
 use tokio::task::yield_now;
 
 /// The series of `blocks` and of the head, which must be sorted if there are blocks.
-pub(super) async fn merge(head: HeadSeries, blocks: &[Arc<LocalBlock>], request: &SelectRequest) -> Box<dyn SeriesSet> {
+pub(super) async fn merge(
+    head: HeadSeries,
+    blocks: &[Arc<LocalBlock>],
+    request: &SelectRequest,
+) -> Result<Box<dyn SeriesSet>, SelectError> {
     let left = if request.limit == 0 { usize::MAX } else { request.limit };
     if blocks.is_empty() {
-        return Box::new(HeadSet { head, left });
+        return Ok(Box::new(HeadSet { head, left }));
     }
     let (mut sets, mut ulids, mut skipped) = (Vec::new(), Vec::new(), SkipDamaged(Vec::new()));
     for local in blocks {
@@ -24,12 +28,12 @@ pub(super) async fn merge(head: HeadSeries, blocks: &[Arc<LocalBlock>], request:
                 sets.push(Some(set));
                 ulids.push(local.ulid.to_string());
             }
-            Err(error) => skipped.0.push(damaged(&error)),
+            Err(error) => skipped.0.push(damaged(error)?),
         }
     }
     sets.push(Some(Box::new(HeadSet { head, left: usize::MAX })));
     let merged = MergedSet::new(sets, request.limit, skipped);
-    Box::new(WithBlocks { merged, ulids })
+    Ok(Box::new(WithBlocks { merged, ulids }))
 }
 
 /// Continues without a block that fails, and keeps a warning for it.
@@ -37,7 +41,7 @@ struct SkipDamaged(Vec<String>);
 
 impl OnFailure for SkipDamaged {
     fn failed(&mut self, _input: usize, error: SelectError) -> Result<(), SelectError> {
-        self.0.push(damaged(&error));
+        self.0.push(damaged(error)?);
         Ok(())
     }
 

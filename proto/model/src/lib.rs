@@ -9,6 +9,9 @@
 
 pub mod time;
 pub mod tenant;
+pub mod memory;
+pub mod env;
+pub mod quota;
 pub mod label;
 pub mod identity;
 pub mod stale;
@@ -26,10 +29,8 @@ pub mod admin;
 pub mod rules;
 pub mod cpu;
 pub mod slots;
-pub mod memory;
 pub mod limits;
 pub mod admission;
-pub mod env;
 
 // Released module paths.
 pub use cpu as processor;

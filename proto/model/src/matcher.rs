@@ -1,7 +1,10 @@
 //! Label matchers: the selectors of PromQL.
 
 mod expression;
+mod pace;
 mod re2;
+
+pub use pace::{Pace, compiles_quickly};
 
 use expression::Expression;
 use std::{fmt, slice, sync::Arc};
@@ -51,7 +54,9 @@ pub enum RegexError {
     #[error("error parsing regexp: {0}")]
     Invalid(String),
     /// There is no room for it now, since others are in use; it may be asked again. Gives the bound in bytes.
-    #[error("the regular expressions in use would exceed {0} bytes of memory; try again later")]
+    #[error(
+        "the regular expressions in use would exceed {0} bytes of memory, or what --memory.limit leaves; try again later"
+    )]
     Exhausted(usize),
 }
 
@@ -119,6 +124,14 @@ impl Matcher {
         }
     }
 
+    #[inline]
+    fn automaton_bytes(&self) -> usize {
+        match &self.expression {
+            Some(Expression::Automaton(automaton)) => automaton.size,
+            _ => 0,
+        }
+    }
+
     /// The expression with its anchors, in the syntax of the `regex` crate; `None` where there are [`Self::literals`].
     pub fn translated(&self) -> Option<&str> {
         match &self.expression {
@@ -131,6 +144,7 @@ impl Matcher {
 /// Compiles `pattern` as Prometheus does: in Go's syntax, anchored at both ends, the dot matches newlines.
 pub fn anchored(pattern: &str) -> Result<regex::Regex, RegexError> {
     let translated = re2::translate(pattern, re2::Anchoring::BeforeParsing)?;
+    let _parsing = expression::hold_for_parsing(pattern)?;
     expression::compile(&translated, REGEX_BYTES_MAX).map_err(|error| re2::reason(&error))
 }
 

@@ -1,6 +1,7 @@
 //! The read seam: ask for series by matchers and time, get their samples.
 
 mod distributed;
+mod first;
 mod inventory;
 mod regroup;
 mod resolution;
@@ -9,6 +10,7 @@ mod window;
 pub use distributed::{
     Aggregation, BucketView, Catalog, CatalogBlock, Deduplication, JoinReplicas, Offered, Origin, PushDown, Session,
 };
+pub use first::FirstTexts;
 pub use inventory::{Contents, Inventory, Listing, Summary};
 pub use regroup::Regroup;
 pub use resolution::Resolution;
@@ -19,6 +21,7 @@ use crate::{
     label::Labels,
     matcher::Matcher,
     metadata::Metadata,
+    quota::{Lease, Refusal, TRY_AGAIN},
     sample::{Exemplar, SampleBuffer},
     tenant::Tenant,
     time::{TimeRange, Timestamp},
@@ -56,6 +59,16 @@ pub trait Account: Send + Sync + fmt::Debug {
 
     /// Holds `bytes` less.
     fn release(&self, bytes: usize);
+}
+
+impl Account for Lease {
+    fn hold(&self, bytes: usize) -> Result<(), SelectError> {
+        Ok(self.add(bytes)?)
+    }
+
+    fn release(&self, bytes: usize) {
+        Lease::release(self, bytes);
+    }
 }
 
 /// The label by which a question names blocks: their ULID. Thanos's name.
@@ -273,6 +286,19 @@ pub enum SelectError {
     /// The asker has gone, or time is up.
     #[error("{0}")]
     Canceled(String),
+}
+
+impl SelectError {
+    /// Whether this is a limit that concurrent requests share, so that repeating the request may succeed.
+    pub fn is_overload(&self) -> bool {
+        matches!(self, Self::Limit(text) if text.contains(TRY_AGAIN))
+    }
+}
+
+impl From<Refusal> for SelectError {
+    fn from(refusal: Refusal) -> Self {
+        Self::Limit(refusal.to_string())
+    }
 }
 
 /// Gives samples back, of one tenant. Implemented by the head, the store gateway, the fan-out and the client of a remote node.

@@ -11,23 +11,30 @@ pub use session::SessionStream;
 use super::{
     MESSAGE_BYTES_MAX, NATIVE_KEY, PLACEHOLDER_LABEL, ROSTER_KEY, TENANT_KEY, aggregate, convert,
     message::{self as wire, SeriesResult},
+    metered::metered,
     series::{self, WireSeries},
 };
 use crate::grpc::causes;
 use crate::grpc::security::Security;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::uri::PathAndQuery;
 use model::{
     label::{Labels, LabelsBuilder},
     matcher::Matcher,
     metadata::Metadata,
+    quota::{self, Hold},
     select::{ExemplarSeries, LabelList, Listed, Resolution, SelectError, SelectRequest},
     tenant::Tenant,
     time::TimeRange,
 };
 use parking_lot::Mutex;
 use prost::Message;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
 use tonic::{
     Request, Response, Streaming,
     metadata::MetadataValue,
@@ -45,9 +52,16 @@ const CONNECT_TIME_MAX: Duration = Duration::from_secs(3);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// What may be on its way to us at once: of one answer, and of all answers of a connection.
+/// What may be on its way to us at once: of one answer, and of all answers of a connection. Stalled streams
+/// must not use up the connection, which all tenants share.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
+
+/// Memory for each byte of a list that is received whole.
+const LIST_BYTES_PER_BYTE: usize = 4;
+
+const INFO_PATH: &str = "/thanos.info.Info/Info";
+const SERIES_PATH: &str = "/thanos.Store/Series";
 
 /// Families and exemplars that one answer may carry.
 const ITEMS_MAX: usize = 1_000_000;
@@ -152,7 +166,7 @@ impl StoreClient {
     /// What the endpoint serves.
     pub async fn info(&self) -> Result<EndpointInfo, SelectError> {
         let request = Request::new(wire::InfoRequest {});
-        let info: wire::InfoResponse = self.unary(request, "/thanos.info.Info/Info").await?;
+        let info: wire::InfoResponse = self.unary(request, INFO_PATH).await?;
         let label_sets = info.label_sets.iter().map(convert::labels_from_wire);
         let label_sets = label_sets
             .map(|set| set.map(|set| set.without(|name| name == PLACEHOLDER_LABEL.0)))
@@ -221,7 +235,7 @@ impl StoreClient {
             stored_chunks: true,
             ..wire::SeriesRequest::default()
         };
-        let frames = self.streaming(tagged(message, tenant)?, "/thanos.Store/Series").await?;
+        let frames = self.streaming(tagged(message, tenant)?, SERIES_PATH).await?;
         Ok(SeriesStream {
             frames: Some(frames),
             builder: LabelsBuilder::default(),
@@ -342,7 +356,7 @@ impl StoreClient {
         Q: Message + Default + 'static,
         A: Message + Default + 'static,
     {
-        let mut grpc = self.ready().await?;
+        let mut grpc = self.metered(path).await?;
         let codec = ProstCodec::<Q, A>::default();
         let answer = grpc.unary(request, PathAndQuery::from_static(path), codec).await;
         answer
@@ -355,7 +369,7 @@ impl StoreClient {
         Q: Message + Default + 'static,
         A: Message + Default + 'static,
     {
-        let mut grpc = self.ready().await?;
+        let mut grpc = self.metered(path).await?;
         let codec = ProstCodec::<Q, A>::default();
         let answer = grpc
             .server_streaming(request, PathAndQuery::from_static(path), codec)
@@ -365,12 +379,51 @@ impl StoreClient {
             .map_err(|status| convert::error_of(&status))
     }
 
+    /// Like [`Self::ready`], with the response charged to the current read.
+    async fn metered(&self, path: &'static str) -> Result<tonic::client::Grpc<Metered>, SelectError> {
+        let channel = Metered {
+            channel: self.channel.clone(),
+            path,
+        };
+        let mut grpc = tonic::client::Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let ready = grpc.ready().await;
+        ready.map_err(|error| SelectError::Unavailable(causes(&error)))?;
+        Ok(grpc)
+    }
+
     async fn ready(&self) -> Result<tonic::client::Grpc<Channel>, SelectError> {
         let mut grpc = tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         match grpc.ready().await {
             Ok(()) => Ok(grpc),
             Err(error) => Err(SelectError::Unavailable(causes(&error))),
         }
+    }
+}
+
+struct Metered {
+    channel: Channel,
+    path: &'static str,
+}
+
+impl tower::Service<http::Request<tonic::body::Body>> for Metered {
+    type Response = http::Response<axum::body::Body>;
+    type Error = tonic::transport::Error;
+    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.channel.poll_ready(context)
+    }
+
+    fn call(&mut self, request: http::Request<tonic::body::Body>) -> Self::Future {
+        let (path, mut window) = (self.path, Hold::current());
+        let charge = move |bytes: usize| match path {
+            // A refusal would mark the endpoint as down.
+            INFO_PATH => Ok(()),
+            SERIES_PATH => window.set((window.bytes() + 2 * bytes).min(STREAM_WINDOW_BYTES as usize)),
+            _ => quota::hold(bytes * LIST_BYTES_PER_BYTE),
+        };
+        let response = self.channel.call(request);
+        Box::pin(async move { Ok(response.await?.map(|body| metered(body, charge))) })
     }
 }
 

@@ -6,6 +6,7 @@
 mod caller;
 mod frames;
 mod inventory;
+mod memory;
 mod places;
 mod portable;
 mod session;
@@ -13,13 +14,15 @@ mod session;
 pub use portable::EncodeChunks;
 
 use super::{MESSAGE_BYTES_MAX, PLACEHOLDER_LABEL, convert, message as wire};
-use axum::{Router, body::Body, routing::post};
+use axum::{Router, body::Body, middleware, routing::post};
 use caller::Caller;
 use frames::{Frames, Shard, panicked, step, whole};
 use futures::{FutureExt as _, Stream, StreamExt as _, future::BoxFuture};
 use model::{
+    env::Env,
     label::Labels,
-    matcher::Matcher,
+    matcher::{Matcher, compiles_quickly},
+    quota::{self, Quota},
     select::{
         ExemplarSeries, Hints, Regroup, Resolution, Select, SelectError, SelectRequest, SelectTenants, Series,
         SeriesSet,
@@ -65,6 +68,7 @@ pub struct StoreService {
     shows_all_tenants: bool,
     sessions: Option<session::OpenSession>,
     inventory: Option<Arc<dyn super::inventory::Inventory>>,
+    memory: Option<(Arc<Quota>, Env)>,
 }
 
 impl StoreService {
@@ -85,6 +89,7 @@ impl StoreService {
             shows_all_tenants: false,
             sessions: None,
             inventory: None,
+            memory: None,
         }
     }
 
@@ -136,14 +141,16 @@ type Answer<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>>;
 
 /// The gRPC methods of `service`, to be served by [`crate::grpc::serve`].
 pub fn routes(service: StoreService) -> Router {
-    let router = unary(Router::new(), "/thanos.info.Info/Info", &service, info);
-    let router = unary(router, "/thanos.Store/LabelNames", &service, label_names);
+    let router = unary(Router::new(), "/thanos.Store/LabelNames", &service, label_names);
     let router = unary(router, "/thanos.Store/LabelValues", &service, label_values);
     let router = streaming(router, "/thanos.Store/Series", &service, answer_series);
     let router = session::route(router, &service);
     let router = streaming(router, "/thanos.Exemplars/Exemplars", &service, exemplars);
     let router = inventory::routes(router, &service);
-    streaming(router, "/thanos.Metadata/MetricMetadata", &service, metadata)
+    let router = streaming(router, "/thanos.Metadata/MetricMetadata", &service, metadata);
+    let router = router.route_layer(middleware::from_fn_with_state(service.clone(), memory::lease));
+    // Never refused: a querier would take the process for down.
+    unary(router, "/thanos.info.Info/Info", &service, info)
 }
 
 /// Adds a method that answers once.
@@ -245,7 +252,7 @@ async fn label_names(
 ) -> Result<wire::LabelNamesResponse, Status> {
     let (caller, select) = service.resolve(&request)?;
     let request = request.into_inner();
-    let matchers = caller.series_matchers(convert::matchers_from_wire(&request.matchers)?);
+    let matchers = caller.series_matchers(service.compile(&request.matchers).await?);
     let (range, limit) = (TimeRange::new(request.start, request.end), limit_of(request.limit));
     let mut list = select
         .label_names(matchers, range, limit)
@@ -273,7 +280,7 @@ async fn label_values(
     if request.without_replica_labels.contains(&request.label) {
         return Ok(wire::LabelValuesResponse::default());
     }
-    let matchers = caller.series_matchers(convert::matchers_from_wire(&request.matchers)?);
+    let matchers = caller.series_matchers(service.compile(&request.matchers).await?);
     let (range, limit) = (TimeRange::new(request.start, request.end), limit_of(request.limit));
     let list = select
         .label_values(request.label, matchers, range, limit)
@@ -299,7 +306,10 @@ async fn exemplars(
 ) -> Result<Answer<wire::ExemplarsResponse>, Status> {
     let (caller, select) = service.resolve(&request)?;
     let request = request.into_inner();
-    let selectors = (service.selectors)(&request.query).map_err(Status::invalid_argument)?;
+    let (is_quick, parse, query) = (compiles_quickly(&request.query), service.selectors, request.query);
+    let selectors = service
+        .parse(is_quick, move || parse(&query).map_err(Status::invalid_argument))
+        .await?;
     let selectors = selectors
         .into_iter()
         .map(|matchers| caller.series_matchers(matchers))
@@ -348,7 +358,7 @@ async fn answer_series(
             "no matchers specified (excluding external labels)",
         ));
     }
-    let matchers = caller.series_matchers(convert::matchers_from_wire(&request.matchers)?);
+    let matchers = caller.series_matchers(service.compile(&request.matchers).await?);
     let blocks = block_hints(request.hints.as_ref())?;
     let place = service.places.enter(&caller.tenant).await?;
     let shard = Shard::new(request.shard_info.as_ref())?;
@@ -362,6 +372,7 @@ async fn answer_series(
         labels_only: request.skip_chunks,
         limit: if own_limit { limit_of(request.limit) } else { 0 },
         blocks: blocks.clone().unwrap_or_default(),
+        account: quota::current().map(|lease| lease as _),
         hints,
         ..SelectRequest::new(matchers, TimeRange::new(request.min_time, request.max_time))
     };

@@ -128,6 +128,12 @@ impl Read {
         }
     }
 
+    /// Whether [`Self::into_request`] takes at most milliseconds.
+    pub fn compiles_quickly(&self) -> bool {
+        let patterns = self.matchers.iter().chain(&self.blocks).map(|matcher| &*matcher.value);
+        model::matcher::compiles_quickly(&patterns.collect::<String>())
+    }
+
     /// The request, unsorted and without a limit.
     pub fn into_request(self) -> Result<(SelectRequest, Resolution), SelectError> {
         let matcher = |wire: &WireMatcher| {

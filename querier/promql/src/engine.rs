@@ -134,6 +134,23 @@ impl Prepared {
         self
     }
 
+    /// The longest time span in milliseconds that the query or one of its selectors covers, without the lookback.
+    pub fn span_ms(&self) -> i64 {
+        let spans = self.plan.selections.iter().map(|selection| {
+            let lookback = if selection.hints.range_ms == 0 {
+                self.settings.lookback_ms
+            } else {
+                0
+            };
+            selection
+                .range
+                .max
+                .saturating_sub(selection.range.min)
+                .saturating_sub(lookback - 1)
+        });
+        spans.fold(self.end.saturating_sub(self.plan.grid.start), i64::max)
+    }
+
     /// [`Self::load_on`] a runner that computes on the calling thread.
     pub async fn load(self, source: &dyn Select) -> Result<Loaded, QueryError> {
         let runner = Runner::new(Cancel::never(), |work| Box::pin(async { work() }));

@@ -206,11 +206,7 @@ impl Evaluator<'_> {
 
     /// A grid with more steps than samples may be held cannot have a result.
     fn check_steps(&self, grid: Grid) -> Result<(), QueryError> {
-        if grid.count > self.shared.budget.max() {
-            Err(QueryError::TooManySamples)
-        } else {
-            Ok(())
-        }
+        self.shared.budget.reserve_steps(grid.count)
     }
 
     /// Works on each item, on several threads when there are many; results and notes are in the order of the items.

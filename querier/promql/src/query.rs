@@ -1,7 +1,13 @@
 //! What a query is, how it may end, and how it is stopped: the nouns of [`crate::engine`].
 
 use crate::{ast::ParserOptions, value::Value};
-use model::{cpu::give_way, memory, select::SelectError, time::Timestamp};
+use model::{
+    cpu::give_way,
+    memory,
+    quota::{self, Lease, Refusal},
+    select::SelectError,
+    time::Timestamp,
+};
 use std::{
     any::Any,
     sync::{
@@ -196,6 +202,15 @@ pub enum QueryError {
     Internal(String),
 }
 
+impl From<Refusal> for QueryError {
+    fn from(refusal: Refusal) -> Self {
+        match refusal.is_temporary() {
+            true => Self::PoolExhausted(refusal.to_string()),
+            false => Self::Select(refusal.into()),
+        }
+    }
+}
+
 /// Bytes that a sample takes in memory: a float and its time.
 pub const SAMPLE_BYTES: usize = 16;
 
@@ -237,13 +252,18 @@ impl Pool {
 #[derive(Debug)]
 pub struct Claim {
     pools: Vec<Arc<Pool>>,
+    lease: Option<Arc<Lease>>,
     bytes: usize,
 }
 
 impl Claim {
-    /// A claim on `pools` of nothing yet.
+    /// An empty claim on `pools` and on the [current read](quota::current).
     pub fn new(pools: Vec<Arc<Pool>>) -> Self {
-        Self { pools, bytes: 0 }
+        Self {
+            pools,
+            lease: quota::current(),
+            bytes: 0,
+        }
     }
 
     /// Takes `bytes` in all, more or fewer than before, or says why there is no room for them.
@@ -252,7 +272,12 @@ impl Claim {
             pool.bytes.add(bytes);
             pool.bytes.release(self.bytes);
         }
-        self.bytes = bytes;
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        match &self.lease {
+            Some(lease) if bytes > before => lease.add(bytes - before)?,
+            Some(lease) => lease.release(before - bytes),
+            None => {}
+        }
         self.pools.iter().try_for_each(|pool| pool.check())
     }
 }
@@ -260,6 +285,7 @@ impl Claim {
 impl Drop for Claim {
     fn drop(&mut self) {
         self.pools.iter().for_each(|pool| pool.bytes.release(self.bytes));
+        self.lease.iter().for_each(|lease| lease.release(self.bytes));
     }
 }
 

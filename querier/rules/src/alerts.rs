@@ -97,11 +97,13 @@ impl Alerts {
         }
     }
 
+    /// The active alerts, and the resolved ones that are still kept.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Alert> {
+        self.tracked.values().map(|tracked| &tracked.alert)
+    }
+
     pub(crate) fn active(&self) -> impl Iterator<Item = &Alert> {
-        self.tracked
-            .values()
-            .map(|tracked| &tracked.alert)
-            .filter(|alert| alert.state != AlertState::Inactive)
+        self.all().filter(|alert| alert.state != AlertState::Inactive)
     }
 
     /// The series `ALERTS` and `ALERTS_FOR_STATE`.

@@ -38,6 +38,7 @@ impl From<QueryError> for Failure {
             | QueryError::Select(SelectError::Unavailable(_) | SelectError::Canceled(_)) => {
                 Self::Temporary(error.to_string())
             }
+            QueryError::Select(ref cause) if cause.is_overload() => Self::Temporary(error.to_string()),
             _ => Self::Permanent(error.to_string()),
         }
     }

@@ -1,5 +1,6 @@
 //! Evaluates one rule group, rule by rule, with the semantics of Prometheus.
 
+mod memory;
 mod recovery;
 #[cfg(test)]
 mod tests;
@@ -12,9 +13,11 @@ use crate::{
     spec::{AlertingSpec, GroupSpec, Pairs, RuleSpec, labels_of},
     template::{Scope, Template, expression_link},
 };
+use memory::{RuleMemory, alert_bytes, series_bytes};
 use model::{
     env::Clock,
     label::{Labels, METRIC_NAME},
+    quota::Quota,
     rules::{Alert, AlertingStatus, GroupStatus, RuleStatus},
     sample::STALE_NAN,
     tenant::Tenant,
@@ -108,6 +111,7 @@ struct Inputs {
     tenant: Tenant,
     spec: Arc<GroupSpec>,
     context: Arc<Context>,
+    quota: Option<Arc<Quota>>,
 }
 
 struct Rule {
@@ -116,6 +120,7 @@ struct Rule {
     annotations: Vec<(String, Template)>,
     alerts: Alerts,
     restored: Restored,
+    memory: RuleMemory,
     /// The series of the last output.
     previous: HashSet<Labels>,
     /// The newest evaluation of a recording rule that need not be repeated.
@@ -134,7 +139,12 @@ impl Group {
     pub fn new(tenant: Tenant, spec: Arc<GroupSpec>, context: Arc<Context>) -> Self {
         Self {
             rules: spec.rules.iter().cloned().map(Rule::new).collect(),
-            inputs: Inputs { tenant, spec, context },
+            inputs: Inputs {
+                tenant,
+                spec,
+                context,
+                quota: None,
+            },
             orphans: Vec::new(),
             recoveries: 0,
             last_evaluation: None,
@@ -150,6 +160,12 @@ impl Group {
         }
     }
 
+    /// Charges alerts and outputs to `quota`. A rule that does not fit fails, and keeps its earlier alerts.
+    pub(crate) fn within(mut self, quota: Arc<Quota>) -> Self {
+        self.inputs.quota = Some(quota);
+        self
+    }
+
     /// The time between evaluations, in milliseconds.
     pub fn interval_ms(&self) -> i64 {
         self.inputs.interval_ms()
@@ -163,6 +179,7 @@ impl Group {
             if let Some(index) = old.iter().position(|old| key(&old.spec) == key(&rule.spec)) {
                 let old = old.remove(index);
                 (rule.alerts, rule.restored, rule.previous) = (old.alerts, old.restored, old.previous);
+                rule.memory = old.memory;
                 rule.done = old.done.filter(|_| spec.interval_ms == self.inputs.spec.interval_ms);
             }
         }
@@ -311,6 +328,7 @@ impl Rule {
             annotations,
             alerts: Alerts::default(),
             restored: Restored::default(),
+            memory: RuleMemory::default(),
             previous: HashSet::new(),
             done: None,
             last_error: None,
@@ -324,7 +342,16 @@ impl Rule {
     }
 
     async fn evaluate(&mut self, inputs: &Inputs, at: Timestamp) -> Result<(), Failure> {
+        if self.memory.lease.is_none() {
+            self.memory.lease = inputs.quota.as_ref().map(|quota| quota.lease(&inputs.tenant));
+        }
         let outcome = self.evaluate_and_write(inputs, at).await;
+        let alerts = self
+            .alerts
+            .all()
+            .map(|alert| alert_bytes(&alert.labels, &alert.annotations));
+        self.memory
+            .settle(alerts.chain(self.previous.iter().map(series_bytes)).sum());
         if self.spec.alerting.is_none() && !matches!(outcome, Err(Failure::Temporary(_))) {
             self.done = Some(at);
         }
@@ -334,6 +361,19 @@ impl Rule {
     async fn evaluate_and_write(&mut self, inputs: &Inputs, at: Timestamp) -> Result<(), Failure> {
         let spec = self.spec.clone();
         let mut samples = inputs.vector(&spec.expr, inputs.data_time(at)).await?;
+        // The result, and the output with the rule's labels.
+        let added = spec.name.len()
+            + spec
+                .labels
+                .iter()
+                .map(|(name, value)| name.len() + value.len())
+                .sum::<usize>();
+        (self.memory).grow(
+            samples
+                .iter()
+                .map(|sample| 2 * series_bytes(&sample.labels) + added)
+                .sum(),
+        )?;
         match &spec.alerting {
             Some(alerting) => samples = self.alert(inputs, alerting, &samples, at).await?,
             None => {
@@ -384,6 +424,9 @@ impl Rule {
                 annotations = annotations.with(name, &template.expand(sample, &mut scope, query).await);
             }
             let labels = labels.with("alertname", &self.spec.name);
+            // With its series `ALERTS` and `ALERTS_FOR_STATE`.
+            self.memory
+                .grow(alert_bytes(&labels, &annotations) + 2 * series_bytes(&labels))?;
             let alert = Alert {
                 active_at: self.restored.active_at(&labels, spec, inputs, at),
                 labels: labels.clone(),

@@ -7,7 +7,16 @@ use crate::{
     alerts::Notification,
     client::{self, Client, DISCOVERY_INTERVAL, Endpoints},
 };
-use model::{env::Env, external::TENANT_LABEL, label::Labels, relabel::Relabel, tenant::Tenant, time::Timestamp};
+use model::{
+    env::Env,
+    external::TENANT_LABEL,
+    label::Labels,
+    memory::Consumer,
+    quota::{Lease, Quota},
+    relabel::Relabel,
+    tenant::Tenant,
+    time::Timestamp,
+};
 use parking_lot::Mutex;
 use prometheus_client::{
     metrics::{counter::Counter, gauge::Gauge},
@@ -45,6 +54,7 @@ pub struct Notifier {
     settings: NotifierSettings,
     targets: Mutex<BTreeMap<String, Arc<Target>>>,
     metrics: Metrics,
+    quota: Arc<Quota>,
     env: Env,
 }
 
@@ -67,16 +77,49 @@ struct Target {
 struct Queue {
     order: VecDeque<Labels>,
     alerts: HashMap<Labels, Arc<Value>>,
+    /// Charged for `alerts`; set before the first one is added.
+    lease: Option<Arc<Lease>>,
+}
+
+/// The memory of a JSON value whose objects are B-trees.
+fn bytes_of(value: &Value) -> usize {
+    match value {
+        Value::Object(members) => (members.iter()).fold(512, |sum, (key, value)| sum + key.len() + bytes_of(value)),
+        Value::String(text) => 32 + text.len(),
+        _ => 0,
+    }
 }
 
 impl Queue {
-    /// Returns whether another alert was dropped for it.
-    fn push(&mut self, key: Labels, alert: Arc<Value>) -> bool {
-        if self.alerts.insert(key.clone(), alert).is_none() {
-            self.order.push_back(key);
+    /// Returns how many alerts were dropped, oldest first, to make room. Without any room, this one is among them.
+    fn push(&mut self, key: Labels, alert: Arc<Value>) -> u64 {
+        let (bytes, mut dropped) = (bytes_of(&alert), 0);
+        while self.lease.as_ref().is_some_and(|lease| lease.hold(bytes).is_err()) {
+            dropped += 1;
+            if !self.drop_oldest() {
+                return dropped;
+            }
         }
-        let oldest = (self.order.len() > QUEUE_MAX).then(|| self.order.pop_front()).flatten();
-        oldest.is_some_and(|oldest| self.alerts.remove(&oldest).is_some())
+        match self.alerts.insert(key.clone(), alert) {
+            Some(replaced) => self.release(&replaced),
+            None => self.order.push_back(key),
+        }
+        dropped + u64::from(self.order.len() > QUEUE_MAX && self.drop_oldest())
+    }
+
+    fn drop_oldest(&mut self) -> bool {
+        let oldest = self.order.pop_front();
+        oldest.inspect(|key| self.remove(key)).is_some()
+    }
+
+    fn remove(&mut self, key: &Labels) {
+        if let Some(alert) = self.alerts.remove(key) {
+            self.release(&alert);
+        }
+    }
+
+    fn release(&self, alert: &Value) {
+        self.lease.iter().for_each(|lease| lease.release(bytes_of(alert)));
     }
 
     /// The oldest alerts. They stay queued until [`Self::confirm`].
@@ -92,7 +135,7 @@ impl Queue {
                 continue;
             };
             match Arc::ptr_eq(&self.alerts[&key], sent) {
-                true => drop(self.alerts.remove(&key)),
+                true => self.remove(&key),
                 false => self.order.push_back(key),
             }
         }
@@ -141,6 +184,7 @@ impl Notifier {
             settings,
             targets: Mutex::default(),
             metrics,
+            quota: Quota::new(env.memory(), Consumer::Rules, 0),
             env: env.clone(),
         });
         notifier.refresh(&mut endpoints, &stop).await;
@@ -216,13 +260,10 @@ impl Notifier {
                 "generatorURL": format!("{}{}", settings.external_url, alert.link),
             }));
             for target in &targets {
-                let dropped = target
-                    .queues
-                    .lock()
-                    .entry(tenant.clone())
-                    .or_default()
-                    .push(labels.clone(), body.clone());
-                self.metrics.dropped.inc_by(dropped.into());
+                let mut queues = target.queues.lock();
+                let queue = queues.entry(tenant.clone()).or_default();
+                queue.lease.get_or_insert_with(|| self.quota.lease(tenant));
+                self.metrics.dropped.inc_by(queue.push(labels.clone(), body.clone()));
             }
         }
         targets.iter().for_each(|target| target.filled.notify_one());
@@ -316,9 +357,24 @@ mod tests {
         queue.push(key(0), Arc::default());
         let batch = queue.batch();
         let dropped = (1..QUEUE_MAX + 3)
-            .filter(|number| queue.push(key(*number), Arc::default()))
+            .filter(|number| queue.push(key(*number), Arc::default()) > 0)
             .count();
         queue.confirm(&batch);
         assert_eq!((dropped, queue.alerts.len(), &queue.order[0]), (3, QUEUE_MAX, &key(3)));
+    }
+
+    #[test]
+    fn a_queue_without_memory_drops_the_oldest() {
+        let budget = model::memory::Budget::new(1_000_000);
+        let mut queue = Queue {
+            lease: Some(Quota::new(&budget, Consumer::Rules, 0).lease(&Tenant::default())),
+            ..Queue::default()
+        };
+        let dropped: u64 = (0..20)
+            .map(|number| queue.push(key(number), Arc::new("a".repeat(10_000).into())))
+            .sum();
+        assert_eq!((dropped, &queue.order[0]), (9, &key(9)));
+        queue.confirm(&queue.batch());
+        assert!(queue.alerts.is_empty() && budget.used() < 20_000);
     }
 }

@@ -10,7 +10,12 @@ use crate::{
 use anyhow::{Context as _, ensure};
 use config::{Node, Secret};
 use futures::future::BoxFuture;
-use model::{env::Env, label::Labels, tenant::Tenant};
+use model::{
+    env::Env,
+    label::Labels,
+    memory::{Charge, Consumer},
+    tenant::Tenant,
+};
 use prometheus_client::{
     metrics::{counter::Counter, gauge::Gauge},
     registry::Registry,
@@ -30,6 +35,9 @@ use tokio_util::sync::CancellationToken;
 /// A full queue fails evaluations, which are caught up later. Each file counts as at least [`FILE_BYTES_MIN`].
 const QUEUE_BYTES_MAX: u64 = 1 << 30;
 const FILE_BYTES_MIN: u64 = 4096;
+
+/// Memory for each queued file. Its content stays on disk.
+const ENTRY_BYTES: usize = 128;
 
 /// The receiver that a `remote_write` document names.
 pub struct Destination {
@@ -90,6 +98,7 @@ pub struct RemoteWrite {
     /// Held while a file is written, so that files become durable in order.
     state: Mutex<State>,
     filled: Notify,
+    charge: Charge,
     bytes: Gauge,
     rejected: Counter,
     env: Env,
@@ -147,11 +156,14 @@ impl RemoteWrite {
             "Requests that the receiver rejected, in whole or in part",
             rejected.clone(),
         );
+        let charge = env.memory().charge(Consumer::Rules);
+        charge.set(state.files.len() * ENTRY_BYTES);
         let queue = Arc::new(Self {
             dir,
             labels: destination.labels.clone(),
             state: Mutex::new(state),
             filled: Notify::new(),
+            charge,
             bytes,
             rejected,
             env: env.clone(),
@@ -173,6 +185,9 @@ impl RemoteWrite {
                 "it holds the maximum of {QUEUE_BYTES_MAX} bytes"
             )));
         }
+        let budget = self.charge.budget();
+        let demand = budget.read_demand(self.charge.bytes());
+        budget.check(demand, ENTRY_BYTES).map_err(io::Error::other)?;
         let name = format!("{:020}.{tenant}.request", state.next);
         state.next += 1;
         let (fs, path, (sender, written)) = (self.env.fs.clone(), self.dir.join(&name), oneshot::channel());
@@ -181,6 +196,7 @@ impl RemoteWrite {
         written.await.map_err(io::Error::other)??;
         state.files.push_back((name, tenant.clone(), size));
         self.bytes.inc_by(size as i64);
+        self.charge.grow(ENTRY_BYTES);
         self.filled.notify_one();
         Ok(())
     }
@@ -220,6 +236,7 @@ impl RemoteWrite {
             let _ = self.env.fs.remove_file(&path);
             self.state.lock().await.files.pop_front();
             self.bytes.dec_by(size as i64);
+            self.charge.shrink(ENTRY_BYTES);
         }
     }
 

@@ -15,6 +15,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use model::{
     env::Env,
+    memory::Consumer,
+    quota::Quota,
     rules::{GroupStatus, RuleSource},
     select::{Listed, SelectError},
     tenant::Tenant,
@@ -73,6 +75,7 @@ pub struct Ruler {
     state: Mutex<State>,
     metrics: Metrics,
     env: Env,
+    quota: Arc<Quota>,
     stop: CancellationToken,
 }
 
@@ -195,6 +198,7 @@ impl Ruler {
             }),
             metrics,
             env: env.clone(),
+            quota: Quota::new(env.memory(), Consumer::Rules, 0),
             stop: stop.clone(),
         });
         let this = ruler.clone();
@@ -326,7 +330,7 @@ impl Ruler {
     }
 
     fn spawn(self: &Arc<Self>, id: u64, tenant: &Tenant, spec: &Arc<GroupSpec>) -> Running {
-        let group = Group::resume(tenant.clone(), spec.clone(), self.context.clone());
+        let group = Group::resume(tenant.clone(), spec.clone(), self.context.clone()).within(self.quota.clone());
         let (status, (spec, changes)) = (Arc::new(Mutex::new(group.status())), watch::channel(Some(spec.clone())));
         client::spawn(
             &self.env,

@@ -1,7 +1,7 @@
 //! The client of a Prometheus server's HTTP API.
 
 use anyhow::{Context as _, ensure};
-use model::{env::Env, label::Labels, select::SelectError};
+use model::{env::Env, label::Labels, quota, select::SelectError};
 use reqwest::{RequestBuilder, Response, Url};
 use rules::client::{self, Client, HttpConfig};
 use serde::{Deserialize, de::DeserializeOwned};
@@ -9,6 +9,9 @@ use std::{collections::BTreeMap, fmt::Display, time::Duration};
 
 /// Size limit of a JSON response.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
+
+/// Memory for each byte of a JSON response: the text and what it is decoded to.
+const DECODED_BYTES_PER_BYTE: usize = 4;
 
 /// A Prometheus server.
 pub struct Prometheus {
@@ -77,8 +80,21 @@ impl Prometheus {
     ) -> Result<Reply<T>, SelectError> {
         let url = format!("{}/api/v1/{path}", self.base);
         let response = self.client.get(&url, |request| request.query(query)).await;
-        let body = client::body(self.checked(response).await?, RESPONSE_BYTES_MAX).await;
-        serde_json::from_slice(&body.map_err(|error| self.error(error))?)
+        let (mut response, mut body) = (self.checked(response).await?, Vec::new());
+        while let Some(chunk) = response
+            .chunk()
+            .await
+            .map_err(|error| self.error(client::describe(error)))?
+        {
+            if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
+                return Err(self.error(format_args!(
+                    "the response exceeds the limit of {RESPONSE_BYTES_MAX} bytes"
+                )));
+            }
+            quota::hold(chunk.len() * DECODED_BYTES_PER_BYTE)?;
+            body.extend_from_slice(&chunk);
+        }
+        serde_json::from_slice(&body)
             .map_err(|error| self.error(format_args!("invalid response of /api/v1/{path}: {error}")))
     }
 

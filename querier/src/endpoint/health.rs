@@ -13,10 +13,11 @@
 use model::{
     label::Labels,
     select::SelectError,
+    tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
 use proto::thanos::EndpointInfo;
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// Failures in a row that open the breaker.
 const FAILURES_MAX: u32 = 3;
@@ -42,6 +43,8 @@ pub(super) struct Health {
     /// Reads in a row that timed out, and the last reason.
     failures: u32,
     failure: String,
+    /// Whose reads those were, up to [`FAILURES_MAX`] tenants.
+    slow_tenants: BTreeSet<Tenant>,
     /// Until when it is not asked, on the monotonic clock.
     closed_until: Duration,
     /// From when on a question looks whether it is back; `None` while there is no reason to.
@@ -101,6 +104,7 @@ impl Health {
     pub(super) fn served(&mut self) {
         self.errors = 0;
         self.failures = 0;
+        self.slow_tenants.clear();
         self.closed_until = Duration::ZERO;
     }
 
@@ -122,6 +126,19 @@ impl Health {
             // It may be gone altogether, and then be back before the pause is over.
             self.look_from.get_or_insert(monotonic);
         }
+    }
+
+    /// Notes whose read timed out.
+    pub(super) fn was_slow_for(&mut self, tenant: &Tenant) {
+        if self.slow_tenants.len() < FAILURES_MAX as usize {
+            self.slow_tenants.insert(tenant.clone());
+        }
+    }
+
+    /// Whether the breaker does not apply to `tenant`, because only the reads of a few others have timed out.
+    pub(super) fn exempts(&self, tenant: &Tenant) -> bool {
+        let slow = &self.slow_tenants;
+        self.down.is_none() && (1..FAILURES_MAX as usize).contains(&slow.len()) && !slow.contains(tenant)
     }
 
     /// Errs when asking is pointless now.

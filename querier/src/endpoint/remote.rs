@@ -15,6 +15,7 @@ use model::{
     label::Labels,
     matcher::Matcher,
     metadata::Metadata,
+    quota,
     select::{
         BucketView, Catalog, Chunk, ExemplarSeries, LabelList, Listed, Offered, ReadySet, Regroup, Resolution, Select,
         SelectError, SelectRequest, SelectTenants, Series, SeriesSet, Session,
@@ -195,7 +196,9 @@ impl Shared {
     async fn info(&self) -> Result<Arc<EndpointInfo>, SelectError> {
         self.look().await;
         let health = self.health.read().clone();
-        health.check(self.env.clock.monotonic())?;
+        if !quota::current().is_some_and(|lease| health.exempts(lease.tenant())) {
+            health.check(self.env.clock.monotonic())?;
+        }
         match health.info {
             // A Thanos receiver announces its external labels only once it has a tenant.
             Some(info) if info.isolates_tenants || info.component != "receive" || !info.label_sets.is_empty() => {
@@ -215,7 +218,11 @@ impl Shared {
     /// Waits for a call whose success says little yet, such as one that opens a stream; remembers only if it failed.
     async fn begin<T>(&self, call: impl Future<Output = Result<T, SelectError>> + Send) -> Result<T, SelectError> {
         let in_time = self.within(async { Ok(call.await) }).await;
-        let answer = in_time.inspect_err(|timeout| self.health.write().failed(timeout, self.env.clock.monotonic()))?;
+        let answer = in_time.inspect_err(|timeout| {
+            let mut health = self.health.write();
+            health.failed(timeout, self.env.clock.monotonic());
+            quota::current().inspect(|lease| health.was_slow_for(lease.tenant()));
+        })?;
         if let Err(SelectError::Unavailable(_)) = &answer {
             self.health.write().returned_error(self.env.clock.monotonic());
         }

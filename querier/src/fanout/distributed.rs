@@ -15,7 +15,10 @@ use crate::{
     scan::{HeldScan, Replicas, Scans, packed::Entry},
 };
 use futures::future::{BoxFuture, join, try_join_all};
-use model::select::{Aggregation, Origin, PushDown, Samples, SelectError, SelectRequest, Series, SeriesSet, Session};
+use model::{
+    quota::Hold,
+    select::{Aggregation, Origin, PushDown, Samples, SelectError, SelectRequest, Series, SeriesSet, Session},
+};
 use parking_lot::Mutex;
 use proto::thanos::session::{Command, Open, Page, Read, decode, malformed};
 use std::sync::Arc;
@@ -187,6 +190,8 @@ struct Window {
     offered: Vec<Vec<u32>>,
     series: usize,
     bytes: usize,
+    /// The part of `bytes` that is certainly sent.
+    sent_bytes: usize,
 }
 
 impl DistributedSet {
@@ -266,6 +271,7 @@ impl DistributedSet {
                 self.holders[copy.holder].wanted.send.push(copy.position);
                 window.series += 1;
                 window.bytes += copy.entry.bytes as usize;
+                window.sent_bytes += copy.entry.bytes as usize;
             }
             window
                 .parts
@@ -287,6 +293,7 @@ impl DistributedSet {
         if window.series == 0 {
             return Ok(None);
         }
+        let _receiving = Hold::of(window.sent_bytes)?;
         let mut deliveries = try_join_all(self.holders.iter_mut().map(Holder::fetch)).await?;
         let (mut out, mut members) = (Vec::new(), Vec::new());
         let mut end_group = |members: &mut Vec<Series>| {

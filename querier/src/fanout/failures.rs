@@ -49,10 +49,10 @@ impl Failures {
         self.failed.iter().filter(|(index, _)| !self.is_tolerated(*index, &[]))
     }
 
-    /// Fails under the strict policy if a failure is uncovered.
+    /// Fails under the strict policy if a failure is uncovered. An overloaded source never gives a partial result.
     fn enforce(&self) -> Result<(), SelectError> {
-        let last = self.uncovered().next_back();
-        match last.filter(|_| self.rules.policy == Policy::Strict) {
+        let is_fatal = |error: &SelectError| self.rules.policy == Policy::Strict || error.is_overload();
+        match self.uncovered().rfind(|(_, error)| is_fatal(error)) {
             Some((index, error)) => Err(named(&self.sources[*index].name, error.clone())),
             None => Ok(()),
         }
@@ -95,7 +95,7 @@ impl OnFailure for Failures {
             metrics.failed(&source.name);
         }
         // Asking for too much, or going away, is the asker's doing: other sources cannot make up for it.
-        if matches!(error, SelectError::Limit(_) | SelectError::Canceled(_)) {
+        if matches!(error, SelectError::Limit(_) | SelectError::Canceled(_)) && !error.is_overload() {
             return Err(named(&source.name, error));
         }
         tracing::debug!(source = &*source.name, %error, "source failed");

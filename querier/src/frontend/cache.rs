@@ -6,7 +6,10 @@ use super::{
     redis::{Redis, RedisUrl},
 };
 use bytes::Bytes;
-use model::env::Env;
+use model::{
+    env::Env,
+    memory::{self, Charge, Consumer, Demand},
+};
 use parking_lot::Mutex;
 use prometheus_client::{
     metrics::{counter::Counter, gauge::Gauge},
@@ -18,18 +21,31 @@ pub(super) struct Cache {
     memory: Mutex<Lru>,
     redis: Option<Arc<Redis>>,
     bytes: Gauge,
+    charge: Charge,
+}
+
+impl memory::Cache for Cache {
+    fn evict(&self, bytes: usize) {
+        let mut memory = self.memory.lock();
+        let bytes_max = memory.bytes.saturating_sub(bytes);
+        memory.evict_to(bytes_max);
+        self.report(&memory);
+    }
 }
 
 impl Cache {
-    pub(super) fn new(env: &Env, bytes_max: usize, redis: Option<RedisUrl>, registry: &mut Registry) -> Self {
+    pub(super) fn new(env: &Env, bytes_max: usize, redis: Option<RedisUrl>, registry: &mut Registry) -> Arc<Self> {
         let (bytes, failures) = (Gauge::default(), Counter::default());
         registry.register("cache_bytes", "Size of the in-memory result cache", bytes.clone());
         registry.register("redis_failures", "Requests to Redis that failed", failures.clone());
-        Self {
+        let cache = Arc::new(Self {
             memory: Mutex::new(Lru::new(bytes_max)),
             redis: redis.map(|url| Redis::new(env.clone(), url, failures)),
             bytes,
-        }
+            charge: env.memory().charge(Consumer::Caches),
+        });
+        env.memory().register_cache(Arc::downgrade(&cache) as _);
+        cache
     }
 
     /// The value of each key, reading at most `bytes_max` from Redis.
@@ -65,7 +81,16 @@ impl Cache {
 
     fn remember(&self, entries: impl Iterator<Item = (Key, Bytes)>) {
         let mut memory = self.memory.lock();
-        entries.for_each(|(key, value)| memory.insert(key, value));
+        for (key, value) in entries {
+            if self.charge.budget().check(Demand::Cache, value.len()).is_ok() {
+                memory.insert(key, value);
+                self.report(&memory);
+            }
+        }
+    }
+
+    fn report(&self, memory: &Lru) {
+        self.charge.set(memory.bytes);
         self.bytes.set(memory.bytes as i64);
     }
 }

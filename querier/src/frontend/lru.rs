@@ -45,7 +45,11 @@ impl Lru {
         self.bytes += value.len() + ENTRY_BYTES;
         self.entries.insert(key, (value, self.uses));
         self.by_use.insert(self.uses, key);
-        while self.bytes > self.bytes_max
+        self.evict_to(self.bytes_max);
+    }
+
+    pub(super) fn evict_to(&mut self, bytes_max: usize) {
+        while self.bytes > bytes_max
             && let Some((_, oldest)) = self.by_use.pop_first()
         {
             self.remove(&oldest);

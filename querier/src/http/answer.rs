@@ -1,13 +1,16 @@
 //! The envelope of every answer: `status`, `data`, `errorType`, `error`, `warnings`, `infos`, in this order, empty ones left out.
 
 use super::json::Json;
-use crate::service::{Late, gate::Full};
+use crate::{
+    limits::Exceeded,
+    service::{Late, gate::Full},
+};
 use ::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::{
     body::Body,
     response::{IntoResponse, Response},
 };
-use model::{admin::AdminError, select::SelectError};
+use model::{admin::AdminError, quota::Refusal, select::SelectError};
 use promql::parse::ParseError;
 
 /// Warnings and infos that an answer carries; more are counted in one last line.
@@ -184,12 +187,25 @@ impl IntoResponse for ApiError {
 impl From<SelectError> for ApiError {
     fn from(error: SelectError) -> Self {
         let kind = match &error {
+            _ if error.is_overload() => ErrorKind::Unavailable,
             SelectError::Limit(_) => ErrorKind::Execution,
             SelectError::Unavailable(_) => ErrorKind::Unavailable,
             SelectError::Corrupt(_) => ErrorKind::Internal,
             SelectError::Canceled(_) => ErrorKind::Canceled,
         };
         Self::new(kind, error.to_string())
+    }
+}
+
+impl From<Refusal> for ApiError {
+    fn from(refusal: Refusal) -> Self {
+        SelectError::from(refusal).into()
+    }
+}
+
+impl From<Exceeded> for ApiError {
+    fn from(exceeded: Exceeded) -> Self {
+        Self::new(ErrorKind::Execution, exceeded.0)
     }
 }
 

@@ -12,17 +12,19 @@ use crate::{
     frontend::{Backend, Cutter, PointKind, RangeQuery, Reach, Uncut, Versions},
     service::{
         Querier,
-        evaluate::{EvaluateError, Evaluated, READ_AT_ONCE_MAX},
+        evaluate::{EvaluateError, Evaluated, hold_syntax},
     },
     settings::Dedup,
 };
 use model::{
     cpu::give_way,
-    select::{Account, Resolution},
+    matcher::compiles_quickly,
+    quota::Hold,
+    select::{Account, Resolution, SelectError},
     time::{TimeRange, Timestamp},
 };
 use promql::{
-    engine::{Query, Times},
+    engine::{Query, QueryError, Times},
     value::{MatrixSeries, Value},
 };
 use std::{
@@ -40,6 +42,9 @@ const VERSIONS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// After a source missed that timeout, queries do without the cache for this long.
 const VERSIONS_BACKOFF: Duration = Duration::from_secs(5);
+
+/// The usual length of a point in JSON.
+const POINT_TEXT_BYTES: usize = 32;
 
 pub(super) struct Evaluation<'a> {
     querier: &'a Querier,
@@ -92,7 +97,8 @@ impl<'a> Evaluation<'a> {
     pub(super) async fn run(&self, times: Times) -> Result<Evaluated, EvaluateError> {
         let (querier, tenant) = (self.querier, &self.asked.tenant);
         let downsampling = Downsampling::new(self.resolution, self.lookback_ms);
-        let source = querier.query_source(&self.asked.tenants, &self.reading, &downsampling);
+        let limits = &self.asked.limits;
+        let source = querier.query_source(&self.asked.tenants, &self.reading, &downsampling, limits);
         let run = || {
             let elapsed = querier.env.clock.monotonic().saturating_sub(self.started);
             let query = Query {
@@ -101,7 +107,7 @@ impl<'a> Evaluation<'a> {
             };
             querier
                 .evaluator
-                .run(tenant, &*source, query, self.timeout.saturating_sub(elapsed))
+                .run(tenant, &*source, query, (self.timeout.saturating_sub(elapsed), limits))
         };
         let mut evaluated = run().await;
         if lost_a_block(&evaluated) {
@@ -133,8 +139,21 @@ impl<'a> Evaluation<'a> {
         if (*dedup == Dedup::Penalty && !replica_labels.is_empty())
             || self.resolution.preferred_ms() >= RESOLUTION_5M
             || settings.delayed_name_removal
-            || self.query.text.len() > READ_AT_ONCE_MAX
+            || !compiles_quickly(&self.query.text)
         {
+            return None;
+        }
+        let _syntax = hold_syntax(&self.query.text).ok()?;
+        // The tenant's limits apply to the whole query, whatever is cached.
+        let (limits, step_ms) = (&self.asked.limits, self.step_ms);
+        let span_ms = || {
+            let times = Times::Range { start, end, step_ms };
+            self.querier.evaluator.span_ms(&Query {
+                times,
+                ..self.query.clone()
+            })
+        };
+        if limits.counts_data() || (limits.values.range_max.is_some() && !limits.allows_span(span_ms()?)) {
             return None;
         }
         let expr = promql::parse::parse(&self.query.text, self.querier.parser).ok()?;
@@ -232,7 +251,14 @@ impl Backend for Local<'_> {
     }
 
     fn cut(&self, response: &Self::Response, cutter: &mut Cutter) -> Result<(), Uncut> {
-        let result = &response.as_ref().map_err(|_| Uncut::Error)?.result;
+        let result = match response {
+            Ok(evaluated) => &evaluated.result,
+            Err(
+                EvaluateError::Full(_)
+                | EvaluateError::Query(QueryError::PoolExhausted(_) | QueryError::Select(SelectError::Limit(_))),
+            ) => return Err(Uncut::Refused),
+            Err(_) => return Err(Uncut::Error),
+        };
         let Value::Matrix(series) = &result.value else {
             return Err(Uncut::Unmergeable);
         };
@@ -240,6 +266,7 @@ impl Backend for Local<'_> {
         if !result.warnings.is_empty() || !cutter.may_fit(points) {
             return Err(Uncut::Unmergeable);
         }
+        let _text = Hold::of(points * POINT_TEXT_BYTES).map_err(|_| Uncut::Unmergeable)?;
         cutter.infos.clone_from(&result.infos);
         let mut json = Json::new();
         let cut = series

@@ -20,12 +20,16 @@ use axum::{
 use format::{Form, Format};
 use model::{
     label::Labels,
+    quota,
     sample::{SampleBuffer, is_stale},
     select::{SelectError, SelectRequest, Series},
     time::{TimeRange, Timestamp},
 };
 use promql::value::Point;
 use std::sync::Arc;
+
+/// Memory of a series and its line, besides its chunks and the text of its labels.
+const SERIES_BYTES: usize = 256;
 
 pub(super) async fn federate(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Response, Response> {
     // `{__name__=~".*"}` is in many configurations, and Prometheus takes it here.
@@ -36,7 +40,7 @@ pub(super) async fn federate(State(querier): State<Arc<Querier>>, asked: Asked) 
     let now = querier.env.clock.now();
     let range = TimeRange::new(now - querier.settings.lookback.as_millis() as i64 + 1, now);
     let reading = asked.whole_reading(&querier.settings).map_err(plain)?;
-    let select = querier.select_for(&asked.tenants, &reading);
+    let select = querier.select_for(&asked.tenants, &reading, &asked.limits);
     let items_max = querier.settings.items_max;
     let account = querier.evaluator.account(&asked.tenant);
     let work = async move {
@@ -47,7 +51,10 @@ pub(super) async fn federate(State(querier): State<Arc<Querier>>, asked: Asked) 
         let mut merged = select_any(&*select, requests).await?;
         let mut all: Vec<Series> = Vec::new();
         while let Some(batch) = merged.next().await {
-            all.extend(batch?);
+            let batch = batch?;
+            let bytes = |series: &Series| SERIES_BYTES + 3 * series.labels.text_len() + series.samples.held_bytes();
+            quota::hold(batch.iter().map(bytes).sum())?;
+            all.extend(batch);
             if all.len() > items_max {
                 let text = format!("more than {items_max} series are selected; narrow the selectors");
                 return Err(SelectError::Limit(text));

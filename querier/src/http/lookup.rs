@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     merge::{FailAlways, MergedSet},
-    service::{Late, Querier, evaluate::READ_AT_ONCE_MAX},
+    service::{Late, Querier, evaluate::hold_syntax},
 };
 use ::http::StatusCode;
 use axum::{
@@ -19,8 +19,9 @@ use axum::{
 };
 use futures::future::try_join_all;
 use model::{
-    matcher::Matcher,
+    matcher::{Matcher, compiles_quickly},
     metadata::Metadata,
+    quota,
     select::{Account, LabelList, Listed, Select, SelectError, SelectRequest, SeriesSet},
     time::TimeRange,
 };
@@ -59,7 +60,10 @@ pub(super) async fn selectors_that(
             format!("more than {SELECTORS_MAX} selectors"),
         ));
     }
-    let is_long = texts.iter().map(String::len).sum::<usize>() > READ_AT_ONCE_MAX;
+    for text in &texts {
+        hold_syntax(text)?.keep();
+    }
+    let is_long = !compiles_quickly(&texts.concat());
     let read = move || {
         texts
             .iter()
@@ -83,6 +87,7 @@ pub(super) async fn selectors_that(
 /// The query of a request, read where a long one is in nobody's way.
 pub(super) async fn parsed(querier: &Querier, asked: &Asked) -> Result<Result<Expr, ParseError>, ApiError> {
     let (text, parser) = (asked.first("query").to_owned(), querier.parser);
+    hold_syntax(&text)?.keep();
     let parsed = querier.lookup(&asked.tenant, async move { parse(&text, parser) });
     Ok(parsed.await?)
 }
@@ -140,7 +145,7 @@ async fn list(querier: &Querier, asked: &Asked, name: Option<String>) -> Result<
     let bound = Bound::new(asked.limit()?, querier.settings.items_max);
     let range = asked.range()?;
     let sets = selectors(querier, asked).await?;
-    let select = querier.select_for(&asked.tenants, &asked.reading(&querier.settings)?);
+    let select = querier.select_for(&asked.tenants, &asked.reading(&querier.settings)?, &asked.limits);
     let asked_for = bound.asked();
     let names = async move { list_names(&*select, name, sets, range, asked_for).await };
     let LabelList {
@@ -149,6 +154,7 @@ async fn list(querier: &Querier, asked: &Asked, name: Option<String>) -> Result<
     } = querier.lookup(&asked.tenant, names).await??;
     warnings.extend(bound.warning(items.len()));
     items.truncate(bound.wanted);
+    let _json = quota::Hold::of(items.iter().map(|item| item.len() + 3).sum())?;
     let mut answer = Answer::new().warned(warnings);
     answer.json.strings(items);
     Ok(answer)
@@ -194,14 +200,20 @@ pub(super) async fn series(State(querier): State<Arc<Querier>>, asked: Asked) ->
     let bound = Bound::new(asked.limit()?, querier.settings.items_max);
     let range = asked.range()?;
     let sets = selectors(&querier, &asked).await?;
-    let select = querier.select_for(&asked.tenants, &asked.reading(&querier.settings)?);
+    let select = querier.select_for(&asked.tenants, &asked.reading(&querier.settings)?, &asked.limits);
     let permit = querier.enter_lookup(&asked.tenant).await?;
     let mut json = Answer::new().json;
     json.raw("[");
     let account = querier.evaluator.account(&asked.tenant);
     let first = async {
         let mut writer = SeriesWriter::open(&*select, sets, range, bound, account).await?;
-        let state = writer.write(&mut json).await?;
+        let mut state = writer.write(&mut json).await?;
+        // A response that has begun can no longer name the limit that ends it.
+        while asked.limits.counts_data() && matches!(state, Written::Part) {
+            let before = json.out.len();
+            state = writer.write(&mut json).await?;
+            quota::hold(2 * (json.out.len() - before))?;
+        }
         Ok::<_, SelectError>((writer, state))
     };
     let done = querier.within(querier.settings.timeout, first).await;
@@ -323,7 +335,7 @@ pub(super) async fn metadata(State(querier): State<Arc<Querier>>, asked: Asked) 
     // No family at all is an answer, but one without entries is not: 0 is no limit there, as in Prometheus.
     let entries_max = if entries_max == 0 { usize::MAX } else { entries_max };
     let family = Some(asked.first("metric").to_owned()).filter(|family| !family.is_empty());
-    let select = querier.select_for(&asked.tenants, &asked.reading(&querier.settings)?);
+    let select = querier.select_for(&asked.tenants, &asked.reading(&querier.settings)?, &asked.limits);
     let metadata = async move { select.metadata(family).await };
     let Listed { mut items, warnings } = querier.lookup(&asked.tenant, metadata).await??;
     items.sort_by(|a, b| a.family.cmp(&b.family));
@@ -360,7 +372,7 @@ pub(super) async fn exemplars(State(querier): State<Arc<Querier>>, asked: Asked)
     let Listed { items, warnings } = if selectors.is_empty() {
         Listed::default()
     } else {
-        let select = querier.select_for(&asked.tenants, &asked.reading(&querier.settings)?);
+        let select = querier.select_for(&asked.tenants, &asked.reading(&querier.settings)?, &asked.limits);
         let exemplars = async move { select.exemplars(selectors, range).await };
         querier.lookup(&asked.tenant, exemplars).await??
     };

@@ -21,6 +21,7 @@ mod syntax;
 mod federate;
 mod time;
 mod stream;
+mod admit;
 mod search;
 mod read;
 mod admin;
@@ -32,6 +33,7 @@ pub mod proxy;
 pub use params::WholeQuery;
 
 use crate::service::{Origins, Querier};
+use admit::Admission;
 use answer::{ApiError, ErrorKind};
 use axum::{
     Router,
@@ -63,6 +65,11 @@ fn calls(querier: &Arc<Querier>) -> Router {
     let mut calls = Calls {
         router: Router::new(),
         querier,
+        admission: Arc::new(Admission {
+            env: querier.env.clone(),
+            limits: querier.limits().clone(),
+            send_timeout: querier.settings.send_timeout,
+        }),
     };
     calls.add("/api/v1/query", query::instant);
     calls.add("/api/v1/query_range", query::range);
@@ -111,6 +118,7 @@ fn calls(querier: &Arc<Querier>) -> Router {
 struct Calls<'a> {
     router: Router,
     querier: &'a Arc<Querier>,
+    admission: Arc<Admission>,
 }
 
 impl Calls<'_> {
@@ -127,7 +135,8 @@ impl Calls<'_> {
         }
         let state = (self.querier.env.clone(), self.querier.metrics.clone(), call);
         let observe = middleware::from_fn_with_state(state, layers::observe);
-        let methods = methods.layer(observe).with_state(self.querier.clone());
+        let admit = middleware::from_fn_with_state((self.admission.clone(), call), admit::admit);
+        let methods = methods.layer(admit).layer(observe).with_state(self.querier.clone());
         self.router = std::mem::take(&mut self.router).route(path, methods);
     }
 }

@@ -7,17 +7,19 @@ use super::{
 };
 use crate::{
     dedup::Reading,
+    limits::Limits,
     settings::{Dedup, QuerierSettings},
     tenants::TenantSet,
 };
 use ::http::{HeaderMap, Method, header, request::Parts};
 use axum::{
-    body::to_bytes,
+    body::Body,
     extract::{FromRequest, Request},
 };
 use bytes::Bytes;
-use futures::stream;
+use futures::{StreamExt as _, stream};
 use model::{
+    quota,
     select::Resolution,
     tenant::{PLACEHOLDER_ORG_ID, TENANT_HEADERS, Tenant, tenant_of},
     time::{TimeRange, Timestamp},
@@ -32,6 +34,9 @@ pub(super) const FORM_BYTES_MAX: usize = 10 << 20;
 /// Parameters that one request may have; each costs memory, and a selector costs a search.
 const PARAMETERS_MAX: usize = 10_000;
 
+/// How often a request is in memory: as it came, decoded, and in the copies that its evaluation makes.
+const BODY_COPIES: usize = 4;
+
 /// What Prometheus says of bytes that are no text.
 const INVALID_UTF8: &str = "invalid UTF-8 rune";
 
@@ -45,6 +50,8 @@ pub(crate) struct Asked {
     pub(crate) tenants: TenantSet,
     /// All headers, for the log of slow queries.
     pub(crate) headers: HeaderMap,
+    /// The query limits of the tenants.
+    pub(crate) limits: Limits,
     /// Which call it is.
     call: Option<&'static Call>,
 }
@@ -58,26 +65,27 @@ impl<S: Send + Sync> FromRequest<S> for Asked {
 
     async fn from_request(request: Request, _state: &S) -> Result<Self, ApiError> {
         let (parts, body) = request.into_parts();
-        // As in Go, only a form in the body of a method that changes things is read: vmalert posts an empty body and calls it JSON.
-        let form = match parts.method {
-            Method::POST | Method::PUT => Form::of(&parts.headers),
-            _ => None,
+        let body = match Form::of(&parts) {
+            Some(_) => receive(body, FORM_BYTES_MAX, |error| form_error(error)).await?,
+            None => Bytes::new(),
         };
-        let Some(form) = form else {
-            return Self::new(parts, &[]);
-        };
-        let body = to_bytes(body, FORM_BYTES_MAX)
-            .await
-            .map_err(|error| form_error(format_args!("{error} (the limit is {FORM_BYTES_MAX} bytes)")))?;
-        match form {
-            Form::Encoded => Self::new(parts, &body),
-            Form::Parts(boundary) => {
-                let mut asked = Self::new(parts, &[])?;
-                read_parts(body, boundary, &mut asked.pairs).await?;
-                Ok(asked)
-            }
-        }
+        Self::with_body(parts, body).await
     }
+}
+
+/// A body of at most `limit` bytes, charged to the current read as it arrives. `unreadable` makes the client's errors.
+pub(super) async fn receive(body: Body, limit: usize, unreadable: fn(&str) -> ApiError) -> Result<Bytes, ApiError> {
+    let unreadable = |error: &dyn Display| unreadable(&format!("{error} (the limit is {limit} bytes)"));
+    let (mut chunks, mut bytes) = (body.into_data_stream(), Vec::new());
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|error| unreadable(&error))?;
+        if bytes.len() + chunk.len() > limit {
+            return Err(unreadable(&"length limit exceeded"));
+        }
+        quota::hold(chunk.len() * BODY_COPIES)?;
+        bytes.extend_from_slice(&chunk);
+    }
+    Ok(bytes.into())
 }
 
 /// How the parameters in a body are written.
@@ -90,8 +98,12 @@ enum Form {
 
 impl Form {
     /// What the headers say of the body; `None` when it is no form.
-    fn of(headers: &HeaderMap) -> Option<Self> {
-        let value = headers.get(header::CONTENT_TYPE)?.to_str().ok()?;
+    fn of(parts: &Parts) -> Option<Self> {
+        // As in Go, only a form in the body of a method that changes things is read: vmalert posts an empty body and calls it JSON.
+        if !matches!(parts.method, Method::POST | Method::PUT) {
+            return None;
+        }
+        let value = parts.headers.get(header::CONTENT_TYPE)?.to_str().ok()?;
         let media_type = value.split(';').next()?.trim();
         if media_type.eq_ignore_ascii_case("application/x-www-form-urlencoded") {
             return Some(Self::Encoded);
@@ -101,6 +113,25 @@ impl Form {
 }
 
 impl Asked {
+    /// A request with its body. Fails if it has a blocked query.
+    pub(super) async fn with_body(parts: Parts, body: Bytes) -> Result<Self, ApiError> {
+        let asked = match Form::of(&parts) {
+            None => Self::new(parts, &[])?,
+            Some(Form::Encoded) => Self::new(parts, &body)?,
+            Some(Form::Parts(boundary)) => {
+                let mut asked = Self::new(parts, &[])?;
+                read_parts(body, boundary, &mut asked.pairs).await?;
+                asked
+            }
+        };
+        let mut texts = asked
+            .pairs
+            .iter()
+            .filter(|(name, _)| name == "query" || name == "match[]");
+        texts.try_for_each(|(_, text)| asked.limits.check_text(text))?;
+        Ok(asked)
+    }
+
     /// A request whose body is this form, or has none.
     pub(crate) fn new(parts: Parts, form: &[u8]) -> Result<Self, ApiError> {
         let call = parts.extensions.get::<&'static Call>().copied();
@@ -111,11 +142,14 @@ impl Asked {
         let mut pairs = Vec::new();
         read_pairs(form, &mut pairs)?;
         let whole = parts.extensions.get::<WholeQuery>().map(|query| &*query.0);
+        // A short address costs no more than its connection.
+        quota::hold(whole.map_or(0, str::len) * BODY_COPIES)?;
         read_pairs(whole.or(parts.uri.query()).unwrap_or("").as_bytes(), &mut pairs)?;
         Ok(Self {
             pairs,
             tenant: tenants.as_slice()[0].clone(),
             tenants,
+            limits: parts.extensions.get().cloned().unwrap_or_default(),
             call,
             headers: parts.headers,
         })
@@ -123,7 +157,7 @@ impl Asked {
 }
 
 /// The tenants that the headers name. If both headers are present, they must agree.
-fn tenants_of(headers: &HeaderMap) -> Result<TenantSet, ApiError> {
+pub(super) fn tenants_of(headers: &HeaderMap) -> Result<TenantSet, ApiError> {
     let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("\u{fffd}"));
     let [thanos, org] = TENANT_HEADERS.map(header);
     if !thanos.into_iter().chain(org).any(|ids| ids.contains('|')) {
@@ -243,12 +277,11 @@ impl Asked {
         }
     }
 
-    /// `start` and `end`, all of time when they are not given.
+    /// `start` and `end`, all of time when they are not given. Fails if the tenant may not read that much.
     pub(crate) fn range(&self) -> Result<TimeRange, ApiError> {
-        Ok(TimeRange::new(
-            self.time_or("start", TIME_MIN)?,
-            self.time_or("end", TIME_MAX)?,
-        ))
+        let range = TimeRange::new(self.time_or("start", TIME_MIN)?, self.time_or("end", TIME_MAX)?);
+        self.limits.check_range(range, range.max != TIME_MAX)?;
+        Ok(range)
     }
 
     /// `step`, in nanoseconds.

@@ -9,18 +9,21 @@ mod range;
 pub use downstream::Transport;
 
 use super::{
+    admit::{Admission, admit},
     answer::ApiError,
     catalogue::{CALLS, Call},
     layers, mount,
-    params::{Asked, FORM_BYTES_MAX, WholeQuery},
+    params::{Asked, FORM_BYTES_MAX, WholeQuery, receive},
     stream::{self, Torn},
 };
 use crate::{
     activity::Activity,
     frontend::Frontend,
+    limits::ReadLimits,
     metrics::Metrics,
     service::{
         Late, Origins,
+        evaluate::hold_syntax,
         gate::{Gate, Permit},
         unless,
     },
@@ -29,7 +32,7 @@ use crate::{
 use ::http::{HeaderName, Method};
 use axum::{
     Router,
-    body::{Body, to_bytes},
+    body::Body,
     extract::{Request, State},
     middleware,
     response::Response,
@@ -37,9 +40,15 @@ use axum::{
 };
 use downstream::Outgoing;
 use futures::StreamExt as _;
-use model::{env::Env, tenant::Tenant};
+use model::{
+    env::Env,
+    memory::Consumer,
+    quota::{self, Quota},
+    tenant::Tenant,
+};
 use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
+use promql::engine::{Engine, EngineOptions, Query, Times};
 use std::{sync::Arc, time::Duration};
 
 /// The downstream server and how it is called.
@@ -74,6 +83,24 @@ pub fn routes(
     downstream: Downstream,
     registry: &mut Registry,
 ) -> Router {
+    let limits = ReadLimits::of_memory(Quota::new(env.memory(), Consumer::Reads, 0));
+    routes_within(limits, env, settings, frontend, downstream, registry)
+}
+
+/// Like [`routes`], with a memory quota and the tenants' limits.
+pub fn routes_within(
+    limits: ReadLimits,
+    env: Env,
+    settings: QuerierSettings,
+    frontend: Frontend,
+    downstream: Downstream,
+    registry: &mut Registry,
+) -> Router {
+    let admission = Arc::new(Admission {
+        env: env.clone(),
+        limits,
+        send_timeout: settings.send_timeout,
+    });
     let (metrics, retries) = (Metrics::new(registry), Counter::default());
     let help = "Requests to the downstream server that were repeated";
     registry.register("narthex_frontend_retries", help, retries.clone());
@@ -95,7 +122,8 @@ pub fn routes(
         };
         let state = (proxy.env.clone(), metrics.clone(), call);
         let observe = middleware::from_fn_with_state(state, layers::observe);
-        router.route(call.path, handler.layer(observe).with_state(proxy.clone()))
+        let admit = middleware::from_fn_with_state((admission.clone(), call), admit);
+        router.route(call.path, handler.layer(admit).layer(observe).with_state(proxy.clone()))
     };
     mount(CALLS.iter().fold(Router::new(), route), origins)
 }
@@ -117,6 +145,29 @@ impl Proxy {
         result.ok_or(Late::InExecution)?
     }
 
+    /// Fails if a PromQL query covers more time than its tenant may read.
+    async fn check_span(&self, asked: &Asked, times: Times) -> Result<(), ApiError> {
+        if asked.limits.values.range_max.is_none() {
+            return Ok(());
+        }
+        let query = Query {
+            text: asked.first("query").to_owned(),
+            times,
+            lookback_ms: None,
+            samples_max: None,
+            stats_by_step: false,
+        };
+        let _syntax = hold_syntax(&query.text)?;
+        let span = move || Some(Engine::new(EngineOptions::everything()).prepare(&query).ok()?.span_ms());
+        let span_ms = quota::offload(&*self.env.spawn, "parse", span).await.flatten();
+        // The downstream may know more than PromQL.
+        let of_steps = match times {
+            Times::Range { start, end, .. } => end.saturating_sub(start),
+            Times::Instant(_) => 0,
+        };
+        Ok(asked.limits.check_span(span_ms.unwrap_or(of_steps))?)
+    }
+
     /// The send timeout frees the slot of a client or a downstream that stalls.
     fn holding(&self, permit: Permit, body: Body) -> Body {
         stream::body_within(&self.env, self.settings.send_timeout, async move |pieces| {
@@ -133,14 +184,13 @@ impl Proxy {
 async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let call = parts.extensions.get::<&'static Call>().copied();
-    let body = to_bytes(body, FORM_BYTES_MAX).await;
-    let body = body.map_err(|error| ApiError::bad_data(format!("{error} (the limit is {FORM_BYTES_MAX} bytes)")))?;
+    let body = receive(body, FORM_BYTES_MAX, |error| ApiError::bad_data(error)).await?;
     let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
     let mut outgoing = Outgoing {
         method: parts.method.clone(),
         target: target.to_owned(),
         headers: proxy.forwarded(&parts.headers),
-        body,
+        body: body.clone(),
     };
     // An address that is too long for the HTTP library travels as a form.
     if let Some(WholeQuery(query)) = parts.extensions.get() {
@@ -158,6 +208,20 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> Result<Re
             .await
             .ok_or(Late::InExecution)?;
     }
-    let tenant = Asked::new(parts.clone(), &[])?.tenant;
-    proxy.admitted(&tenant, timeout, send).await
+    let mut asked = Asked::new(parts.clone(), &[])?;
+    if asked.limits.values.range_max.is_some() || !asked.limits.values.blocked.is_empty() {
+        asked = Asked::with_body(parts.clone(), body).await?;
+    }
+    let checked = async {
+        match call.filter(|_| asked.limits.values.range_max.is_some()) {
+            Some(call) if call.path == "/api/v1/query" => {
+                let at = asked.time_or("time", proxy.env.clock.now())?;
+                proxy.check_span(&asked, Times::Instant(at)).await?;
+            }
+            Some(call) if call.names("start") => _ = asked.range()?,
+            _ => {}
+        }
+        send.await
+    };
+    proxy.admitted(&asked.tenant, timeout, checked).await
 }

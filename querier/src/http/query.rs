@@ -62,7 +62,9 @@ pub(super) async fn versions(State(querier): State<Arc<Querier>>, asked: Asked) 
     if asked.first("query").is_empty() {
         return Err(ApiError::parameter("query", "an expression is required"));
     }
-    let (start, end, step_ms) = (0, 0, (asked.step()? / NANOSECONDS).max(1));
+    let start = steps.iter().map(|steps| steps.min).min().unwrap_or(0);
+    let end = steps.iter().map(|steps| steps.max).max().unwrap_or(0);
+    let step_ms = (asked.step()? / NANOSECONDS).max(1);
     let evaluation = Evaluation::new(&querier, &asked, Times::Range { start, end, step_ms }, false)?;
     Ok(Answer::of(&match evaluation.splittable(start, end) {
         Some((_, local)) => local.versions(&steps).await,

@@ -5,19 +5,23 @@
 
 use super::{
     answer::{ApiError, ErrorKind},
-    params::Asked,
+    params::{Asked, receive},
     result::PIECE_BYTES,
     stream::{self, Torn},
 };
-use crate::service::{Querier, gate::Permit};
+use crate::{
+    limits::{Exceeded, Limits},
+    service::{Querier, gate::Permit},
+};
 use ::http::{HeaderValue, header};
 use axum::{
-    body::{Body, Bytes, to_bytes},
+    body::{Body, Bytes},
     extract::{Request, State},
     response::{IntoResponse, Response},
 };
 use model::{
     matcher::{Matcher, RegexError},
+    quota::{self, Hold},
     sample::SampleBuffer,
     select::{Account, Chunk, Select, SelectError, SelectRequest, Series, SeriesSet},
     time::TimeRange,
@@ -29,12 +33,22 @@ use proto::{
         Query, ReadRequest, ResponseType, SAMPLES_MEDIA_TYPE, STREAMED_MEDIA_TYPE, SamplesEncoder, encode_frame,
         frame_room,
     },
+    thanos::selectors_to_query,
 };
 use std::{fmt::Display, sync::Arc, vec};
 use storage::chunk::{ENCODING_FLOAT_HISTOGRAM, ENCODING_XOR, encode_samples};
 
 /// Bytes of a request as they come; matchers and times need no more.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
+
+/// No snappy body expands more.
+const SNAPPY_RATIO_MAX: usize = 22;
+
+/// Memory for each byte of a message while it is decoded. An empty matcher has two bytes on the wire.
+const DECODED_BYTES_PER_BYTE: usize = 32;
+
+/// Memory of a matcher besides its text, as decoded and as compiled.
+const MATCHER_BYTES: usize = 256;
 
 pub(super) async fn read(State(querier): State<Arc<Querier>>, request: Request) -> Response {
     answer(&querier, request).await.unwrap_or_else(|error| {
@@ -51,7 +65,10 @@ async fn answer(querier: &Arc<Querier>, request: Request) -> Result<Response, Ap
     let reading = asked.whole_reading(&querier.settings)?;
     let timeout = querier.settings.timeout;
     // Who sends slowly must not hold a place meanwhile.
-    let body = querier.within(timeout, receive(body)).await.ok_or_else(too_late)??;
+    let body = querier
+        .within(timeout, receive(body, REQUEST_BYTES_MAX, |error| unreadable(error)))
+        .await
+        .ok_or_else(too_late)??;
     let permit = querier.enter_read(&asked.tenant).await?;
     let request = decode(&body)?;
     let form = request.response_type().ok_or_else(|| {
@@ -61,12 +78,19 @@ async fn answer(querier: &Arc<Querier>, request: Request) -> Result<Response, Ap
             request.accepted
         ))
     })?;
-    let requests = request
-        .queries
-        .iter()
-        .map(|query| select_request(query, querier.evaluator.account(&asked.tenant)))
-        .collect::<Result<Vec<_>, _>>()?;
-    let select = querier.select_for(&asked.tenants, &reading);
+    let account = querier.evaluator.account(&asked.tenant);
+    let compile = move || {
+        let requests = request
+            .queries
+            .iter()
+            .map(|query| select_request(query, account.clone()));
+        (requests.collect::<Result<Vec<_>, _>>(), permit)
+    };
+    let compiled = querier.within(timeout, querier.compute("remote read", compile)).await;
+    let (requests, permit) = compiled.ok_or_else(too_late)?.ok_or_else(panicked)?;
+    let requests = requests?;
+    check_limits(&requests, &asked.limits)?;
+    let select = querier.select_for(&asked.tenants, &reading, &asked.limits);
     match form {
         ResponseType::Samples => {
             let claim = querier.evaluator.claim(&asked.tenant);
@@ -97,17 +121,28 @@ fn too_late() -> ApiError {
     ApiError::new(ErrorKind::Timeout, "timed out reading the series")
 }
 
-async fn receive(body: Body) -> Result<Bytes, ApiError> {
-    let bytes = to_bytes(body, REQUEST_BYTES_MAX).await;
-    bytes.map_err(|error| unreadable(format_args!("{error} (the limit is {REQUEST_BYTES_MAX} bytes)")))
-}
-
 fn decode(body: &[u8]) -> Result<ReadRequest, ApiError> {
+    let _decompressed = Hold::of(body.len() * SNAPPY_RATIO_MAX)?;
     let mut decompressor = Decompressor::default();
     let message = decompressor
         .decompress(Encoding::Snappy, body, BODY_BYTES_MAX_DEFAULT)
         .map_err(unreadable)?;
-    ReadRequest::decode(message).map_err(unreadable)
+    let _decoded = Hold::of(message.len() * DECODED_BYTES_PER_BYTE)?;
+    let request = ReadRequest::decode(message).map_err(unreadable)?;
+    let matchers: usize = request.queries.iter().map(|query| query.matchers.len()).sum();
+    quota::hold(2 * message.len() + matchers * MATCHER_BYTES)?;
+    Ok(request)
+}
+
+/// Fails if the tenant may not run one of the queries.
+fn check_limits(requests: &[SelectRequest], limits: &Limits) -> Result<(), Exceeded> {
+    for request in requests {
+        limits.check_range(request.range, true)?;
+        if !limits.values.blocked.is_empty() {
+            limits.check_text(&selectors_to_query(std::slice::from_ref(&request.matchers)))?;
+        }
+    }
+    Ok(())
 }
 
 fn unreadable(what: impl Display) -> ApiError {
@@ -171,14 +206,13 @@ async fn samples(
             let batch = batch?;
             let mut moved = std::mem::take(&mut encoder);
             let work = move || {
-                let added = encode_batch(&mut moved, batch, range, samples_max - count);
-                (moved, added)
+                let added = encode_batch((&mut moved, &mut claim), batch, range, samples_max - count);
+                (moved, claim, added)
             };
-            let (back, added) = querier.compute("remote read", work).await.ok_or_else(panicked)?;
-            encoder = back;
+            let added;
+            (encoder, claim, added) = querier.compute("remote read", work).await.ok_or_else(panicked)?;
+
             count += added?.ok_or_else(|| ApiError::bad_data(format!("exceeded sample limit ({samples_max})")))?;
-            // Twice: what is encoded is copied when its result ends, and once more when it is compressed.
-            claim.set(2 * encoder.held_bytes()).map_err(no_room)?;
         }
         log_warnings(&*set);
         encoder.finish_result();
@@ -190,7 +224,10 @@ async fn samples(
 }
 
 fn no_room(error: QueryError) -> ApiError {
-    ApiError::new(ErrorKind::Unavailable, error.to_string())
+    match error {
+        QueryError::Select(error) => error.into(),
+        _ => ApiError::new(ErrorKind::Unavailable, error.to_string()),
+    }
 }
 
 fn panicked() -> ApiError {
@@ -205,11 +242,11 @@ fn log_warnings(set: &dyn SeriesSet) {
 
 /// Adds the series of a batch; says how many samples they have, or `None` when there are more than `room`.
 fn encode_batch(
-    encoder: &mut SamplesEncoder,
+    (encoder, claim): (&mut SamplesEncoder, &mut Claim),
     batch: Vec<Series>,
     range: TimeRange,
     room: usize,
-) -> Result<Option<usize>, SelectError> {
+) -> Result<Option<usize>, ApiError> {
     let mut added = 0;
     let mut buffer = SampleBuffer::default();
     for series in batch {
@@ -220,6 +257,8 @@ fn encode_batch(
             return Ok(None);
         }
         encoder.series(&series.labels, &buffer);
+        // Twice: what is encoded is copied when its result ends, and once more when it is compressed.
+        claim.set(2 * encoder.held_bytes()).map_err(no_room)?;
     }
     Ok(Some(added))
 }

@@ -9,6 +9,7 @@ use super::{
 use crate::{
     cluster::{cardinality, topics::Head},
     dedup::Reading,
+    limits::Limits,
     service::Querier,
     status::{HeadStats, PROMETHEUS_VERSION},
 };
@@ -152,7 +153,10 @@ async fn head_stats(querier: &Querier, tenant: &Tenant, limit: usize) -> Result<
         replica_labels: [].into(),
         dedup: querier.settings.dedup,
     };
-    let (source, account) = (querier.select_of(tenant, &reading), querier.evaluator.account(tenant));
+    let (source, account) = (
+        querier.select_of(tenant, &reading, &Limits::default()),
+        querier.evaluator.account(tenant),
+    );
     let heads = Vec::from_iter(heads.into_iter().map(|(_, head)| head));
     let stats = async move { cardinality::count(&*source, &heads, limit, account).await };
     Ok(querier.lookup(tenant, stats).await??)

@@ -11,7 +11,7 @@ use futures::{
     future::{Either, select},
     stream,
 };
-use model::env::Env;
+use model::{env::Env, quota};
 use std::{future::Future, io, pin::pin, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
@@ -80,7 +80,7 @@ where
             Err(Torn::Failed(reason)) => tracing::info!(reason, "aborting a response and its connection"),
         }
     };
-    env.spawn.task("send response", Box::pin(bounded));
+    env.spawn.task("send response", Box::pin(quota::inherit(bounded)));
     // Compression asks once more after the end.
     Body::from_stream(stream::unfold(Some(receiver), next_piece).fuse())
 }

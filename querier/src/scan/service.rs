@@ -6,7 +6,9 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use model::{
     env::Env,
-    select::{SelectError, SelectTenants, Series, Session},
+    matcher::compiles_quickly,
+    quota::{self, Hold},
+    select::{Resolution, SelectError, SelectRequest, SelectTenants, Series, Session},
     tenant::Tenant,
 };
 use prometheus_client::{
@@ -15,10 +17,9 @@ use prometheus_client::{
 };
 use promql::engine::{Cancel, PartialAggregation, Pool};
 use proto::thanos::session::{
-    CatalogResponse, Command, Fetch, Fetched, Open, Page, Request, decode, encode, malformed,
+    CatalogResponse, Command, Fetch, Fetched, Open, Page, Read, Request, decode, encode, malformed,
 };
 use std::sync::Arc;
-use tokio::sync::oneshot;
 
 /// What the scans of a process share.
 pub struct Scans {
@@ -52,6 +53,19 @@ impl Scans {
         })
     }
 
+    async fn compile(&self, read: Read) -> Result<(SelectRequest, Resolution), SelectError> {
+        let compiled = self.parse(read.compiles_quickly(), || read.into_request()).await;
+        compiled.ok_or_else(malformed)?
+    }
+
+    /// Runs `parse`, off this thread unless it `is_quick`. `None` if it panicked.
+    async fn parse<T: Send + 'static>(&self, is_quick: bool, parse: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        match is_quick {
+            true => Some(parse()),
+            false => quota::offload(&*self.env.spawn, "parse", parse).await,
+        }
+    }
+
     /// The serving side of a session over the data of `tenant`.
     pub fn session(self: &Arc<Self>, data: Arc<dyn SelectTenants>, tenant: Tenant) -> Box<dyn Session> {
         Box::new(Served {
@@ -59,6 +73,7 @@ impl Scans {
             data,
             tenant,
             open: None,
+            response: Hold::current(),
         })
     }
 }
@@ -68,6 +83,8 @@ struct Served {
     data: Arc<dyn SelectTenants>,
     tenant: Tenant,
     open: Option<OpenScan>,
+    /// Covers the last response, which is copied once more on its way out.
+    response: Hold,
 }
 
 struct OpenScan {
@@ -80,10 +97,11 @@ struct OpenScan {
 impl Session for Served {
     fn exchange(&mut self, request: Bytes) -> BoxFuture<'_, Result<Bytes, SelectError>> {
         Box::pin(async move {
+            self.response.shrink(usize::MAX);
             let command = decode::<Request>(request)?.command.ok_or_else(malformed)?;
             let response = match (command, &mut self.open) {
                 (Command::Catalog(read), _) => {
-                    let (request, resolution) = read.into_request()?;
+                    let (request, resolution) = self.scans.compile(read).await?;
                     let source = self.data.tenant_at(&self.tenant, resolution);
                     encode(&CatalogResponse::new(
                         source.catalog(&request).await?,
@@ -95,6 +113,7 @@ impl Session for Served {
                 (Command::Fetch(fetch), Some(scan)) => encode(&scan.fetch(&fetch, &self.scans).await?),
                 _ => return Err(malformed()),
             };
+            self.response.set(2 * response.len())?;
             Ok(response)
         })
     }
@@ -102,7 +121,7 @@ impl Session for Served {
 
 impl Served {
     async fn open(&mut self, open: Open) -> Result<Page, SelectError> {
-        let (request, resolution) = open.read.into_request()?;
+        let (request, resolution) = self.scans.compile(open.read).await?;
         let (source, pool) = (self.data.tenant_at(&self.tenant, resolution), &self.scans.pool);
         let mut replicas = None;
         if !open.replica_labels.is_empty() {
@@ -113,10 +132,13 @@ impl Served {
         }
         let mut held = HeldScan::open(&*source, request, (open.key, &open.replica_labels), pool.clone()).await?;
         let page = held.page()?;
+        let (is_quick, pool) = (compiles_quickly(&String::from_utf8_lossy(&open.task)), pool.clone());
+        let prepare = move || PartialAggregation::new(&open.task, pool).ok().map(Arc::new);
+        let aggregation = self.scans.parse(is_quick, prepare).await.flatten();
         self.open = Some(OpenScan {
             held,
             replicas,
-            aggregation: PartialAggregation::new(&open.task, pool.clone()).ok().map(Arc::new),
+            aggregation,
         });
         Ok(page)
     }
@@ -157,10 +179,9 @@ async fn evaluate(
 ) -> Result<Vec<u8>, SelectError> {
     let cancel = Cancel::never();
     let _cancel_on_drop = CancelOnDrop(cancel.clone());
-    let (sender, receiver) = oneshot::channel();
-    let work = move || drop(sender.send(aggregation.evaluate(series, &cancel)));
-    env.spawn.blocking("partial aggregation", Box::new(work)).await;
-    let result = receiver.await.map_err(|_| "the evaluation panicked".to_owned());
+    let work = move || aggregation.evaluate(series, &cancel);
+    let result = quota::offload(&*env.spawn, "partial aggregation", work).await;
+    let result = result.ok_or_else(|| "the evaluation panicked".to_owned());
     let result = result.and_then(|result| result.map_err(|error| error.to_string()));
     result.map_err(SelectError::Unavailable)
 }

@@ -10,12 +10,15 @@ use super::{
 use crate::{
     dedup::Reading,
     guards::{CancelOnDrop, ClaimAccount},
+    limits::{Exceeded, Limits},
     settings::QuerierSettings,
 };
 use futures::future::{Either, select};
 use hashbrown::HashMap;
 use model::{
     env::Env,
+    matcher::compiles_quickly,
+    quota::{self, Hold, Refusal},
     select::{Account, Select, SelectError},
     tenant::Tenant,
 };
@@ -36,8 +39,31 @@ const TRACED_BYTES_MAX: usize = 2048;
 /// After its deadline an evaluation has this long to notice it, before the client is answered without it.
 const NOTICE: Duration = Duration::from_secs(1);
 
-/// Bytes of a query that are read where others wait meanwhile.
-pub(crate) const READ_AT_ONCE_MAX: usize = 16 << 10;
+/// Memory for each byte of an expression while it is parsed, planned or printed, and for each byte of its strings.
+const SYNTAX_BYTES_PER_BYTE: usize = 256;
+const STRING_BYTES_PER_BYTE: usize = 16;
+
+/// Charges the current read for the trees of an expression. Regular expressions are charged when they are compiled.
+pub(crate) fn hold_syntax(text: &str) -> Result<Hold, Refusal> {
+    let (mut quote, mut is_escaped, mut is_comment, mut bytes) = (None, false, false, 0);
+    for byte in text.bytes() {
+        match (quote, byte) {
+            _ if is_comment => is_comment = byte != b'\n' && byte != b'\r',
+            (Some(_), _) if is_escaped => is_escaped = false,
+            (Some(open), b'\\') => is_escaped = open != b'`',
+            (Some(open), _) => quote = quote.filter(|_| byte != open),
+            (None, b'"' | b'\'' | b'`') => quote = Some(byte),
+            (None, _) => is_comment = byte == b'#',
+        }
+        let is_syntax = quote.is_none() && !is_comment && !byte.is_ascii_whitespace();
+        bytes += if is_syntax {
+            SYNTAX_BYTES_PER_BYTE
+        } else {
+            STRING_BYTES_PER_BYTE
+        };
+    }
+    Hold::of(bytes)
+}
 
 /// So often a query is tried again, each time for another place that was found damaged.
 const TRIES_MAX: usize = 8;
@@ -47,7 +73,8 @@ pub(crate) struct Evaluator {
     env: Env,
     engine: Engine,
     gate: Gate,
-    pools: Pools,
+    /// `None` if only the memory quota bounds queries together.
+    pools: Option<Pools>,
 }
 
 /// What all queries, and those of one tenant, may hold together.
@@ -111,8 +138,8 @@ impl Evaluator {
     pub(crate) fn new(env: Env, engine: Engine, gate: Gate, samples_max: usize) -> Self {
         let options = engine.options();
         // Bytes count in pools as well, as the samples that would take as many.
-        let query_samples_max = options.samples_max + options.bytes_max / SAMPLE_BYTES;
-        let pools = Pools::new(samples_max, query_samples_max);
+        let query_samples_max = options.samples_max.saturating_add(options.bytes_max / SAMPLE_BYTES);
+        let pools = (samples_max < usize::MAX).then(|| Pools::new(samples_max, query_samples_max));
         Self {
             env,
             engine,
@@ -123,7 +150,17 @@ impl Evaluator {
 
     /// What an answer to `tenant` that is no query's takes of the memory for queries: nothing yet.
     pub(crate) fn claim(&self, tenant: &Tenant) -> Claim {
-        Claim::new(vec![self.pools.all.clone(), self.pools.of(tenant)])
+        Claim::new(self.pools_of(tenant))
+    }
+
+    fn pools_of(&self, tenant: &Tenant) -> Vec<Arc<Pool>> {
+        let pools = self.pools.iter();
+        pools.flat_map(|pools| [pools.all.clone(), pools.of(tenant)]).collect()
+    }
+
+    /// The time span that a query covers; `None` if it is invalid. It must [compile quickly](compiles_quickly).
+    pub(crate) fn span_ms(&self, query: &Query) -> Option<i64> {
+        Some(self.engine.prepare(query).ok()?.span_ms())
     }
 
     /// Charges what sources buffer for a request other than PromQL to the memory for queries.
@@ -138,7 +175,7 @@ impl Evaluator {
         tenant: &Tenant,
         source: &dyn Select,
         query: Query,
-        timeout: Duration,
+        (timeout, limits): (Duration, &Limits),
     ) -> Result<Evaluated, EvaluateError> {
         let started = self.env.clock.monotonic();
         let span = trace_span!(
@@ -147,11 +184,12 @@ impl Evaluator {
             tenant = tenant.as_str(),
             promql = &query.text[..query.text.floor_char_boundary(TRACED_BYTES_MAX)]
         );
+        let _syntax = hold_syntax(&query.text).map_err(QueryError::from)?;
         let mut known = Vec::new();
         loop {
             let spent = self.env.clock.monotonic().saturating_sub(started);
             let left = timeout.saturating_sub(spent);
-            let attempt = self.run_once(tenant, source, query.clone(), left);
+            let attempt = self.run_once(tenant, source, query.clone(), (left, limits));
             match attempt.instrument(span.clone()).await {
                 Err(EvaluateError::Query(QueryError::Select(SelectError::Corrupt(text))))
                     if known.len() < TRIES_MAX && !known.contains(&text) =>
@@ -168,11 +206,11 @@ impl Evaluator {
         tenant: &Tenant,
         source: &dyn Select,
         query: Query,
-        timeout: Duration,
+        (timeout, limits): (Duration, &Limits),
     ) -> Result<Evaluated, EvaluateError> {
         let started = self.env.clock.monotonic();
         let deadline = started + timeout;
-        let (prepared, turn) = match query.text.len() <= READ_AT_ONCE_MAX {
+        let (prepared, turn) = match compiles_quickly(&query.text) {
             // Before the queue, so that a typo is told at once.
             true => (self.engine.prepare(&query)?, None),
             false => {
@@ -181,7 +219,8 @@ impl Evaluator {
                 (prepared, Some(turn))
             }
         };
-        let prepared = prepared.within(self.pools.all.clone()).within(self.pools.of(tenant));
+        limits.check_span(prepared.span_ms()).map_err(exceeded)?;
+        let prepared = self.pools_of(tenant).into_iter().fold(prepared, Prepared::within);
         let parsed = self.env.clock.monotonic();
         let permit = match turn {
             Some(permit) => permit,
@@ -192,7 +231,9 @@ impl Evaluator {
         let cancel = Cancel::new(move || clock.monotonic() >= deadline);
         let _stop_when_dropped = CancelOnDrop(cancel.clone());
         let spawn = self.env.spawn.clone();
-        let runner = Runner::new(cancel.clone(), move |work| spawn.blocking("query", work));
+        let runner = Runner::new(cancel.clone(), move |work| {
+            spawn.blocking("query", Box::new(quota::inherit_blocking(work)))
+        });
         let loaded = self.until(deadline, prepared.load_on(source, &runner));
         let loaded = loaded.instrument(trace_span!(target: "spans", "select")).await;
         let loaded = loaded.ok_or_else(|| timed_out("expression evaluation"))??;
@@ -201,12 +242,12 @@ impl Evaluator {
         let (sender, receiver) = oneshot::channel();
         let work = self.env.spawn.blocking(
             "query",
-            Box::new(move || {
+            Box::new(quota::inherit_blocking(move || {
                 let result = loaded.evaluate(&cancel);
                 drop(permit);
                 // Nobody may be waiting any more; then the result is for nobody.
                 let _ = sender.send(result);
-            }),
+            })),
         );
         let outcome = self.until(deadline + NOTICE, async {
             work.await;
@@ -240,16 +281,11 @@ impl Evaluator {
         turn: Permit,
         deadline: Duration,
     ) -> Result<(Prepared, Permit), EvaluateError> {
-        let (engine, (sender, receiver)) = (self.engine.clone(), oneshot::channel());
-        let work = Box::new(move || drop(sender.send((engine.prepare(&query), turn))));
-        let work = self.env.spawn.blocking("parse", work);
-        let outcome = self.until(deadline, async {
-            work.await;
-            receiver.await
-        });
-        match outcome.await {
-            Some(Ok((prepared, turn))) => Ok((prepared?, turn)),
-            Some(Err(_)) => Err(QueryError::Internal("reading the query panicked".into()).into()),
+        let engine = self.engine.clone();
+        let work = quota::offload(&*self.env.spawn, "parse", move || (engine.prepare(&query), turn));
+        match self.until(deadline, work).await {
+            Some(Some((prepared, turn))) => Ok((prepared?, turn)),
+            Some(None) => Err(QueryError::Internal("reading the query panicked".into()).into()),
             None => Err(timed_out("expression parsing").into()),
         }
     }
@@ -273,8 +309,22 @@ impl Querier {
             replica_labels: self.settings.replica_labels.clone().into(),
             dedup: self.settings.dedup,
         };
-        let source = self.select_of(tenant, &reading);
-        match self.evaluator.run(tenant, &*source, query, self.settings.timeout).await {
+        let limits = (self.limits()).of(
+            std::slice::from_ref(tenant),
+            &http::HeaderMap::new(),
+            self.env.clock.now(),
+        );
+        limits.check_text(&query.text).map_err(exceeded)?;
+        let source = self.select_of(tenant, &reading, &limits);
+        let run = self
+            .evaluator
+            .run(tenant, &*source, query, (self.settings.timeout, &limits));
+        let run = self.limits().quota.lease(tenant).scope(run);
+        let evaluated = match limits.values.timeout {
+            Some(timeout) => (self.within(timeout, run).await).ok_or_else(|| exceeded(limits.timed_out()))?,
+            None => run.await,
+        };
+        match evaluated {
             Ok(evaluated) => Ok(evaluated.result),
             Err(EvaluateError::Query(error)) => Err(error),
             Err(EvaluateError::Full(full)) => Err(QueryError::PoolExhausted(full.to_string())),
@@ -287,6 +337,10 @@ impl QuerierSettings {
     pub fn engine_options(&self) -> promql::engine::EngineOptions {
         super::engine_options(self)
     }
+}
+
+fn exceeded(exceeded: Exceeded) -> QueryError {
+    QueryError::Execution(exceeded.0)
 }
 
 fn timed_out(phase: &str) -> QueryError {

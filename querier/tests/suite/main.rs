@@ -8,6 +8,7 @@ mod endpoints;
 mod fanout;
 mod frontend;
 mod golden;
+mod limits;
 mod lookups;
 mod openapi;
 mod pairs;

@@ -12,7 +12,8 @@ use futures::future::BoxFuture;
 use inventory::BlockInventory;
 use model::{
     identity::Identity,
-    matcher::Matcher,
+    matcher::{Matcher, Pace},
+    quota::Hold,
     sample::SampleBuffer,
     select::{
         Chunk, IdentifiedBatch, IdentifiedSet, Inventory, LabelList, Listing, Samples, Select, SelectError,
@@ -22,14 +23,15 @@ use model::{
 };
 use std::{future::ready, sync::Arc};
 
+/// Estimated memory of a series in a batch.
+const SERIES_BYTES: usize = 256;
+
 /// Series handed out at once.
 const BATCH_SERIES: usize = 1024;
 
 impl Select for Block {
     fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
-        Box::pin(ready(
-            BlockSet::new(self, &request, None).map(|set| Box::new(set) as Box<dyn SeriesSet>),
-        ))
+        Box::pin(async move { Ok(Box::new(BlockSet::new(self, &request, None).await?) as Box<dyn SeriesSet>) })
     }
 
     fn select_identified(
@@ -37,8 +39,10 @@ impl Select for Block {
         request: &SelectRequest,
         key: u64,
     ) -> Option<BoxFuture<'_, Result<Box<dyn IdentifiedSet>, SelectError>>> {
-        let set = BlockSet::new(self, request, Some(key));
-        Some(Box::pin(ready(set.map(|set| Box::new(set) as Box<dyn IdentifiedSet>))))
+        let request = request.clone();
+        Some(Box::pin(async move {
+            Ok(Box::new(BlockSet::new(self, &request, Some(key)).await?) as Box<dyn IdentifiedSet>)
+        }))
     }
 
     fn label_names(
@@ -47,7 +51,7 @@ impl Select for Block {
         range: TimeRange,
         limit: usize,
     ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        Box::pin(ready(self.names(&matchers, range, limit)))
+        Box::pin(async move { self.names(&matchers, range, limit).await })
     }
 
     fn label_values(
@@ -57,7 +61,7 @@ impl Select for Block {
         range: TimeRange,
         limit: usize,
     ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        Box::pin(ready(self.values(&name, &matchers, range, limit)))
+        Box::pin(async move { self.values(&name, &matchers, range, limit).await })
     }
 }
 
@@ -79,17 +83,21 @@ impl Block {
         Ok(deleted)
     }
 
-    fn names(&self, matchers: &[Matcher], range: TimeRange, limit: usize) -> Result<LabelList, SelectError> {
+    async fn names(&self, matchers: &[Matcher], range: TimeRange, limit: usize) -> Result<LabelList, SelectError> {
         if !self.inner.meta.range().overlaps(range) {
             return Ok(LabelList::default());
         }
+        let corrupt = |error| self.inner.corrupt(error);
+        let deleted = self.deleted_series(range).map_err(corrupt)?;
         let names = self
-            .deleted_series(range)
-            .and_then(|deleted| self.inner.index.names_except(matchers, &deleted));
-        Ok(label_list(names.map_err(|error| self.inner.corrupt(error))?, limit))
+            .inner
+            .index
+            .names_except(matchers, &deleted, &mut Pace::default())
+            .await;
+        label_list(names.map_err(corrupt)?, limit)
     }
 
-    fn values(
+    async fn values(
         &self,
         name: &str,
         matchers: &[Matcher],
@@ -99,22 +107,22 @@ impl Block {
         if !self.inner.meta.range().overlaps(range) {
             return Ok(LabelList::default());
         }
-        let values = self
-            .deleted_series(range)
-            .and_then(|deleted| self.inner.index.values_except(name, matchers, &deleted));
-        Ok(label_list(values.map_err(|error| self.inner.corrupt(error))?, limit))
+        let corrupt = |error| self.inner.corrupt(error);
+        let deleted = self.deleted_series(range).map_err(corrupt)?;
+        let values = (self.inner.index)
+            .values_except(name, matchers, &deleted, &mut Pace::default())
+            .await;
+        label_list(values.map_err(corrupt)?, limit)
     }
 }
 
-/// A list cut to `limit` items, 0 for all.
-pub(crate) fn label_list(mut items: Vec<String>, limit: usize) -> LabelList {
+/// A list cut to `limit` items, 0 for all. It must fit the current read, and the caller charges what it keeps.
+pub(crate) fn label_list(mut items: Vec<&str>, limit: usize) -> Result<LabelList, SelectError> {
     if limit > 0 {
         items.truncate(limit);
     }
-    LabelList {
-        items,
-        warnings: Vec::new(),
-    }
+    let _copies = Hold::of(items.iter().map(|item| item.len() + 3 * size_of::<String>()).sum())?;
+    Ok(Vec::from_iter(items.into_iter().map(str::to_owned)).into())
 }
 
 impl Inner {
@@ -154,10 +162,11 @@ struct BlockSet {
     tombstones: Arc<Tombstones>,
     /// What the answer lacks, for who does without what is damaged.
     gaps: Option<Gaps>,
+    _hold: Hold,
 }
 
 impl BlockSet {
-    fn new(asked: &Block, request: &SelectRequest, key: Option<u64>) -> Result<Self, SelectError> {
+    async fn new(asked: &Block, request: &SelectRequest, key: Option<u64>) -> Result<Self, SelectError> {
         let block = Arc::clone(&asked.inner);
         let &SelectRequest { range, labels_only, .. } = request;
         let left = if request.limit == 0 { usize::MAX } else { request.limit };
@@ -165,8 +174,11 @@ impl BlockSet {
         let scan = if block.meta.range().overlaps(range) {
             // Whether a series has samples left shows in its chunks.
             let without_chunks = labels_only && tombstones.is_empty();
-            let scan = Scan::new(&block.index, &request.matchers, range, without_chunks);
-            let scan = scan.map_err(|error| block.corrupt(error))?;
+            let matching = block
+                .index
+                .evaluate(&request.matchers, true, &mut Pace::default())
+                .await;
+            let scan = Scan::over(matching.map_err(|error| block.corrupt(error))?, range, without_chunks);
             let shown = request
                 .hints
                 .labels
@@ -176,7 +188,15 @@ impl BlockSet {
         } else {
             None
         };
+        let candidates = scan.as_ref().map_or(0, Scan::series_max);
+        // A merge in label order holds a batch of every block.
+        let batch = if request.sorted && key.is_none() {
+            BATCH_SERIES
+        } else {
+            0
+        };
         Ok(Self {
+            _hold: Hold::of(candidates * size_of::<u32>() + candidates.min(batch) * SERIES_BYTES)?,
             block,
             scan,
             left,

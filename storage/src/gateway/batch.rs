@@ -19,6 +19,7 @@ use futures::{TryFutureExt as _, TryStreamExt as _, future::BoxFuture, stream::F
 use model::{
     identity::Identity,
     label::Labels,
+    quota::Hold,
     select::{Chunk, IdentifiedBatch, IdentifiedSet, Samples, SelectError, Series, SeriesSet},
     time::TimeRange,
 };
@@ -53,6 +54,7 @@ pub(super) struct RemoteSet {
     bytes_left: u64,
     /// Of the batch that was given last: who asks for the next one is done with it.
     held: Option<Held>,
+    labels: Hold,
     /// Decided by the first batch.
     caching: Option<Caching>,
     is_done: bool,
@@ -151,6 +153,7 @@ impl RemoteSet {
                 gaps,
             },
             held: None,
+            labels: Hold::current(),
             caching: None,
             is_done: false,
         }
@@ -164,7 +167,13 @@ impl RemoteSet {
                 self.lanes.read().await?;
                 continue;
             }
-            self.held = Some(self.reading.shared.memory.hold(batch.bytes));
+            let labels: usize = batch
+                .series
+                .iter()
+                .map(|series| size_of::<Shown>() + series.labels.text_len())
+                .sum();
+            self.held = Some(self.reading.shared.memory.hold(batch.bytes)?);
+            self.labels.set(labels)?;
             let caching = self.caching.unwrap_or_else(|| self.caching_for(&batch));
             self.caching = Some(caching);
             let more = async {
@@ -310,6 +319,7 @@ impl RemoteSet {
         self.is_done = !matches!(&batch, Ok(series) if !series.is_empty());
         if self.is_done {
             self.held = None;
+            self.labels = Hold::default();
         }
         batch
             .map(|series| Some(series).filter(|series| !series.is_empty()))

@@ -11,12 +11,13 @@ use super::{
 use crate::{
     block::is_covered,
     external::with_external,
-    index::{ChunkRef, Index, Matching, Scan},
+    index::{ChunkRef, FoundSeries, Index, Matching, Scan},
     warnings::Gaps,
 };
 use model::{
     label::Labels,
-    matcher::Matcher,
+    matcher::{Matcher, Pace},
+    quota::Hold,
     select::{SelectError, SelectRequest},
     time::TimeRange,
 };
@@ -67,20 +68,25 @@ pub(super) struct Lane {
     sorts_all: bool,
     /// Series in order.
     pub(super) ready: VecDeque<Part>,
+    /// Covers `ids`, and the series if all are sorted.
+    hold: Hold,
 }
 
 impl Lane {
     /// Finds the series that `own`, the matchers for a block's own labels, let through.
-    pub(super) fn open(
+    pub(super) async fn open(
         block: Arc<RemoteBlock>,
         number: usize,
         index: Arc<Index>,
         own: &[Matcher],
         gaps: Arc<Gaps>,
+        pace: &mut Pace,
     ) -> Result<Self, SelectError> {
-        let Matching { ids, rest } = index.matching(own).map_err(|error| block.suspect_index(error))?;
+        let matching = index.evaluate(own, true, pace).await;
+        let Matching { ids, rest } = matching.map_err(|error| block.suspect_index(error))?;
         let is_taken = |name: &str| index.label_values(name).next().is_some();
         Ok(Self {
+            hold: Hold::of(size_of::<Self>() + size_of_val(&*ids))?,
             order: Order::new(&block.visible),
             sorts_all: block.visible.iter().any(|(name, _)| is_taken(name)),
             block,
@@ -164,6 +170,11 @@ impl Lane {
             let batch = batch.map_err(|error| self.block.suspect_entry(error))?;
             if batch.len() < step {
                 self.window = None;
+            }
+            if self.sorts_all {
+                let bytes =
+                    |series: &FoundSeries| size_of::<Part>() + series.labels.text_len() + size_of_val(&*series.chunks);
+                self.hold.grow(batch.iter().map(bytes).sum())?;
             }
             for mut series in batch {
                 let deleted = self.block.deletions.intervals(&series.labels);

@@ -11,7 +11,10 @@
 
 use bytes::Bytes;
 use hashbrown::HashMap;
-use model::env::{Fs, Mapped};
+use model::{
+    env::{Fs, Mapped},
+    memory::{self, Budget, Charge, Consumer, Demand},
+};
 use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
@@ -72,11 +75,34 @@ impl Part {
 pub(super) struct Cache {
     memory: Mutex<Memory>,
     disk: Mutex<DiskTier>,
+    /// What the memory tier holds, and what the disk tier knows of its parts.
+    charges: [Charge; 2],
+}
+
+impl memory::Cache for Cache {
+    /// Evicted parts do not move to the disk, because the places of those take memory too.
+    fn evict(&self, bytes: usize) {
+        let mut memory = self.memory.lock();
+        let (bytes_max, lacking) = (memory.bytes.saturating_sub(bytes as u64), bytes as u64 > memory.bytes);
+        memory.evict_to(bytes_max, drop);
+        self.charges[0].set(memory.bytes as usize);
+        drop(memory);
+        if lacking {
+            self.disk.lock().places = HashMap::new();
+            self.charges[1].set(0);
+        }
+    }
 }
 
 impl Cache {
     /// An empty cache with its files in `dir`, which is its alone; what lies there from before is removed.
-    pub(super) fn new(fs: Arc<dyn Fs>, dir: PathBuf, memory_bytes_max: u64, disk_bytes_max: u64) -> Self {
+    pub(super) fn new(
+        fs: Arc<dyn Fs>,
+        dir: PathBuf,
+        memory_bytes_max: u64,
+        disk_bytes_max: u64,
+        budget: &Arc<Budget>,
+    ) -> Self {
         let _ = fs.remove_dir(&dir);
         let places_bytes = match disk_bytes_max {
             0 => 0,
@@ -86,6 +112,7 @@ impl Cache {
         Self {
             memory: Mutex::new(Memory::new(memory_bytes_max - places_bytes)),
             disk: Mutex::new(DiskTier::new(fs, dir, disk_bytes_max, places_max)),
+            charges: [(); 2].map(|()| budget.charge(Consumer::Caches)),
         }
     }
 
@@ -117,13 +144,18 @@ impl Cache {
 
     /// Keeps a part. Its bytes must be all that their memory holds.
     pub(super) fn put(&self, part: Part, bytes: Bytes) {
-        if bytes.len() > PART_BYTES_MAX {
+        let room = self.charges[0].budget().available(Demand::Cache) as u64;
+        if bytes.len() > PART_BYTES_MAX || cost(&bytes) > room {
             return;
         }
-        let gone = self.memory.lock().put(part, bytes);
+        let mut memory = self.memory.lock();
+        let gone = memory.put(part, bytes);
+        self.charges[0].set(memory.bytes as usize);
+        drop(memory);
         if !gone.is_empty() {
             let mut disk = self.disk.lock();
             gone.iter().for_each(|(part, bytes)| disk.put(*part, bytes));
+            self.charges[1].set(disk.places.len() * PLACE_BYTES as usize);
         }
     }
 
@@ -205,18 +237,22 @@ impl Memory {
         };
         self.slots.insert(part, slot);
         let mut gone = Vec::new();
-        while self.bytes > self.bytes_max {
-            let from_probation = self.probation_bytes > self.bytes_max / 10 || self.proven.is_empty();
+        self.evict_to(self.bytes_max, |part| gone.push(part));
+        gone
+    }
+
+    fn evict_to(&mut self, bytes_max: u64, mut evicted: impl FnMut((Part, Bytes))) {
+        while self.bytes > bytes_max {
+            let from_probation = self.probation_bytes > bytes_max / 10 || self.proven.is_empty();
             let queue = if from_probation {
                 &mut self.probation
             } else {
                 &mut self.proven
             };
             let Some(oldest) = queue.pop_front() else { break };
-            gone.extend(self.judge(oldest, from_probation));
+            self.judge(oldest, from_probation).into_iter().for_each(&mut evicted);
         }
         self.shrink();
-        gone
     }
 
     /// Gives back places that many small parts had, once there are few large ones.
@@ -408,7 +444,10 @@ mod tests {
 
     fn cache(memory: u64, disk: u64) -> (Cache, Arc<MemoryFs>) {
         let fs = Arc::new(MemoryFs::new());
-        (Cache::new(fs.clone(), "parts".into(), memory, disk), fs)
+        (
+            Cache::new(fs.clone(), "parts".into(), memory, disk, &Budget::new(usize::MAX)),
+            fs,
+        )
     }
 
     #[test]
@@ -462,5 +501,19 @@ mod tests {
         // What was gathered is known as well, until it becomes a file.
         let gathered = FILE_BYTES as u64 / 100 + 1;
         assert!(known <= most + gathered, "{known} of {most}");
+    }
+
+    #[test]
+    fn the_budget_bounds_the_cache_and_evicts_from_it() {
+        let (budget, fs) = (Budget::new(1 << 20), MemoryFs::new());
+        let cache = Arc::new(Cache::new(Arc::new(fs), "parts".into(), 1 << 30, 0, &budget));
+        budget.register_cache(Arc::downgrade(&cache) as _);
+        (0..2000).for_each(|series| cache.put(Part::entry(Ulid::nil(), series), vec![0; 1000].into()));
+        assert!((600_000..630_000).contains(&budget.charged(Consumer::Caches)));
+        let reads = budget.charge(Consumer::Reads);
+        reads.try_grow(Demand::LargeRead, 500_000).unwrap();
+        budget.shrink_caches();
+        assert!((120_000..130_000).contains(&cache.sizes().0));
+        assert_eq!(budget.charged(Consumer::Caches) as u64, cache.sizes().0);
     }
 }

@@ -11,7 +11,10 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use model::env::Mapped;
+use model::{
+    env::Mapped,
+    memory::{self, Budget, Charge, Consumer, Demand},
+};
 use object_store::{GetOptions, GetRange, ObjectStore as _, path::Path as ObjectPath};
 use parking_lot::Mutex;
 use std::{
@@ -39,6 +42,23 @@ const MAPPED_BYTES_MIN: u64 = 16 << 10;
 pub(super) struct Headers {
     open: Mutex<Open>,
     bytes_max: u64,
+    charge: Charge,
+}
+
+/// The part of a header that the kernel cannot drop: all of a small one, and the sampled offsets of a mapped one.
+fn resident_bytes(index: &Index) -> usize {
+    index.size().min(MAPPED_BYTES_MIN).max(index.size() / 32) as usize
+}
+
+impl memory::Cache for Headers {
+    fn evict(&self, bytes: usize) {
+        let (mut open, target) = (self.open.lock(), self.charge.bytes().saturating_sub(bytes));
+        let mut by_use = Vec::from_iter(open.headers.iter().map(|(ulid, (_, used))| (*used, *ulid)));
+        by_use.sort_unstable();
+        for (_, ulid) in by_use.into_iter().take_while(|_| self.charge.bytes() > target) {
+            self.remove(&mut open, ulid);
+        }
+    }
 }
 
 #[derive(Default)]
@@ -50,8 +70,9 @@ struct Open {
 }
 
 impl Headers {
-    pub(super) fn new(bytes_max: u64) -> Self {
+    pub(super) fn new(bytes_max: u64, budget: &Arc<Budget>) -> Self {
         Self {
+            charge: budget.charge(Consumer::Caches),
             open: Mutex::default(),
             bytes_max,
         }
@@ -70,27 +91,31 @@ impl Headers {
         let mut open = self.open.lock();
         open.clock += 1;
         let now = open.clock;
-        open.bytes += index.size();
-        if let Some((before, _)) = open.headers.insert(ulid, (index, now)) {
-            open.bytes -= before.size();
+        self.remove(&mut open, ulid);
+        if self.charge.try_grow(Demand::Cache, resident_bytes(&index)).is_err() {
+            return;
         }
+        open.bytes += index.size();
+        open.headers.insert(ulid, (index, now));
         while open.bytes > self.bytes_max && open.headers.len() > 1 {
             let oldest = open
                 .headers
                 .iter()
                 .min_by_key(|(_, (_, used))| *used)
                 .map(|(ulid, _)| *ulid);
-            let Some((index, _)) = oldest.and_then(|ulid| open.headers.remove(&ulid)) else {
-                break;
-            };
-            open.bytes -= index.size();
+            let Some(oldest) = oldest else { break };
+            self.remove(&mut open, oldest);
         }
     }
 
     /// Closes a header, so that its file is looked at anew.
     pub(super) fn close(&self, ulid: Ulid) {
-        let mut open = self.open.lock();
+        self.remove(&mut self.open.lock(), ulid);
+    }
+
+    fn remove(&self, open: &mut Open, ulid: Ulid) {
         if let Some((index, _)) = open.headers.remove(&ulid) {
+            self.charge.shrink(resident_bytes(&index));
             open.bytes -= index.size();
         }
     }

@@ -3,7 +3,10 @@
 //! No query waits for memory, because queries that hold some and wait for more could deadlock. Instead each step takes
 //! most of what is free, so steps shrink as the pool fills.
 
-use model::memory::{Pool, Reservation};
+use model::{
+    memory::{Pool, Reservation},
+    quota::{Hold, Refusal},
+};
 use prometheus_client::metrics::gauge::Gauge;
 use std::sync::Arc;
 
@@ -29,18 +32,28 @@ impl Memory {
         (free - free / 8).min(most).max(STEP_BYTES_MIN)
     }
 
-    pub(super) fn hold(&self, bytes: u64) -> Held {
+    /// Charges the current read too, which may be refused.
+    pub(super) fn hold(&self, bytes: u64) -> Result<Held, Refusal> {
+        let of_read = Hold::of(bytes as usize)?;
         self.shown.inc_by(bytes as i64);
-        Held(self.pool.reserve(bytes as usize), self.shown.clone())
+        Ok(Held {
+            reservation: self.pool.reserve(bytes as usize),
+            shown: self.shown.clone(),
+            _of_read: of_read,
+        })
     }
 }
 
 /// Bytes that a query holds until this is dropped.
-pub(super) struct Held(Reservation, Gauge);
+pub(super) struct Held {
+    reservation: Reservation,
+    shown: Gauge,
+    _of_read: Hold,
+}
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.1.dec_by(self.0.amount() as i64);
+        self.shown.dec_by(self.reservation.amount() as i64);
     }
 }
 
@@ -53,7 +66,7 @@ mod tests {
         let memory = Memory::new(32 << 20, Gauge::default());
         let mut held = Vec::new();
         for _ in 0..20 {
-            held.push(memory.hold(memory.room(8 << 20)));
+            held.push(memory.hold(memory.room(8 << 20)).unwrap());
         }
         let taken = memory.pool.used() as u64;
         assert!(taken <= (32 << 20) + 20 * STEP_BYTES_MIN, "{taken}");

@@ -92,24 +92,29 @@ pub(super) fn is_large(lanes: &[Lane], settings: &GatewaySettings) -> Result<boo
 
 impl Lanes {
     /// Merges `lanes`; nothing was read yet. A large question has a `turn`.
-    pub(super) fn new(shared: Arc<Shared>, request: SelectRequest, lanes: Vec<Lane>, turn: Option<Turn>) -> Self {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        request: SelectRequest,
+        lanes: Vec<Lane>,
+        turn: Option<Turn>,
+    ) -> Result<Self, SelectError> {
         let candidates = candidates(&lanes);
         let count = lanes.len().max(1);
         let ahead = shared.memory.room(AHEAD_BYTES);
         // Most queries look at few series.
         let used = ahead.min(candidates as u64 * 512) + candidates as u64 * 4;
-        Self {
+        Ok(Self {
             behind: (0..lanes.len()).filter(|lane| lanes[*lane].is_behind()).collect(),
             heads: SeriesMerge::default(),
             limits: Limits::default(),
             window_bytes: ahead / count as u64,
             step: (READY_SERIES / count).clamp(4, 256),
-            _held: shared.memory.hold(used),
+            _held: shared.memory.hold(used)?,
             turn,
             shared,
             request,
             lanes,
-        }
+        })
     }
 
     /// More of the answer is being made.

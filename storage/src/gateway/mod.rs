@@ -97,9 +97,9 @@ struct Shared {
     /// Of large questions.
     turns: Turns,
     /// Entries and chunks read before.
-    cache: Cache,
+    cache: Arc<Cache>,
     /// Open headers.
-    headers: Headers,
+    headers: Arc<Headers>,
     /// Numbers temporary files, since a sync and a query may take the same copy.
     copies: AtomicU64,
 }
@@ -116,8 +116,11 @@ impl Gateway {
         let metrics = GatewayMetrics::new(registry);
         let reads = Reads::new(env.clone(), bucket.clone(), metrics.clone(), &settings);
         let (memory, disk) = (settings.cache_memory_bytes, settings.cache_disk_bytes);
-        let cache = Cache::new(env.fs.clone(), settings.cache_dir.join("parts"), memory, disk);
-        let headers = Headers::new(settings.open_header_bytes);
+        let (budget, dir) = (env.memory(), settings.cache_dir.join("parts"));
+        let cache = Arc::new(Cache::new(env.fs.clone(), dir, memory, disk, budget));
+        let headers = Arc::new(Headers::new(settings.open_header_bytes, budget));
+        budget.register_cache(Arc::downgrade(&cache) as _);
+        budget.register_cache(Arc::downgrade(&headers) as _);
         let memory = Memory::new(settings.query_memory_bytes, metrics.query_memory.clone());
         Self {
             shared: Arc::new(Shared {

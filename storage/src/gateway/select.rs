@@ -25,16 +25,15 @@ use futures::{
     future::{BoxFuture, select},
 };
 use model::{
-    matcher::Matcher,
+    matcher::{Matcher, Pace},
     select::{
-        BucketView, Catalog, IdentifiedSet, LabelList, Origin, Resolution, Select, SelectError, SelectRequest,
-        SeriesSet,
+        BucketView, Catalog, FirstTexts, IdentifiedSet, LabelList, Origin, Resolution, Select, SelectError,
+        SelectRequest, SeriesSet,
     },
     tenant::Tenant,
     time::TimeRange,
 };
 use std::{
-    collections::BTreeSet,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -94,17 +93,7 @@ impl Select for TenantBlocks {
         range: TimeRange,
         limit: usize,
     ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        Box::pin(async move {
-            self.collect(&matchers, range, limit, |(block, index, deleted), own, found| {
-                let names = index.names_except(own, deleted)?;
-                if !names.is_empty() {
-                    found.extend(block.visible.iter().map(|(name, _)| name.to_owned()));
-                }
-                found.extend(names);
-                Ok(())
-            })
-            .await
-        })
+        Box::pin(async move { self.collect(None, &matchers, range, limit).await })
     }
 
     fn label_values(
@@ -114,58 +103,65 @@ impl Select for TenantBlocks {
         range: TimeRange,
         limit: usize,
     ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        Box::pin(async move {
-            self.collect(&matchers, range, limit, |(block, index, deleted), own, found| {
-                match block.visible.get(&name) {
-                    // The value exists where a series does.
-                    Some(value) => {
-                        if !index.matching_except(own, deleted)?.is_empty() {
-                            found.insert(value.to_owned());
-                        }
-                    }
-                    None => found.extend(index.values_except(&name, own, deleted)?),
-                }
-                Ok(())
-            })
-            .await
-        })
+        Box::pin(async move { self.collect(Some(&name), &matchers, range, limit).await })
+    }
+}
+
+/// The values of the label `name` in a block, or its label names. `own` are the matchers that are left for its own labels.
+async fn labels_of<'b>(
+    (block, index, deleted): (&'b RemoteBlock, &'b Index, &[u32]),
+    name: Option<&str>,
+    own: &[Matcher],
+    pace: &mut Pace,
+) -> Result<Vec<&'b str>, IndexError> {
+    let Some(name) = name else {
+        let mut names = index.names_except(own, deleted, pace).await?;
+        if !names.is_empty() {
+            names.extend(block.visible.iter().map(|(name, _)| name));
+            names.sort_unstable();
+            names.dedup();
+        }
+        return Ok(names);
+    };
+    match block.visible.get(name) {
+        // The value exists where a series does.
+        Some(value) => {
+            let ids = index.matching_except(own, deleted, pace).await?;
+            Ok(Vec::from_iter(ids.first().map(|_| value)))
+        }
+        None => index.values_except(name, own, deleted, pace).await,
     }
 }
 
 impl TenantBlocks {
-    /// Gathers strings from all blocks in the range; `gather` gets a block with its header and its deleted series,
-    /// and the matchers that are left for its own labels.
+    /// The values of the label `name` in all blocks of the range, or their label names.
     async fn collect(
         &self,
+        name: Option<&str>,
         matchers: &[Matcher],
         range: TimeRange,
         limit: usize,
-        gather: impl Fn((&RemoteBlock, &Index, &[u32]), &[Matcher], &mut BTreeSet<String>) -> Result<(), IndexError>
-        + Send
-        + Sync,
     ) -> Result<LabelList, SelectError> {
         let choose = |state: &State| state.chosen(&self.tenant, range, any_resolution());
         let (mut blocks, warnings) = self.open_current(matchers, range, choose).await;
         blocks.retain(|(block, _)| block.meta().range().overlaps(range));
-        let mut found = BTreeSet::new();
+        let (mut found, mut pace) = (FirstTexts::new(limit), Pace::default());
         let gaps = Gaps::new(warnings);
         for (block, index) in &blocks {
             if let Some(own) = rewrite_matchers(matchers, &block.visible)
                 && let Some(deleted) = gaps.bear(A_BLOCK, block.deleted_series(&self.shared, index).await)?
             {
-                let gathered = gather((block, index, deleted), &own, &mut found);
-                gaps.bear(A_BLOCK, gathered.map_err(|error| block.suspect_index(error)))?;
-            }
-            // The first ones are wanted, so what lies behind them is not.
-            while limit > 0 && found.len() > limit {
-                found.pop_last();
+                let texts = labels_of((block, index, deleted), name, &own, &mut pace).await;
+                let texts = gaps.bear(A_BLOCK, texts.map_err(|error| block.suspect_index(error)))?;
+                for text in label_list(texts.unwrap_or_default(), limit)?.items {
+                    found.add(&text)?;
+                    if pace.visit(1) {
+                        pace.pause().await;
+                    }
+                }
             }
         }
-        let list = label_list(found.into_iter().collect(), limit);
-        Ok(LabelList {
-            warnings: gaps.told(),
-            ..list
-        })
+        Ok(found.into_list(gaps.told()))
     }
 
     /// Opens the blocks that `choose` picks, and returns them with the warnings for `range`. If one has been found
@@ -269,20 +265,20 @@ impl TenantBlocks {
             _ => self.open_current(&request.matchers, request.range, choose).await,
         };
         let gaps = Arc::new(Gaps::new(warnings));
-        let mut lanes = lanes_of(&opened, &request.matchers, &gaps)?;
+        let mut lanes = lanes_of(&opened, &request.matchers, &gaps).await?;
         let mut turn = None;
         if is_large(&lanes, &self.shared.settings)? {
             // Nothing is held while it waits.
             let blocks = lanes.len();
             drop(lanes);
             turn = Some(self.shared.turns.enter(blocks).await);
-            lanes = lanes_of(&opened, &request.matchers, &gaps)?;
+            lanes = lanes_of(&opened, &request.matchers, &gaps).await?;
         }
         drop(opened);
         let blocks = lanes.iter().map(|lane| lane.block.clone()).collect();
         let shape = (request.labels_only, request.limit);
         let view = View::new(&request, key);
-        let mut lanes = Lanes::new(self.shared.clone(), request, lanes, turn);
+        let mut lanes = Lanes::new(self.shared.clone(), request, lanes, turn)?;
         lanes.read().await?;
         lanes.rests();
         Ok(RemoteSet::new(lanes, view, blocks, gaps, shape))
@@ -290,15 +286,15 @@ impl TenantBlocks {
 }
 
 /// The series that match in each of the blocks.
-fn lanes_of(
+async fn lanes_of(
     blocks: &[(Arc<RemoteBlock>, Arc<Index>)],
     matchers: &[Matcher],
     gaps: &Arc<Gaps>,
 ) -> Result<Vec<Lane>, SelectError> {
-    let mut lanes = Vec::with_capacity(blocks.len());
+    let (mut lanes, mut pace) = (Vec::with_capacity(blocks.len()), Pace::default());
     for (block, index) in blocks {
         if let Some(own) = rewrite_matchers(matchers, &block.visible) {
-            let lane = Lane::open(block.clone(), lanes.len(), index.clone(), &own, gaps.clone());
+            let lane = Lane::open(block.clone(), lanes.len(), index.clone(), &own, gaps.clone(), &mut pace).await;
             lanes.extend(gaps.bear(A_BLOCK, lane)?);
         }
     }

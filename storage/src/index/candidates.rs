@@ -12,6 +12,9 @@ const LITERALS_MAX: usize = 256;
 /// Longest literal that is followed; a longer one still gives a prefix.
 const LITERAL_BYTES_MAX: usize = 1024;
 
+/// A longer expression is not parsed again for each block: its tree is hundreds of times as large.
+const EXPRESSION_BYTES_MAX: usize = 4096;
+
 /// The values that the text of a matcher (its value or expression, whether negated or not) can describe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Candidates<'m> {
@@ -34,6 +37,9 @@ pub fn candidates(matcher: &Matcher) -> Candidates<'_> {
 
 /// What all values begin with that an expression matches.
 fn prefix(expression: &str) -> Option<Vec<u8>> {
+    if expression.len() > EXPRESSION_BYTES_MAX {
+        return None;
+    }
     let parsed = regex_syntax::parse(expression).ok()?;
     let mut extractor = Extractor::new();
     extractor

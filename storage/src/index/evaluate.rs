@@ -5,7 +5,7 @@
 //! left, an expression over many values is not evaluated here but left to be tried on the labels of those few.
 
 use super::{Candidates, Index, IndexError, candidates, postings::Postings};
-use model::matcher::{MatchOp, Matcher};
+use model::matcher::{MatchOp, Matcher, Pace};
 
 /// What the index says about a set of matchers.
 #[derive(Debug, Clone)]
@@ -71,23 +71,40 @@ impl<'a> Plan<'a> {
         !value.is_empty() && (self.always || self.matcher.matches(value) != self.excludes)
     }
 
-    /// The lists of the values that are wanted, and how many series they name together.
-    fn lists<'i>(&self, index: &'i Index) -> Result<(Vec<Postings<'i>>, usize), IndexError> {
+    /// The lists of the values that are wanted, and how many series they name together. With `among`, only values of
+    /// those series are tried.
+    async fn lists<'i>(
+        &self,
+        index: &'i Index,
+        among: Option<&[u32]>,
+        pace: &mut Pace,
+    ) -> Result<(Vec<Postings<'i>>, usize), IndexError> {
         let name = &self.matcher.name;
         let mut offsets = Vec::new();
-        match &self.scope {
+        let prefix: Option<&[u8]> = match &self.scope {
             Candidates::Literals(literals) => {
                 let wanted = literals.iter().filter(|literal| self.wants(literal));
                 offsets.extend(wanted.filter_map(|literal| index.table.find(&index.bytes, name, literal)));
+                None
             }
-            Candidates::Prefix(prefix) => {
-                let values = index.table.values_from(&index.bytes, name, prefix);
-                let inside = values.take_while(|(value, _)| value.as_bytes().starts_with(prefix));
-                offsets.extend(inside.filter(|(value, _)| self.wants(value)).map(|(_, list)| list));
-            }
-            Candidates::Any => {
-                let values = index.table.values_from(&index.bytes, name, b"");
-                offsets.extend(values.filter(|(value, _)| self.wants(value)).map(|(_, list)| list));
+            Candidates::Prefix(prefix) => Some(prefix),
+            Candidates::Any => Some(b""),
+        };
+        if let Some(prefix) = prefix {
+            for (value, list) in index.table.values_from(&index.bytes, name, prefix) {
+                if !prefix.is_empty() && !value.as_bytes().starts_with(prefix) {
+                    break;
+                }
+                let is_tried = match among {
+                    Some(ids) => index.postings(list)?.intersects(ids),
+                    None => true,
+                };
+                if is_tried && self.wants(value) {
+                    offsets.push(list);
+                }
+                if pace.spend(self.matcher, if is_tried { value } else { "" }) {
+                    pace.pause().await;
+                }
             }
         }
         let (mut lists, mut total) = (Vec::with_capacity(offsets.len()), 0);
@@ -112,11 +129,16 @@ impl<'a> Plan<'a> {
 impl Index {
     /// Finds the series that satisfy `matchers`; all series when there are none.
     pub fn matching(&self, matchers: &[Matcher]) -> Result<Matching, IndexError> {
-        self.evaluate(matchers, true)
+        Pace::at_once(async |pace| self.evaluate(matchers, true, pace).await)
     }
 
     /// Evaluates `matchers`; with `defer`, dear ones are left over when few series are.
-    fn evaluate(&self, matchers: &[Matcher], defer: bool) -> Result<Matching, IndexError> {
+    pub(crate) async fn evaluate(
+        &self,
+        matchers: &[Matcher],
+        defer: bool,
+        pace: &mut Pace,
+    ) -> Result<Matching, IndexError> {
         let mut plans: Vec<Plan<'_>> = matchers.iter().map(|matcher| Plan::new(matcher, self)).collect();
         // Those that bring in before those that take away, each from cheap to dear.
         plans.sort_by_key(|plan| (plan.excludes, plan.cost));
@@ -124,23 +146,26 @@ impl Index {
         let mut found = Found { index: self, ids: None };
         let mut included = Vec::new();
         for plan in cheap.iter().filter(|plan| !plan.excludes) {
-            included.push(plan.lists(self)?);
+            included.push(plan.lists(self, None, pace).await?);
         }
         included.sort_by_key(|(_, total)| *total);
         for (lists, total) in included {
             found.include(&lists, total);
         }
         for plan in cheap.iter().filter(|plan| plan.excludes) {
-            let (lists, total) = plan.lists(self)?;
+            let (lists, total) = plan.lists(self, None, pace).await?;
             found.exclude(&lists, total)?;
         }
         let mut rest = Vec::new();
         for plan in dear {
-            if defer && found.ids.as_ref().is_some_and(|ids| ids.len() <= plan.cost) {
+            let few = found.ids.as_deref().filter(|ids| ids.len() <= plan.cost);
+            // Scans try the remaining matchers without yielding.
+            if defer && few.is_some_and(|ids| Pace::is_brief(plan.matcher, ids.len() * (rest.len() + 1))) {
                 rest.push(plan.matcher.clone());
                 continue;
             }
-            let (lists, total) = plan.lists(self)?;
+            let among = few.filter(|ids| ids.len() <= plan.cost / 4);
+            let (lists, total) = plan.lists(self, among, pace).await?;
             if plan.excludes {
                 found.exclude(&lists, total)?
             } else {
@@ -155,7 +180,11 @@ impl Index {
 
     /// Like [`Self::matching`] with every matcher evaluated.
     pub fn matching_exactly(&self, matchers: &[Matcher]) -> Result<Vec<u32>, IndexError> {
-        let Matching { mut ids, rest } = self.evaluate(matchers, self.has_series)?;
+        Pace::at_once(async |pace| self.evaluate_exactly(matchers, pace).await)
+    }
+
+    pub(super) async fn evaluate_exactly(&self, matchers: &[Matcher], pace: &mut Pace) -> Result<Vec<u32>, IndexError> {
+        let Matching { mut ids, rest } = self.evaluate(matchers, self.has_series, pace).await?;
         if rest.is_empty() {
             return Ok(ids);
         }

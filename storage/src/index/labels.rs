@@ -1,56 +1,81 @@
 //! Label names and values, of all series or of those that match.
 
 use super::{Index, IndexError, RawSeries};
-use model::matcher::Matcher;
+use model::matcher::{Matcher, Pace};
 use std::collections::BTreeSet;
 
 /// When a matching series stands for more than this many of all series, going through the lists of the label's values is cheaper
 /// than reading each matching series.
 const LISTS_PAY_OFF: usize = 64;
 
+/// Series that are read between two chances to yield.
+const STEP_SERIES: usize = 4096;
+
 impl Index {
     /// Names of the labels of the series that match, ascending.
     pub fn names_matching(&self, matchers: &[Matcher]) -> Result<Vec<String>, IndexError> {
-        self.names_except(matchers, &[])
+        let names = Pace::at_once(async |pace| self.names_except(matchers, &[], pace).await)?;
+        Ok(names.into_iter().map(str::to_owned).collect())
     }
 
     /// The series that match, without the ascending `deleted`.
-    pub(crate) fn matching_except(&self, matchers: &[Matcher], deleted: &[u32]) -> Result<Vec<u32>, IndexError> {
-        let mut ids = self.matching_exactly(matchers)?;
+    pub(crate) async fn matching_except(
+        &self,
+        matchers: &[Matcher],
+        deleted: &[u32],
+        pace: &mut Pace,
+    ) -> Result<Vec<u32>, IndexError> {
+        let mut ids = self.evaluate_exactly(matchers, pace).await?;
         ids.retain(|id| deleted.binary_search(id).is_err());
         Ok(ids)
     }
 
     /// Like [`Self::names_matching`], without the ascending `deleted` series.
-    pub(crate) fn names_except(&self, matchers: &[Matcher], deleted: &[u32]) -> Result<Vec<String>, IndexError> {
+    pub(crate) async fn names_except(
+        &self,
+        matchers: &[Matcher],
+        deleted: &[u32],
+        pace: &mut Pace,
+    ) -> Result<Vec<&str>, IndexError> {
         if matchers.is_empty() && deleted.is_empty() {
-            return Ok(self.label_names().map(str::to_owned).collect());
+            return Ok(self.label_names().collect());
         }
-        let ids = self.matching_except(matchers, deleted)?;
+        let ids = self.matching_except(matchers, deleted, pace).await?;
         if !self.has_series {
-            return self.names_by_lists(&ids);
+            return self.names_by_lists(&ids, pace).await;
         }
-        let (reader, mut series) = (self.series(), RawSeries::default());
         let mut numbers = BTreeSet::new();
-        for id in ids {
+        for step in ids.chunks(STEP_SERIES) {
+            self.add_name_numbers(step, &mut numbers)?;
+            if pace.visit(step.len()) {
+                pace.pause().await;
+            }
+        }
+        let reader = self.series();
+        // Numbers ascend with the symbols they stand for.
+        numbers.into_iter().map(|number| reader.name(number)).collect()
+    }
+
+    fn add_name_numbers(&self, ids: &[u32], numbers: &mut BTreeSet<u32>) -> Result<(), IndexError> {
+        let (reader, mut series) = (self.series(), RawSeries::default());
+        for &id in ids {
             reader.read(id, &mut series)?;
             numbers.extend(reader.name_numbers(&series));
         }
-        // Numbers ascend with the symbols they stand for.
-        numbers
-            .into_iter()
-            .map(|number| Ok(reader.name(number)?.to_owned()))
-            .collect()
+        Ok(())
     }
 
     /// Names of which some list holds one of `ids`.
-    fn names_by_lists(&self, ids: &[u32]) -> Result<Vec<String>, IndexError> {
+    async fn names_by_lists(&self, ids: &[u32], pace: &mut Pace) -> Result<Vec<&str>, IndexError> {
         let mut names = Vec::new();
         for name in self.label_names() {
             for (_, list) in self.table.values_from(&self.bytes, name, b"") {
                 if self.postings(list)?.intersects(ids) {
-                    names.push(name.to_owned());
+                    names.push(name);
                     break;
+                }
+                if pace.visit(1) {
+                    pace.pause().await;
                 }
             }
         }
@@ -59,45 +84,51 @@ impl Index {
 
     /// Values of label `name` among the series that match, ascending.
     pub fn values_matching(&self, name: &str, matchers: &[Matcher]) -> Result<Vec<String>, IndexError> {
-        self.values_except(name, matchers, &[])
+        let values = Pace::at_once(async |pace| self.values_except(name, matchers, &[], pace).await)?;
+        Ok(values.into_iter().map(str::to_owned).collect())
     }
 
     /// Like [`Self::values_matching`], without the ascending `deleted` series.
-    pub(crate) fn values_except(
+    pub(crate) async fn values_except(
         &self,
         name: &str,
         matchers: &[Matcher],
         deleted: &[u32],
-    ) -> Result<Vec<String>, IndexError> {
+        pace: &mut Pace,
+    ) -> Result<Vec<&str>, IndexError> {
         // Conditions on this very label can be tried on its values.
-        let (own, others): (Vec<&Matcher>, Vec<&Matcher>) = matchers.iter().partition(|m| &*m.name == name);
-        let wanted = |value: &str| own.iter().all(|matcher| matcher.matches(value));
-        if others.is_empty() && deleted.is_empty() {
-            return Ok(self
-                .label_values(name)
-                .filter(|value| wanted(value))
-                .map(str::to_owned)
-                .collect());
-        }
-        let ids = self.matching_except(matchers, deleted)?;
-        if self.has_series && ids.len().saturating_mul(LISTS_PAY_OFF) < self.series_count() {
-            return self.values_of(name, &ids);
+        let (own, ids) = match matchers.iter().all(|matcher| &*matcher.name == name) && deleted.is_empty() {
+            true => (matchers, None),
+            false => (&[][..], Some(self.matching_except(matchers, deleted, pace).await?)),
+        };
+        if let Some(ids) = &ids
+            && self.has_series
+            && ids.len().saturating_mul(LISTS_PAY_OFF) < self.series_count()
+        {
+            return self.values_of(name, ids);
         }
         let mut values = Vec::new();
-        for (value, list) in self
-            .table
-            .values_from(&self.bytes, name, b"")
-            .filter(|(value, _)| wanted(value))
-        {
-            if self.postings(list)?.intersects(&ids) {
-                values.push(value.to_owned());
+        for (value, list) in self.table.values_from(&self.bytes, name, b"") {
+            let mut is_wanted = match &ids {
+                Some(ids) => self.postings(list)?.intersects(ids),
+                None => true,
+            };
+            for matcher in own {
+                is_wanted = is_wanted && matcher.matches(value);
+                if pace.spend(matcher, value) {
+                    pace.pause().await;
+                }
+            }
+            values.extend(is_wanted.then_some(value));
+            if pace.visit(1) {
+                pace.pause().await;
             }
         }
         Ok(values)
     }
 
     /// Values of label `name` among the given series, read one by one.
-    fn values_of(&self, name: &str, ids: &[u32]) -> Result<Vec<String>, IndexError> {
+    fn values_of(&self, name: &str, ids: &[u32]) -> Result<Vec<&str>, IndexError> {
         let (reader, mut series) = (self.series(), RawSeries::default());
         let mut values = BTreeSet::new();
         for &id in ids {
@@ -106,6 +137,6 @@ impl Index {
                 values.insert(value);
             }
         }
-        Ok(values.into_iter().map(str::to_owned).collect())
+        Ok(values.into_iter().collect())
     }
 }

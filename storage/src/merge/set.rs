@@ -13,6 +13,9 @@ use std::vec;
 /// Series in a batch of the merged answer: large enough to hide the cost of a call, small enough to stream.
 const BATCH_SERIES: usize = 512;
 
+/// A batch ends early once its chunks are this large.
+const BATCH_BYTES: usize = 1 << 20;
+
 /// What to do when an input fails after the answer began.
 pub trait OnFailure: Send + Sync {
     /// Decides about the error of input number `input`: `Ok` goes on without it, `Err` ends the answer.
@@ -62,6 +65,8 @@ pub struct MergedSet<F: OnFailure> {
     blocks: Vec<String>,
     /// How many series may still be given out.
     left: usize,
+    /// Chunk bytes of the batch that is being made.
+    batch_bytes: usize,
     done: bool,
 }
 
@@ -123,6 +128,7 @@ impl<F: OnFailure> MergedSet<F> {
             warnings: Vec::new(),
             blocks: Vec::new(),
             left: if limit == 0 { usize::MAX } else { limit },
+            batch_bytes: 0,
             done: false,
         }
     }
@@ -153,11 +159,16 @@ impl<F: OnFailure> MergedSet<F> {
         VotedSamples::of(local.collect(), bucket, gateways)
     }
 
+    fn has_room(&self, out: &[Series]) -> bool {
+        !self.done && out.len() < BATCH_SERIES && self.batch_bytes < BATCH_BYTES
+    }
+
     async fn next_batch(&mut self) -> Result<Vec<Series>, SelectError> {
         let mut out = Vec::new();
-        while !self.done && out.len() < BATCH_SERIES {
+        self.batch_bytes = 0;
+        while self.has_room(&out) {
             self.fill_heads().await?;
-            while !self.inputs.iter().any(Input::is_drained) && out.len() < BATCH_SERIES && !self.done {
+            while !self.inputs.iter().any(Input::is_drained) && self.has_room(&out) {
                 self.step(&mut out)?;
             }
         }
@@ -176,6 +187,7 @@ impl<F: OnFailure> MergedSet<F> {
             (pending, next) => {
                 if let Some((labels, parts)) = std::mem::replace(pending, next) {
                     let samples = self.join(parts);
+                    self.batch_bytes += samples.held_bytes();
                     out.push(Series { labels, samples });
                     self.left -= 1;
                 }

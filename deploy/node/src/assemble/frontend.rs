@@ -12,12 +12,14 @@ use crate::{
 use anyhow::{Context as _, ensure};
 use axum::{body::Body, response::Response};
 use config::reload::SettingsFiles;
+use membership::limits::LimitBook;
 use model::env::Env;
 use objstore::TlsConfig;
 use prometheus_client::registry::Registry;
 use querier::{
     frontend::Frontend,
     http::proxy::{self, Downstream, Transport},
+    limits::ReadLimits,
 };
 use reqwest::{Url, redirect::Policy};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -43,7 +45,12 @@ pub(crate) fn assemble_frontend(
     tracing::info!(downstream = downstream.url, %address, "query frontend started");
     let frontend = Frontend::new(env.clone(), settings.frontend.separate(env), &mut registry);
     let querier = translate::server_querier(settings, env);
-    let api = proxy::routes(env.clone(), querier, frontend, downstream, &mut registry);
+    let book = Arc::<LimitBook>::default();
+    if let Some(path) = &settings.tenancy.limits_file {
+        book.follow_file(path.clone(), &files)?;
+    }
+    let limits = ReadLimits::new(translate::read_quota(settings, env), book, &mut registry);
+    let api = proxy::routes_within(limits, env.clone(), querier, frontend, downstream, &mut registry);
     let about = "Narthex splits and caches queries for another server.\n\nSee: /api/v1/query_range, /metrics\n";
     let serves = Serves {
         queries: true,

@@ -17,8 +17,11 @@ use membership::{
     admin::RingAdmin,
     readers::{self, Ring},
 };
-use model::admin::Administer;
-use querier::{EndpointSet, EndpointSettings, Fanout, Policy, Querier, Scans, cluster::Cluster, frontend::Frontend};
+use model::{admin::Administer, quota::Quota};
+use querier::{
+    EndpointSet, EndpointSettings, Fanout, Policy, Querier, Scans, cluster::Cluster, frontend::Frontend,
+    limits::ReadLimits,
+};
 use receiver::replicate::transport::GrpcPeers;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -28,6 +31,8 @@ pub(super) struct Reading {
     pub(super) policy: Policy,
     pub(super) fanout: Arc<Fanout>,
     pub(super) scans: Arc<Scans>,
+    /// The memory for reads, over HTTP and gRPC.
+    pub(super) quota: Arc<Quota>,
     /// Processes that the settings name.
     pub(super) endpoints: Arc<EndpointSet>,
     /// The members of a ring.
@@ -43,7 +48,7 @@ impl Build<'_> {
             false => Policy::Strict,
         };
         // Scans only save work, so they get less memory than the queries that need it.
-        let samples_max = translate::querier(self.settings, &self.env).samples_together_max / 2;
+        let samples_max = translate::samples_together_max(self.settings, &self.env) / 2;
         let scans = Scans::new(self.env.clone(), samples_max, &mut self.registry);
         let mut fanout = Fanout::new(Vec::new())
             .with_policy(policy)
@@ -75,6 +80,7 @@ impl Build<'_> {
             members,
             fanout,
             scans,
+            quota: translate::read_quota(self.settings, &self.env),
         })
     }
 
@@ -132,7 +138,10 @@ impl Build<'_> {
         let reads = self.role == Role::Query && !seeds.is_empty();
         reads.then(|| {
             let (peers, clock) = (Arc::new(GrpcPeers::new(self.security.clone())), self.env.clock.clone());
-            Ring::Other(Follower::start(seeds, peers, clock, &*self.env.spawn))
+            let follower = Follower::start(seeds, peers, clock, &*self.env.spawn);
+            self.book
+                .follow_remote_ring(follower.clone(), &self.env, self.stop.clone());
+            Ring::Other(follower)
         })
     }
 
@@ -171,6 +180,11 @@ impl Build<'_> {
         let (env, fanout) = (self.env.clone(), reading.fanout.clone());
         let querier = Querier::new(env.clone(), settings, fanout, status, &mut self.registry);
         querier.set_auto_downsampling(self.settings.query_auto_downsampling);
+        querier.set_limits(ReadLimits::new(
+            reading.quota.clone(),
+            self.book.clone(),
+            &mut self.registry,
+        ));
         querier.set_cluster(reading.cluster.clone());
         let frontend = self.settings.frontend.embedded(&env);
         querier.set_frontend(Frontend::new(env.clone(), frontend, &mut self.registry));

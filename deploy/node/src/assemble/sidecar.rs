@@ -1,6 +1,6 @@
 //! Wiring of the sidecar.
 
-use super::{Addresses, Assembly, store::services_of, warn_if_exposed};
+use super::{Addresses, Assembly, store::services_of, translate, warn_if_exposed};
 use crate::{
     ops::metrics::{self, Shown, classic},
     server::{Front, grpc_tls, tenancy},
@@ -114,6 +114,7 @@ pub(crate) fn assemble_sidecar(
         move || described.describe(),
         querier::endpoint::selectors_of,
     )
+    .with_quota(translate::read_quota(settings, env), env.clone())
     .with_inventory(sidecar.clone())
     .with_default_tenant(settings.tenancy.default_tenant()?)
     .with_concurrency(settings.store.store_concurrency)

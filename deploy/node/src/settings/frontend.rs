@@ -24,6 +24,7 @@ pub(crate) fn proxy_uses(name: &str) -> bool {
         "config.file",
         "help",
         "http.address",
+        "limits.file",
         "query.concurrency",
         "query.log-queries-longer-than",
         "query.lookback-delta",

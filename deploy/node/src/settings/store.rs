@@ -51,7 +51,7 @@ pub struct StoreSettings {
     #[arg(long = "store.ignore-deletion-marks-delay", env = "NARTHEX_STORE_IGNORE_DELETION_MARKS_DELAY", value_name = "DURATION", default_value = "10m", value_parser = duration, help_heading = "Bucket")]
     pub store_ignore_deletion_marks_delay: Duration,
 
-    /// Size of the in-memory cache of block data, such as 250MB
+    /// Size of the in-memory cache of block data, such as 250MB. Unless set, at most 7.5% of the memory limit
     #[arg(
         long = "store.cache-memory-bytes",
         env = "NARTHEX_STORE_CACHE_MEMORY_BYTES",

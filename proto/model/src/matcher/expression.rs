@@ -7,6 +7,7 @@ use super::{
     RegexError,
     re2::{self, LIST_BYTES_MAX},
 };
+use crate::quota::{self, Hold, Refusal};
 use parking_lot::Mutex;
 use regex_syntax::hir::{Class, Hir, HirKind};
 use std::{
@@ -44,6 +45,9 @@ const LONG_BYTES_MIN: usize = 32 << 10;
 /// So few of them are read at a time; more wait for their turn, a second or two.
 static LONG_TURNS: [Mutex<()>; 4] = [const { Mutex::new(()) }; 4];
 
+/// Memory for each byte of a pattern while it is parsed.
+const PARSING_BYTES_PER_BYTE: usize = 512;
+
 /// Counts turns, to spread them.
 static NEXT_TURN: AtomicUsize = AtomicUsize::new(0);
 
@@ -56,7 +60,8 @@ pub(super) enum Expression {
 
 pub(super) struct Automaton {
     regex: regex::Regex,
-    size: usize,
+    pub(super) size: usize,
+    _hold: Hold,
 }
 
 impl Expression {
@@ -68,6 +73,7 @@ impl Expression {
         let translated = re2::translate(pattern, re2::Anchoring::AfterParsing)?;
         let turn = || LONG_TURNS[NEXT_TURN.fetch_add(1, Relaxed) % LONG_TURNS.len()].lock();
         let _turn = (pattern.len() > LONG_BYTES_MIN).then(turn);
+        let _parsing = hold_for_parsing(pattern)?;
         if let Ok(hir) = regex_syntax::parse(&translated)
             && let Some(texts) = whole_texts(&hir, translated.len())
         {
@@ -95,19 +101,28 @@ impl Automaton {
         // A long pattern needs about so much, and each try takes its time.
         let likely = translated.len().saturating_mul(BYTES_PER_CHARACTER).next_power_of_two();
         let mut size = likely.clamp(SIZE_MIN, SIZE_MAX);
+        let mut hold = Hold::current();
         loop {
-            match compile(translated, size) {
-                Ok(regex) => return Self::charged(regex, size),
+            check_awaited()?;
+            // The forward and the reverse automaton, and their caches, which are seldom full.
+            hold.set(2 * size + cache_bytes(size) / 2).map_err(refused)?;
+            let mut builder = regex::RegexBuilder::new(translated);
+            match builder.size_limit(size).dfa_size_limit(cache_bytes(size)).build() {
+                Ok(regex) => return Self::charged(regex, size, hold),
                 Err(regex::Error::CompiledTooBig(_)) if size < SIZE_MAX => size *= 2,
                 Err(error) => return Err(re2::reason(&error)),
             }
         }
     }
 
-    fn charged(regex: regex::Regex, size: usize) -> Result<Self, RegexError> {
+    fn charged(regex: regex::Regex, size: usize, hold: Hold) -> Result<Self, RegexError> {
         let with_this = |taken: usize| taken.checked_add(size).filter(|sizes| *sizes <= SIZES_TOGETHER_MAX);
         match TAKEN.fetch_update(Relaxed, Relaxed, with_this) {
-            Ok(_) => Ok(Self { regex, size }),
+            Ok(_) => Ok(Self {
+                regex,
+                size,
+                _hold: hold,
+            }),
             Err(_) => Err(RegexError::Exhausted(SIZES_TOGETHER_MAX)),
         }
     }
@@ -127,6 +142,32 @@ impl Drop for Automaton {
 impl fmt::Debug for Automaton {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.translated())
+    }
+}
+
+/// The most that an automaton of `size` bytes may cache on one thread.
+fn cache_bytes(size: usize) -> usize {
+    (16 * size).min(2 << 20)
+}
+
+/// Charges the current read for the trees that parsing `pattern` builds.
+pub(super) fn hold_for_parsing(pattern: &str) -> Result<Hold, RegexError> {
+    check_awaited()?;
+    let classes = pattern.matches("\\p").count() + pattern.matches("\\P").count();
+    Hold::of(pattern.len() * PARSING_BYTES_PER_BYTE + classes * (8 << 10)).map_err(refused)
+}
+
+fn check_awaited() -> Result<(), RegexError> {
+    match quota::is_abandoned() {
+        true => Err(RegexError::Invalid("the request was canceled".to_owned())),
+        false => Ok(()),
+    }
+}
+
+fn refused(refusal: Refusal) -> RegexError {
+    match quota::current().filter(|_| refusal.is_temporary()) {
+        Some(lease) => RegexError::Exhausted(lease.bytes_max()),
+        None => RegexError::Invalid(refusal.to_string()),
     }
 }
 
@@ -346,9 +387,12 @@ mod tests {
     #[test]
     fn what_others_take_is_a_temporary_shortage() {
         let regex = || regex::Regex::new("a").unwrap();
-        let error = Automaton::charged(regex(), SIZES_TOGETHER_MAX + 1).unwrap_err();
+        let error = Automaton::charged(regex(), SIZES_TOGETHER_MAX + 1, Hold::default()).unwrap_err();
         assert_eq!(error, RegexError::Exhausted(SIZES_TOGETHER_MAX));
-        assert!(Automaton::charged(regex(), 1).is_ok(), "what was refused takes nothing");
+        assert!(
+            Automaton::charged(regex(), 1, Hold::default()).is_ok(),
+            "what was refused takes nothing"
+        );
     }
 
     #[test]

@@ -18,7 +18,8 @@ impl Places {
     pub(super) fn new(count: usize) -> Self {
         let bounds = Bounds {
             running: count,
-            tenant_running: 0,
+            // Streams of one tenant may stall for minutes.
+            tenant_running: count - count / 8,
             waiting: count.max(1) * WAITING_PER_PLACE,
         };
         Self(Gate::new("Series", bounds, |_, _| {}))

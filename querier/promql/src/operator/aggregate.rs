@@ -21,7 +21,7 @@ use crate::{
         scalar::Scalars,
     },
     plan::{Aggregate, Grid, Instant, Kind, Yield},
-    query::QueryError,
+    query::{QueryError, SAMPLE_BYTES},
 };
 use model::{cpu::give_way_at_times, label::Labels, select::Series};
 use std::sync::Arc;
@@ -31,6 +31,9 @@ use std::sync::Arc;
 pub(crate) fn batch_series(grid: Grid) -> usize {
     (BATCH_CELLS / grid.count.max(1)).clamp(512, 4096)
 }
+
+/// A part is charged whenever it holds this many samples more.
+const UNCHARGED_SAMPLES_MAX: usize = 1 << 14;
 
 /// Cells of a batch: two megabytes.
 const BATCH_CELLS: usize = 1 << 18;
@@ -140,11 +143,16 @@ impl Evaluator<'_> {
             let (labels, drop_name) = labels(item);
             placed.push((groups.place(labels, drop_name), item));
         }
-        let blank = &groups.blank;
+        let blank = (&groups.blank, groups.grid.count);
         let parts = self.parts(&placed, PART_SERIES_MIN, |shared, some, scratch| {
-            let mut part = Part::default();
+            let (mut part, mut uncharged) = (Part::default(), 0);
+            part.charge = shared.budget.nothing();
             for &(place, item) in some {
-                part.add(blank, place, labels(item).0, cells(shared, item, scratch)?);
+                uncharged += part.add(blank, place, labels(item).0, cells(shared, item, scratch)?);
+                if uncharged >= UNCHARGED_SAMPLES_MAX {
+                    part.charge.grow_bytes(std::mem::take(&mut uncharged) * SAMPLE_BYTES)?;
+                    shared.cancel.check()?;
+                }
             }
             Ok(part)
         })?;
@@ -277,9 +285,7 @@ struct Group {
 
 impl Accumulation {
     pub(super) fn new(budget: &Arc<Budget>, aggregate: &Aggregate, grid: Grid) -> Result<Self, QueryError> {
-        if grid.count > budget.max() {
-            return Err(QueryError::TooManySamples);
-        }
+        budget.reserve_steps(grid.count)?;
         let op = aggregate.op;
         let blank = Accumulator::new(op, grid.count);
         Ok(Self {

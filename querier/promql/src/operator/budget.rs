@@ -7,12 +7,16 @@
 use crate::query::{Pool, QueryError, SAMPLE_BYTES};
 use model::{
     memory,
+    quota::{self, Lease},
     select::{Account, SelectError},
 };
 use std::sync::{
     Arc, OnceLock,
     atomic::{AtomicUsize, Ordering},
 };
+
+/// Working memory for each step of a grid: a column on each of a few threads, or an empty accumulator.
+const STEP_BYTES: usize = 32;
 
 /// The bounds of a query, shared by all its operators.
 #[derive(Debug)]
@@ -22,6 +26,10 @@ pub(crate) struct Budget {
     bytes: memory::Pool,
     /// Bounds that other queries share.
     pools: Vec<Arc<Pool>>,
+    /// The read that the query is part of.
+    lease: Option<Arc<Lease>>,
+    /// The longest grid so far. The lease is charged for its working memory.
+    steps: AtomicUsize,
     /// Why a source was refused to hold more. It can only pass a text on.
     refused: OnceLock<QueryError>,
 }
@@ -33,6 +41,8 @@ impl Budget {
             samples_peak: AtomicUsize::new(0),
             bytes: memory::Pool::new(bytes_max),
             pools,
+            lease: quota::current(),
+            steps: AtomicUsize::new(0),
             refused: OnceLock::new(),
         })
     }
@@ -70,10 +80,32 @@ impl Budget {
     fn hold_bytes(&self, bytes: usize) -> Result<(), QueryError> {
         let held = self.bytes.add(bytes);
         self.pools.iter().for_each(|pool| _ = pool.bytes.add(bytes));
+        let leased = self.lease(bytes);
         if held > self.bytes.max() {
             return Err(QueryError::TooManyBytes(self.bytes.max()));
         }
-        self.pools.iter().try_for_each(|pool| pool.check())
+        self.pools.iter().try_for_each(|pool| pool.check())?;
+        leased
+    }
+
+    #[inline]
+    fn lease(&self, bytes: usize) -> Result<(), QueryError> {
+        Ok(self.lease.as_ref().map_or(Ok(()), |lease| lease.add(bytes))?)
+    }
+
+    #[inline]
+    fn release_shared(&self, bytes: usize) {
+        self.pools.iter().for_each(|pool| pool.bytes.release(bytes));
+        self.lease.iter().for_each(|lease| lease.release(bytes));
+    }
+
+    /// Fails if a grid of `steps` cannot have a result, or there is no memory to work on it.
+    pub(crate) fn reserve_steps(&self, steps: usize) -> Result<(), QueryError> {
+        if steps > self.max() {
+            return Err(QueryError::TooManySamples);
+        }
+        let steps = steps.min(u32::MAX as usize);
+        self.lease(steps.saturating_sub(self.steps.fetch_max(steps, Ordering::Relaxed)) * STEP_BYTES)
     }
 
     /// The error of a source, or what was behind it.
@@ -107,15 +139,16 @@ impl Account for Budget {
 
     fn release(&self, bytes: usize) {
         self.bytes.release(bytes);
-        self.pools.iter().for_each(|pool| pool.bytes.release(bytes));
+        self.release_shared(bytes);
     }
 }
 
 impl Drop for Budget {
     /// Sources that fail may not have released what they held, and pools live on.
     fn drop(&mut self) {
-        let left = self.bytes.used();
-        self.pools.iter().for_each(|pool| pool.bytes.release(left));
+        self.release_shared(self.bytes.used());
+        let working = self.steps.load(Ordering::Relaxed) * STEP_BYTES;
+        self.lease.iter().for_each(|lease| lease.release(working));
     }
 }
 
@@ -136,11 +169,13 @@ impl Charge {
         for pool in &budget.pools {
             pool.bytes.add(samples * SAMPLE_BYTES);
         }
+        let leased = budget.lease(samples * SAMPLE_BYTES);
         budget.samples_peak.fetch_max(held, Ordering::Relaxed);
         if held > budget.samples.max() {
             return Err(QueryError::TooManySamples);
         }
-        budget.pools.iter().try_for_each(|pool| pool.check())
+        budget.pools.iter().try_for_each(|pool| pool.check())?;
+        leased
     }
 
     /// Holds `bytes` of series and labels more.
@@ -166,9 +201,7 @@ impl Drop for Charge {
         let Some(budget) = &self.budget else { return };
         budget.samples.release(self.samples);
         budget.bytes.release(self.bytes);
-        for pool in &budget.pools {
-            pool.bytes.release(self.samples * SAMPLE_BYTES + self.bytes);
-        }
+        budget.release_shared(self.samples * SAMPLE_BYTES + self.bytes);
     }
 }
 

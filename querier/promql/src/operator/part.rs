@@ -4,7 +4,7 @@
 //! each group. Parts are as long whatever the number of threads, and come together in the order of the series, so that results
 //! do not depend on chance.
 
-use crate::operator::{accumulate::Accumulator, column::Cells};
+use crate::operator::{accumulate::Accumulator, budget::Charge, column::Cells};
 use model::label::Labels;
 
 /// Series of a part, at least: enough for groups to have several of them.
@@ -19,6 +19,8 @@ pub(super) struct Part {
     shares: Vec<Share>,
     /// Series with histograms and the numbers of their groups: what there is to say of them is said in the order of the series.
     pub(super) apart: Vec<(usize, Labels, Cells)>,
+    /// Covers the columns until the part is dropped.
+    pub(super) charge: Charge,
 }
 
 /// What a part adds to a group.
@@ -30,22 +32,31 @@ pub(super) enum Share {
 }
 
 impl Part {
-    /// Adds a series to the group `place`, which is `blank` at first.
-    pub(super) fn add(&mut self, blank: &Accumulator, place: usize, labels: &Labels, cells: Cells) {
+    /// Adds a series to the group `place`, which is `blank` at first. Returns how many samples more the part holds.
+    pub(super) fn add(
+        &mut self,
+        (blank, steps): (&Accumulator, usize),
+        place: usize,
+        labels: &Labels,
+        cells: Cells,
+    ) -> usize {
         if cells.is_empty() {
-            return;
+            return 0;
         }
         if cells.has_histograms() {
+            let weight = cells.weight();
             self.apart.push((place, labels.clone(), cells));
-            return;
+            return weight;
         }
         let Some(known) = self.places.iter().position(|&known| known == place) else {
             self.places.push(place);
+            let weight = cells.weight();
             self.shares.push(Share::Series(cells));
-            return;
+            return weight;
         };
-        let share = &mut self.shares[known];
+        let (share, mut weight) = (&mut self.shares[known], 0);
         if let Share::Series(first) = share {
+            weight = steps;
             let mut several = blank.clone();
             several.add_floats(first);
             *share = Share::Several(several);
@@ -53,6 +64,7 @@ impl Part {
         if let Share::Several(several) = share {
             several.add_floats(&cells);
         }
+        weight
     }
 
     /// What there is for each group, by the numbers of the groups.

@@ -281,3 +281,28 @@ fn an_invalid_file_names_line_and_cause() {
         assert!(error.contains("line 4") && error.contains(cause), "{error}");
     }
 }
+
+#[tokio::test]
+async fn a_rule_without_memory_reports_it_and_keeps_its_alerts() {
+    use model::memory::{Budget, Consumer};
+    let (world, budget) = (World::new("0x20").await, Budget::new(100 << 20));
+    let big = format!(
+        "{{alert: Down, expr: up == 0, annotations: {{a: {}}}}}",
+        "a".repeat(10_000)
+    );
+    let mut group = world.start(&big).within(Quota::new(&budget, Consumer::Rules, 0));
+    assert_eq!(run(&mut group, 0..1).await, Some(0));
+    assert!(budget.charged(Consumer::Rules) > 10_000);
+    let series = budget.charge(Consumer::Series);
+    series.grow(90 << 20);
+    assert_eq!(run(&mut group, 1..2).await, Some(1));
+    assert!(
+        group.status().rules[0]
+            .last_error
+            .as_ref()
+            .unwrap()
+            .contains("--memory.limit")
+    );
+    drop((series, group));
+    assert_eq!(budget.used(), 0);
+}

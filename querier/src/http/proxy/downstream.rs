@@ -1,19 +1,22 @@
 //! Requests to the downstream server: which headers travel, and retries.
 
 use super::Proxy;
-use crate::http::answer::{ApiError, ErrorKind};
+use crate::{
+    http::answer::{ApiError, ErrorKind},
+    limits::LIMITS_HEADER,
+};
 use ::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header, response::Parts};
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture, stream};
-use model::tenant::TENANT_HEADERS;
+use model::{quota::Hold, tenant::TENANT_HEADERS};
 use std::{sync::Arc, time::Duration};
 
 /// Sends a request whose URI is relative to the downstream URL. The error is shown to clients.
 pub type Transport = Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Result<Response, String>> + Send + Sync>;
 
 /// Request headers that can change a result.
-const IDENTIFYING: [&str; 3] = ["authorization", TENANT_HEADERS[0], TENANT_HEADERS[1]];
+const IDENTIFYING: [&str; 4] = ["authorization", TENANT_HEADERS[0], TENANT_HEADERS[1], LIMITS_HEADER];
 
 /// Request headers that describe the body, or only appear in logs.
 const DESCRIPTIVE: [&str; 14] = [
@@ -148,15 +151,34 @@ impl Proxy {
             StatusCode::OK => buffer_bytes,
             _ => ERROR_BYTES_MAX,
         };
-        let (mut chunks, mut buffer) = (body.into_data_stream(), Vec::new());
-        while buffer.len() < limit {
+        let mut chunks = body.into_data_stream();
+        let mut buffer = Buffer {
+            bytes: Vec::new(),
+            hold: Hold::current(),
+        };
+        // Without memory, the response is passed on as it arrives. The factor covers the vector's growth.
+        while buffer.bytes.len() < limit && buffer.hold.set(2 * buffer.bytes.len()).is_ok() {
             match chunks.next().await {
-                Some(chunk) => buffer.extend_from_slice(&chunk.map_err(|error| error.to_string())?),
-                None => return Ok(Incoming::Buffered(parts, buffer.into())),
+                Some(chunk) => buffer
+                    .bytes
+                    .extend_from_slice(&chunk.map_err(|error| error.to_string())?),
+                None => return Ok(Incoming::Buffered(parts, Bytes::from_owner(buffer))),
             }
         }
-        let body = Body::from_stream(stream::iter([Ok(Bytes::from(buffer))]).chain(chunks).fuse());
+        let body = Body::from_stream(stream::iter([Ok(Bytes::from_owner(buffer))]).chain(chunks).fuse());
         Ok(Incoming::Streaming(Response::from_parts(parts, body)))
+    }
+}
+
+/// Bytes of a response, charged to the current read.
+struct Buffer {
+    bytes: Vec<u8>,
+    hold: Hold,
+}
+
+impl AsRef<[u8]> for Buffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 

@@ -6,6 +6,7 @@ use super::{
 };
 use crate::{
     frontend::{Backend, Cutter, PointKind, RESULT_BYTES_MAX, RangeQuery, Reach, Served, Uncut, Versions, time_of},
+    guards::ClaimAccount,
     http::{
         answer::ApiError,
         merged::{self, is_no_store},
@@ -13,15 +14,20 @@ use crate::{
         query::range_of,
         time::NANOSECONDS,
     },
-    service::evaluate::READ_AT_ONCE_MAX,
+    service::evaluate::hold_syntax,
 };
 use ::http::{HeaderMap, Method, StatusCode, header};
 use axum::{extract::State, response::Response};
 use model::{
+    matcher::compiles_quickly,
+    quota::TRY_AGAIN,
     select::Account,
     time::{TimeRange, Timestamp},
 };
-use promql::{ast::ParserOptions, engine::Times};
+use promql::{
+    ast::ParserOptions,
+    engine::{Claim, Times},
+};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use std::{sync::Arc, time::Duration};
@@ -53,6 +59,9 @@ pub(super) async fn serve(State(proxy): State<Arc<Proxy>>, method: Method, asked
     };
     let query = given.and_then(|_| remote.splittable(aligned, step_ms));
     let work = async {
+        if let Ok((start, end, step_ms)) = range_of(&asked) {
+            proxy.check_span(&asked, Times::Range { start, end, step_ms }).await?;
+        }
         let served = match &query {
             Some(query) => proxy.frontend.serve(query, &remote).await,
             None => Served::Whole(remote.query(remote.aligned, 0).await),
@@ -108,9 +117,14 @@ impl Remote<'_> {
             ["stats", "limit", "analyze", "explain", "trace"].contains(&&**name)
                 && !["", "0", "false"].contains(&&**value)
         };
-        if is_no_store(&asked.headers) || asked.pairs().iter().any(is_whole_only) || text.len() > READ_AT_ONCE_MAX {
+        if is_no_store(&asked.headers)
+            || asked.pairs().iter().any(is_whole_only)
+            || !compiles_quickly(text)
+            || asked.limits.counts_data()
+        {
             return None;
         }
+        let _syntax = hold_syntax(text).ok()?;
         let lookback_ms = asked.lookback().ok()?;
         let lookback_ms = lookback_ms.unwrap_or(self.proxy.settings.lookback.as_millis() as i64);
         let expr = promql::parse::parse(text, ParserOptions::ALL).ok()?;
@@ -204,6 +218,12 @@ fn cut_matrix(body: &[u8], cutter: &mut Cutter) -> Option<()> {
     Some(())
 }
 
+/// Whether a response says that the downstream has too much to do at once.
+fn is_overload(status: StatusCode, body: &[u8]) -> bool {
+    let says = |text: &str| body.windows(text.len()).any(|window| window == text.as_bytes());
+    status == StatusCode::TOO_MANY_REQUESTS || (status == StatusCode::SERVICE_UNAVAILABLE && says(TRY_AGAIN))
+}
+
 impl Backend for Remote<'_> {
     type Response = Result<Incoming, ApiError>;
 
@@ -242,6 +262,7 @@ impl Backend for Remote<'_> {
 
     fn cut(&self, response: &Self::Response, cutter: &mut Cutter) -> Result<(), Uncut> {
         match response {
+            Ok(Incoming::Buffered(parts, body)) if is_overload(parts.status, body) => Err(Uncut::Refused),
             Ok(Incoming::Buffered(parts, _)) if parts.status != StatusCode::OK => Err(Uncut::Error),
             Ok(Incoming::Buffered(parts, body)) if !is_no_store(&parts.headers) => {
                 cut_matrix(body, cutter).ok_or(Uncut::Unmergeable)
@@ -252,6 +273,6 @@ impl Backend for Remote<'_> {
     }
 
     fn account(&self) -> Option<Arc<dyn Account>> {
-        None
+        Some(Arc::new(ClaimAccount::new(Claim::new(Vec::new()))))
     }
 }

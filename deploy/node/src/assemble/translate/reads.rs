@@ -2,8 +2,9 @@
 
 use super::enabled;
 use crate::settings::{QUERY_SAMPLES_MAX_DEFAULT, ServerSettings, Settings, bucket};
-use model::{env::Env, memory::Consumer};
+use model::{env::Env, memory::Consumer, quota::Quota};
 use querier::{Dedup, QuerierSettings, SAMPLE_BYTES};
+use std::sync::Arc;
 use storage::gateway::GatewaySettings;
 
 pub(in crate::assemble) fn gateway(settings: &Settings, env: &Env) -> anyhow::Result<GatewaySettings> {
@@ -26,15 +27,25 @@ pub(in crate::assemble) fn gateway(settings: &Settings, env: &Env) -> anyhow::Re
     })
 }
 
-/// Samples that all queries may hold together.
-fn samples_together_max(settings: &Settings, env: &Env) -> usize {
+/// The samples that the flags ask to have room for.
+fn samples_wanted(settings: &Settings) -> usize {
     match settings.query_max_samples_together {
-        0 => {
-            let fit = env.memory().share(Consumer::Reads) / SAMPLE_BYTES;
-            // Whoever lets one query hold more knows that there is room.
-            let wanted = Some(settings.query_max_samples).filter(|wanted| *wanted > QUERY_SAMPLES_MAX_DEFAULT);
-            fit.max(wanted.unwrap_or(0))
-        }
+        // Whoever lets one query hold more knows that there is room.
+        0 if settings.query_max_samples > QUERY_SAMPLES_MAX_DEFAULT => settings.query_max_samples,
+        bound => bound,
+    }
+}
+
+/// The memory for all reads of a process.
+pub(in crate::assemble) fn read_quota(settings: &Settings, env: &Env) -> Arc<Quota> {
+    let wanted = samples_wanted(settings).saturating_mul(SAMPLE_BYTES);
+    Quota::new(env.memory(), Consumer::Reads, wanted)
+}
+
+/// Samples that all queries may hold together.
+pub(in crate::assemble) fn samples_together_max(settings: &Settings, env: &Env) -> usize {
+    match settings.query_max_samples_together {
+        0 => (env.memory().share(Consumer::Reads) / SAMPLE_BYTES).max(samples_wanted(settings)),
         bound => bound,
     }
 }
@@ -49,10 +60,14 @@ pub(in crate::assemble) fn querier(settings: &Settings, env: &Env) -> QuerierSet
         timeout: settings.query_timeout,
         lookback: settings.query_lookback_delta,
         subquery_step: settings.query_default_evaluation_interval,
-        samples_max: settings.query_max_samples,
+        samples_max: settings.query_max_samples.min(samples_together_max(settings, env)),
         partial_response: settings.query_partial_response,
         replica_labels: settings.query_replica_labels.clone(),
-        samples_together_max: samples_together_max(settings, env),
+        samples_together_max: match settings.query_max_samples_together {
+            // The quota bounds queries, and keeps room for small ones.
+            0 => usize::MAX,
+            bound => bound,
+        },
         experimental_functions: settings.query_experimental_functions || enabled("promql-experimental-functions"),
         delayed_name_removal: enabled("promql-delayed-name-removal"),
         extended_range_selectors: enabled("promql-extended-range-selectors"),

@@ -1,0 +1,109 @@
+//! Makes scans over label values yield, so that they can be canceled and other requests get the thread.
+
+use super::Matcher;
+use futures::FutureExt as _;
+
+/// Work between two yields, in bytes of automaton times bytes of text. At worst that takes tens of milliseconds.
+const TURN: usize = 1 << 29;
+
+/// The work of visiting a value, apart from its regular expression.
+const VISIT: usize = TURN / 8192;
+
+/// Counts the work of a scan. It uses no clock, so a simulation replays it.
+#[derive(Debug, Default)]
+pub struct Pace {
+    spent: usize,
+    never_yields: bool,
+}
+
+impl Pace {
+    /// Runs a scan without yielding, for callers that are not asynchronous. It must await nothing but its pace.
+    pub fn at_once<T>(scan: impl AsyncFnOnce(&mut Pace) -> T) -> T {
+        let mut pace = Pace {
+            spent: 0,
+            never_yields: true,
+        };
+        scan(&mut pace).now_or_never().expect("the scan awaits only its pace")
+    }
+
+    /// Whether `matcher` can be tried on `count` values of usual length without yielding.
+    pub fn is_brief(matcher: &Matcher, count: usize) -> bool {
+        matcher.automaton_bytes().saturating_mul(count) <= TURN / 8
+    }
+
+    /// Counts a visit to `count` values or series. Returns whether [`Self::pause`] is due.
+    #[inline]
+    pub fn visit(&mut self, count: usize) -> bool {
+        self.spent = self.spent.saturating_add(VISIT.saturating_mul(count));
+        self.spent >= TURN
+    }
+
+    /// Counts trying `matcher` on `value`. Returns whether [`Self::pause`] is due.
+    #[inline]
+    pub fn spend(&mut self, matcher: &Matcher, value: &str) -> bool {
+        self.spent = (self.spent).saturating_add(matcher.automaton_bytes().saturating_mul(value.len()));
+        self.visit(1)
+    }
+
+    /// Yields. The caller must hold no lock.
+    pub async fn pause(&mut self) {
+        self.spent = 0;
+        if !self.never_yields {
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// Whether the regular expressions in `text`, a pattern or a whole query, certainly compile within milliseconds.
+pub fn compiles_quickly(text: &str) -> bool {
+    const EXPANDED_BYTES_MAX: usize = 16 << 10;
+    let mut expanded = text.len();
+    for (at, _) in text.match_indices('{') {
+        let counts = text[at + 1..].split(|c: char| !c.is_ascii_digit() && c != ',').next();
+        let counts = counts.unwrap_or_default().split(',');
+        let count = counts.filter_map(|count| count.parse().ok()).max().unwrap_or(1usize);
+        expanded = match text[..at].ends_with(')') {
+            true => expanded.saturating_mul(count.max(1)),
+            false => expanded.saturating_add(count.saturating_mul(8) - count.min(1) * 8),
+        };
+    }
+    // A Unicode class is as large as hundreds of characters.
+    let has_classes = text.contains("\\p") || text.contains("\\P");
+    expanded <= EXPANDED_BYTES_MAX / if has_classes { 128 } else { 1 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::matcher::MatchOp;
+
+    #[test]
+    fn a_larger_automaton_pauses_sooner() {
+        let values_per_turn = |pattern: &str| {
+            let (matcher, mut pace) = (Matcher::new(MatchOp::Regex, "a", pattern).unwrap(), Pace::default());
+            (1..).find(|_| pace.spend(&matcher, &"x".repeat(40))).unwrap()
+        };
+        assert_eq!(values_per_turn("a|b"), 8192);
+        assert!(values_per_turn(".*a.*") > 1000);
+        assert!(values_per_turn(".*a.{1000}") < 20);
+    }
+
+    #[test]
+    fn repetitions_and_classes_make_short_patterns_slow() {
+        for quick in [
+            "up{job=~\"a.*\"}",
+            "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{12}",
+            "(\\d{1,3}\\.){3}",
+        ] {
+            assert!(compiles_quickly(quick), "{quick}");
+        }
+        for slow in [
+            "((a{500}){500}){500}",
+            "\\pL{100}",
+            &".{1000}".repeat(3),
+            &"a".repeat(20_000),
+        ] {
+            assert!(!compiles_quickly(slow), "{slow}");
+        }
+    }
+}

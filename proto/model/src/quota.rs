@@ -1,0 +1,407 @@
+//! Divides a consumer's share of the memory budget among tenants and their requests.
+//!
+//! Each read has a [`Lease`] on the [`Quota`] of its process, and runs inside [`Lease::scope`]. Code at any depth charges
+//! that lease with [`hold`] or a [`Hold`] before it allocates. Outside a scope, nothing is charged or refused.
+
+use crate::{
+    env::Spawn,
+    memory::{Budget, Charge, Consumer},
+    tenant::Tenant,
+};
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
+use tokio::sync::oneshot;
+
+/// How the text of an error ends if repeating the request may succeed. StoreAPI carries only the text.
+pub const TRY_AGAIN: &str = "try again later";
+
+/// A lease keeps this much more than it needs, so that most charges take no lock.
+const SLACK_BYTES: usize = 4 << 10;
+
+/// Larger amounts count as this, so that sums cannot overflow.
+const AMOUNT_MAX: usize = usize::MAX >> 16;
+
+tokio::task_local! {
+    static CURRENT: Arc<Lease>;
+    /// Dead once nobody waits for the work of [`offload`].
+    static WAITER: Weak<()>;
+}
+
+/// The memory that all leases of one consumer may hold.
+///
+/// Large leases share `bytes_max`. Those of one tenant get three quarters of it, unless there is only one. Small leases
+/// may use a quarter more, and half of that is kept for tenants that hold little.
+#[derive(Debug)]
+pub struct Quota {
+    budget: Arc<Budget>,
+    consumer: Consumer,
+    bytes_max: usize,
+    reserved: Mutex<Reserved>,
+}
+
+#[derive(Debug, Default)]
+struct Reserved {
+    total: usize,
+    by_tenant: BTreeMap<Tenant, usize>,
+}
+
+/// There is no memory for a lease.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Refusal(String);
+
+impl Refusal {
+    /// Whether the request may fit once others have ended.
+    pub fn is_temporary(&self) -> bool {
+        self.0.ends_with(TRY_AGAIN)
+    }
+}
+
+impl Quota {
+    /// The consumer's [share](Budget::share) of the budget, but no less than `bytes_min`.
+    pub fn new(budget: &Arc<Budget>, consumer: Consumer, bytes_min: usize) -> Arc<Self> {
+        Arc::new(Self {
+            budget: budget.clone(),
+            consumer,
+            bytes_max: budget.share(consumer).max(bytes_min),
+            reserved: Mutex::default(),
+        })
+    }
+
+    /// An empty lease of a tenant.
+    pub fn lease(self: &Arc<Self>, tenant: &Tenant) -> Arc<Lease> {
+        Arc::new(Lease {
+            quota: self.clone(),
+            tenant: tenant.clone(),
+            used: AtomicUsize::new(0),
+            reserved: self.budget.charge(self.consumer),
+        })
+    }
+}
+
+/// The memory of one request. All of it is returned when the lease is dropped.
+#[derive(Debug)]
+pub struct Lease {
+    quota: Arc<Quota>,
+    tenant: Tenant,
+    used: AtomicUsize,
+    /// Changes only under the lock of the quota.
+    reserved: Charge,
+}
+
+impl Lease {
+    /// Runs `work` with this as the [`current`] lease.
+    pub fn scope<F: Future>(self: Arc<Self>, work: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, work)
+    }
+
+    /// Whose it is.
+    pub fn tenant(&self) -> &Tenant {
+        &self.tenant
+    }
+
+    /// The most that a lease can hold.
+    pub fn bytes_max(&self) -> usize {
+        self.quota.bytes_max
+    }
+
+    /// Charges `bytes`, or fails without a change.
+    pub fn hold(&self, bytes: usize) -> Result<(), Refusal> {
+        self.add(bytes).inspect_err(|_| self.release(bytes))
+    }
+
+    /// Like [`Self::hold`], but the bytes must be released after a refusal too.
+    #[inline]
+    pub fn add(&self, bytes: usize) -> Result<(), Refusal> {
+        let bytes = bytes.min(AMOUNT_MAX);
+        match self.used.fetch_add(bytes, Relaxed) + bytes <= self.reserved.bytes() {
+            true => Ok(()),
+            false => self.reserve(),
+        }
+    }
+
+    /// Returns bytes that were charged.
+    #[inline]
+    pub fn release(&self, bytes: usize) {
+        let bytes = bytes.min(AMOUNT_MAX);
+        let used = self.used.fetch_sub(bytes, Relaxed) - bytes;
+        if self.reserved.bytes() > used + used / 4 + 4 * SLACK_BYTES {
+            self.trim();
+        }
+    }
+
+    #[cold]
+    fn trim(&self) {
+        let mut all = self.quota.reserved.lock();
+        let wanted = with_slack(self.used.load(Relaxed));
+        self.set_reserved(&mut all, wanted.min(self.reserved.bytes()));
+    }
+
+    #[cold]
+    fn reserve(&self) -> Result<(), Refusal> {
+        let Quota { budget, bytes_max, .. } = &*self.quota;
+        let mut all = self.quota.reserved.lock();
+        let (used, own) = (self.used.load(Relaxed), self.reserved.bytes());
+        if used <= own {
+            return Ok(());
+        }
+        let demand = budget.read_demand(used);
+        let of_tenant = all.by_tenant.get(&self.tenant).map_or(0, |bytes| bytes - own);
+        let (extra, small) = (bytes_max / 8, budget.small_bytes());
+        let (total_max, tenant_max) = match used <= small {
+            true if of_tenant + used <= extra => (bytes_max.saturating_add(2 * extra), usize::MAX),
+            true => (bytes_max.saturating_add(extra), usize::MAX),
+            false if of_tenant <= small => (*bytes_max, usize::MAX),
+            false => (*bytes_max, bytes_max / 4 * 3),
+        };
+        let total_room = total_max.saturating_sub(all.total - own);
+        let tenant_room = tenant_max.saturating_sub(of_tenant);
+        if used > total_room.min(tenant_room) {
+            budget.count_refusal(demand);
+            let (kind, mib) = (self.quota.consumer.id(), bytes_max >> 20);
+            let share = format!("the {mib} MiB of --memory.limit that {kind} may use");
+            let reason = if used > *bytes_max {
+                format!("this alone needs more than {share}; select less data")
+            } else if used > tenant_room {
+                format!(
+                    "tenant {} would hold more than three quarters of {share}; {TRY_AGAIN}",
+                    self.tenant
+                )
+            } else {
+                format!("{share} are taken; {TRY_AGAIN}")
+            };
+            return Err(Refusal(format!("memory limit reached: {reason}")));
+        }
+        let checked = budget.check(demand, used - own);
+        checked.map_err(|exhausted| Refusal(format!("{exhausted}; {TRY_AGAIN}")))?;
+        // A small lease must pass the stricter checks when it becomes large.
+        let class_max = if used <= small { small } else { usize::MAX };
+        let wanted = with_slack(used).min(class_max).min(total_room).min(tenant_room);
+        self.set_reserved(&mut all, wanted);
+        Ok(())
+    }
+
+    fn set_reserved(&self, all: &mut Reserved, bytes: usize) {
+        let before = self.reserved.bytes();
+        match bytes.checked_sub(before) {
+            Some(more) => self.reserved.grow(more),
+            None => self.reserved.shrink(before - bytes),
+        }
+        all.total = all.total - before + bytes;
+        let of_tenant = all.by_tenant.entry(self.tenant.clone()).or_default();
+        *of_tenant = *of_tenant - before + bytes;
+        if *of_tenant == 0 {
+            all.by_tenant.remove(&self.tenant);
+        }
+    }
+}
+
+fn with_slack(bytes: usize) -> usize {
+    bytes + bytes / 16 + SLACK_BYTES
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        if self.reserved.bytes() > 0 {
+            self.set_reserved(&mut self.quota.reserved.lock(), 0);
+        }
+    }
+}
+
+/// The lease in whose [scope](Lease::scope) this runs.
+pub fn current() -> Option<Arc<Lease>> {
+    CURRENT.try_with(Arc::clone).ok()
+}
+
+/// Charges the current lease until it ends.
+pub fn hold(bytes: usize) -> Result<(), Refusal> {
+    CURRENT.try_with(|lease| lease.hold(bytes)).unwrap_or(Ok(()))
+}
+
+/// `work` with the current lease, for another task.
+pub fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    match current() {
+        Some(lease) => futures::future::Either::Left(lease.scope(work)),
+        None => futures::future::Either::Right(work),
+    }
+}
+
+/// `work` with the current lease, for another thread.
+pub fn inherit_blocking<T>(work: impl FnOnce() -> T + Send) -> impl FnOnce() -> T + Send {
+    let lease = current();
+    move || match lease {
+        Some(lease) => CURRENT.sync_scope(lease, work),
+        None => work(),
+    }
+}
+
+/// Runs `work` with the current lease on a thread that may block. `None` if it panicked. If the caller stops waiting,
+/// the work compiles no further regular expression.
+pub async fn offload<T: Send + 'static>(
+    spawn: &dyn Spawn,
+    name: &str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let ((sender, receiver), waiter) = (oneshot::channel(), Arc::new(()));
+    let watched = Arc::downgrade(&waiter);
+    let work = inherit_blocking(move || drop(sender.send(WAITER.sync_scope(watched, work))));
+    spawn.blocking(name, Box::new(work)).await;
+    let output = receiver.await.ok();
+    drop(waiter);
+    output
+}
+
+/// Whether this runs in an [`offload`] whose caller has stopped waiting.
+pub(crate) fn is_abandoned() -> bool {
+    WAITER.try_with(|waiter| waiter.strong_count() == 0).unwrap_or(false)
+}
+
+/// A part of a lease, returned when dropped. It does not keep the lease alive.
+#[derive(Debug, Default)]
+pub struct Hold {
+    lease: Weak<Lease>,
+    bytes: usize,
+}
+
+impl Hold {
+    /// An empty part of the current lease.
+    pub fn current() -> Self {
+        let lease = CURRENT.try_with(Arc::downgrade).unwrap_or_default();
+        Self { lease, bytes: 0 }
+    }
+
+    /// `bytes` of the current lease.
+    pub fn of(bytes: usize) -> Result<Self, Refusal> {
+        let mut hold = Self::current();
+        hold.set(bytes).map(|()| hold)
+    }
+
+    /// An empty part of `lease`.
+    pub fn on(lease: &Arc<Lease>) -> Self {
+        let lease = Arc::downgrade(lease);
+        Self { lease, bytes: 0 }
+    }
+
+    /// The bytes held.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Holds `bytes` in total, or fails without a change.
+    pub fn set(&mut self, bytes: usize) -> Result<(), Refusal> {
+        let bytes = bytes.min(AMOUNT_MAX);
+        if bytes > self.bytes {
+            let lease = self.lease.upgrade();
+            lease.map_or(Ok(()), |lease| lease.hold(bytes - self.bytes))?;
+            self.bytes = bytes;
+        }
+        self.shrink(self.bytes - bytes);
+        Ok(())
+    }
+
+    /// Holds `bytes` more, or fails without a change.
+    pub fn grow(&mut self, bytes: usize) -> Result<(), Refusal> {
+        self.set(self.bytes.saturating_add(bytes))
+    }
+
+    /// Leaves the bytes charged until the lease ends.
+    pub fn keep(mut self) {
+        self.bytes = 0;
+    }
+
+    /// Returns `bytes`, or all that are held if they are fewer.
+    pub fn shrink(&mut self, bytes: usize) {
+        let bytes = bytes.min(self.bytes);
+        self.bytes -= bytes;
+        if bytes > 0
+            && let Some(lease) = self.lease.upgrade()
+        {
+            lease.release(bytes);
+        }
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        self.shrink(self.bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::memory::Demand;
+    use futures::executor::block_on;
+
+    const MIB: usize = 1 << 20;
+
+    /// 64 MiB for reads, of which those up to 2 MiB are small.
+    fn reads() -> (Arc<Budget>, impl Fn(&str) -> Arc<Lease>) {
+        let budget = Budget::new(256 * MIB + 100);
+        let quota = Quota::new(&budget, Consumer::Reads, 0);
+        (budget, move |name: &str| quota.lease(&Tenant::new(name).unwrap()))
+    }
+
+    #[test]
+    fn a_quiet_tenant_reads_while_others_take_all_they_can() {
+        let (budget, lease) = reads();
+        let mut noisy = vec![lease("a")];
+        noisy[0].hold(63 * MIB).unwrap();
+        for tenant in ["a", "b"] {
+            let small = std::iter::repeat_with(|| lease(tenant));
+            noisy.extend(small.take(5).take_while(|lease| lease.hold(MIB).is_ok()));
+        }
+        noisy.extend(std::iter::repeat_with(|| lease("a")).take_while(|lease| lease.hold(MIB).is_ok()));
+        lease("quiet").hold(2 * MIB).unwrap();
+        assert_eq!(
+            lease("quiet").hold(3 * MIB).unwrap_err().to_string(),
+            "memory limit reached: the 64 MiB of --memory.limit that reads may use are taken; try again later"
+        );
+        assert_eq!(budget.refusals(Demand::LargeRead), 1);
+        drop(noisy);
+        assert_eq!(budget.used(), 0);
+    }
+
+    #[test]
+    fn large_reads_of_one_tenant_leave_a_quarter() {
+        let (_, lease) = reads();
+        let first = lease("a");
+        first.hold(40 * MIB).unwrap();
+        let refusal = lease("a").hold(10 * MIB).unwrap_err();
+        assert!(refusal.is_temporary() && refusal.to_string().contains("tenant a"));
+        lease("b").hold(16 * MIB).unwrap();
+        assert!(!first.hold(usize::MAX).unwrap_err().is_temporary());
+        first.release(40 * MIB);
+        lease("a").hold(63 * MIB).unwrap();
+    }
+
+    #[test]
+    fn other_consumers_displace_large_reads_first() {
+        let (budget, lease) = reads();
+        let series = budget.charge(Consumer::Series);
+        series.grow(200 * MIB);
+        assert!(lease("a").hold(3 * MIB).unwrap_err().is_temporary());
+        lease("a").hold(MIB).unwrap();
+    }
+
+    #[test]
+    fn charges_reach_the_current_lease_and_end_with_it() {
+        let (budget, lease) = reads();
+        hold(usize::MAX).unwrap();
+        let outliving = block_on(lease("a").scope(async {
+            assert!(inherit_blocking(|| hold(65 * MIB))().is_err());
+            drop(Hold::of(60 * MIB).unwrap());
+            hold(30 * MIB).unwrap();
+            assert!((30 * MIB..33 * MIB).contains(&budget.used()));
+            Hold::of(MIB).unwrap()
+        }));
+        assert_eq!(budget.used(), 0);
+        drop(outliving);
+    }
+}

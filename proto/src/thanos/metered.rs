@@ -1,0 +1,22 @@
+//! Charges the bytes of gRPC bodies to a read as they arrive, before they are decoded.
+
+use axum::body::{Body, HttpBody};
+use bytes::Bytes;
+use futures::StreamExt as _;
+use http_body_util::{BodyStream, StreamBody};
+use model::quota::Refusal;
+use tonic::Status;
+
+/// `body`, which fails with `RESOURCE_EXHAUSTED` once `charge` refuses the length of a frame.
+pub(super) fn metered<B>(body: B, mut charge: impl FnMut(usize) -> Result<(), Refusal> + Send + 'static) -> Body
+where
+    B: HttpBody<Data = Bytes, Error: Into<axum::BoxError>> + Send + 'static,
+{
+    let frames = BodyStream::new(body).map(move |frame| {
+        let frame = frame.map_err(Into::into)?;
+        let charged = charge(frame.data_ref().map_or(0, Bytes::len));
+        charged.map_err(|refusal| Status::resource_exhausted(refusal.to_string()))?;
+        Ok::<_, axum::BoxError>(frame)
+    });
+    Body::new(StreamBody::new(frames))
+}

@@ -1,0 +1,108 @@
+//! Gives each call a lease on the memory for reads, until its response is sent.
+
+use super::{
+    super::{convert, message as wire, metered::metered},
+    StoreService,
+    caller::Caller,
+    frames::panicked,
+};
+use axum::{
+    body::{Body, HttpBody as _},
+    extract::{Request, State},
+    middleware::Next,
+    response::Response,
+};
+use bytes::Bytes;
+use futures::stream;
+use http_body_util::{BodyExt as _, StreamBody};
+use model::{
+    env::Env,
+    matcher::{Matcher, compiles_quickly},
+    quota::{self, Hold, Lease, Quota},
+};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use tonic::{Status, metadata::MetadataMap};
+
+/// Memory for each byte of a request. An empty matcher has two bytes on the wire.
+const DECODED_BYTES_PER_BYTE: usize = 32;
+
+/// What a streamed response holds between its source and the socket.
+const BUFFERED_BYTES_MAX: usize = 512 << 10;
+
+impl StoreService {
+    /// Charges calls to `quota`, and compiles their large regular expressions on the blocking threads of `env`.
+    pub fn with_quota(mut self, quota: Arc<Quota>, env: Env) -> Self {
+        self.memory = Some((quota, env));
+        self
+    }
+
+    /// Runs `parse`, off this thread unless it `is_quick`.
+    pub(super) async fn parse<T: Send + 'static>(
+        &self,
+        is_quick: bool,
+        parse: impl FnOnce() -> Result<T, Status> + Send + 'static,
+    ) -> Result<T, Status> {
+        match self.memory.as_ref().filter(|_| !is_quick) {
+            Some((_, env)) => quota::offload(&*env.spawn, "parse", parse).await.ok_or_else(panicked)?,
+            None => parse(),
+        }
+    }
+
+    pub(super) async fn compile(&self, matchers: &[wire::LabelMatcher]) -> Result<Vec<Matcher>, Status> {
+        let patterns: String = matchers.iter().map(|matcher| &*matcher.value).collect();
+        let matchers = matchers.to_vec();
+        let compile = move || convert::matchers_from_wire(&matchers);
+        self.parse(compiles_quickly(&patterns), compile).await
+    }
+}
+
+/// A frame that keeps its lease alive while the connection buffers it.
+struct Sent {
+    bytes: Bytes,
+    _lease: Arc<Lease>,
+}
+
+impl AsRef<[u8]> for Sent {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// Runs a call and its response body in the scope of a lease.
+pub(super) async fn lease(State(service): State<StoreService>, request: Request, next: Next) -> Response {
+    let caller = Caller::of(
+        &MetadataMap::from_headers(request.headers().clone()),
+        &service.default_tenant,
+    );
+    let (Some((quota, _)), Ok(caller)) = (&service.memory, caller) else {
+        return next.run(request).await;
+    };
+    let lease = quota.lease(&caller.tenant);
+    // A request is charged until its response begins. A session has many.
+    let received = Arc::new(Mutex::new(Hold::on(&lease)));
+    let receiving = received.clone();
+    let charge = move |bytes| receiving.lock().grow(bytes * DECODED_BYTES_PER_BYTE);
+    let response = (lease.clone())
+        .scope(next.run(request.map(|body| metered(body, charge))))
+        .await;
+    if response.body().is_end_stream() {
+        return response;
+    }
+    response.map(|body| {
+        let state = (body, Hold::on(&lease), lease, received);
+        let frames = stream::unfold(state, |(mut body, mut buffered, lease, received)| async move {
+            let frame = lease.clone().scope(body.frame()).await?.map(|frame| {
+                frame.map_data(|bytes| {
+                    // These bytes exist already. Without room for them, the source's next charge fails.
+                    let _ = buffered.set(BUFFERED_BYTES_MAX.min(buffered.bytes() + bytes.len()));
+                    let _lease = lease.clone();
+                    Bytes::from_owner(Sent { bytes, _lease })
+                })
+            });
+            received.lock().shrink(usize::MAX);
+            Some((frame, (body, buffered, lease, received)))
+        });
+        Body::new(StreamBody::new(futures::StreamExt::fuse(frames)))
+    })
+}

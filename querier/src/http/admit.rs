@@ -1,0 +1,82 @@
+//! Runs each call under a lease on the memory for reads, and under the limits of its tenants.
+
+use super::{
+    answer::{ApiError, ErrorKind},
+    catalogue::Call,
+    params::tenants_of,
+    result::PIECE_BYTES,
+    stream,
+};
+use crate::{
+    limits::{LIMITS_HEADER, Limits, ReadLimits},
+    service::unless,
+};
+use axum::{
+    body::{Body, HttpBody as _, to_bytes},
+    extract::{Request, State},
+    middleware::Next,
+    response::Response,
+};
+use model::{env::Env, quota, tenant::Tenant};
+use std::{sync::Arc, time::Duration};
+
+/// A longer response that was built whole is charged, and must be read within the send timeout.
+const UNCHARGED_BYTES_MAX: u64 = 256 << 10;
+
+pub(super) struct Admission {
+    pub(super) env: Env,
+    pub(super) limits: ReadLimits,
+    pub(super) send_timeout: Duration,
+}
+
+fn reads_series(call: &Call) -> bool {
+    matches!(call.tag, "query" | "labels" | "remote" | "search")
+        && !matches!(call.path, "/api/v1/format_query" | "/api/v1/parse_query")
+}
+
+pub(super) async fn admit(
+    State((admission, call)): State<(Arc<Admission>, &'static Call)>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, ApiError> {
+    let Admission {
+        env,
+        limits,
+        send_timeout,
+    } = &*admission;
+    // The calls that need a tenant report an invalid one.
+    let tenants = tenants_of(request.headers()).unwrap_or_else(|_| Tenant::default().into());
+    let lease = limits.quota.lease(&tenants.as_slice()[0]);
+    let limits = match reads_series(call) {
+        true => limits.of(tenants.as_slice(), request.headers(), env.clock.now()),
+        false => Limits::default(),
+    };
+    if let Some(value) = limits.header() {
+        request.headers_mut().insert(LIMITS_HEADER, value);
+    }
+    request.extensions_mut().insert(limits.clone());
+    let respond = async {
+        let timed_out = || ApiError::new(ErrorKind::Timeout, limits.timed_out().0);
+        let response = match limits.values.timeout {
+            Some(timeout) => unless(next.run(request), env.clock.sleep(timeout))
+                .await
+                .ok_or_else(timed_out)?,
+            None => next.run(request).await,
+        };
+        if response.body().size_hint().exact() <= Some(UNCHARGED_BYTES_MAX) {
+            return Ok(response);
+        }
+        let (parts, body) = response.into_parts();
+        let failed = |error: axum::Error| ApiError::new(ErrorKind::Unavailable, error.to_string());
+        let bytes = to_bytes(body, usize::MAX).await.map_err(failed)?;
+        quota::hold(bytes.len())?;
+        let body: Body = stream::body_within(env, *send_timeout, async move |pieces| {
+            for piece in bytes.chunks(PIECE_BYTES) {
+                pieces.send(piece.to_vec()).await?;
+            }
+            Ok(())
+        });
+        Ok(Response::from_parts(parts, body))
+    };
+    lease.scope(respond).await
+}

@@ -1,0 +1,196 @@
+//! A source that fails once a read has selected too many series or fetched too many bytes.
+
+use super::{BYTES, Limits, SERIES};
+use futures::future::BoxFuture;
+use hashbrown::HashMap;
+use model::{
+    matcher::Matcher,
+    metadata::Metadata,
+    select::{ExemplarSeries, LabelList, Listed, PushDown, Select, SelectError, SelectRequest, Series, SeriesSet},
+    time::TimeRange,
+};
+use parking_lot::Mutex;
+use promql::engine::SAMPLE_BYTES;
+use std::sync::Arc;
+use xxhash_rust::xxh3::xxh3_128;
+
+type Pending<'a, T> = BoxFuture<'a, Result<T, SelectError>>;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Measure {
+    Series,
+    Bytes,
+}
+
+pub(super) struct Counted {
+    inner: Arc<dyn Select>,
+    tally: Arc<Tally>,
+}
+
+struct Tally {
+    measure: Measure,
+    max: u64,
+    limits: Limits,
+    /// The total, and the most that each selection has had. One that is retried therefore counts once.
+    counts: Mutex<(u64, HashMap<u128, u64>)>,
+}
+
+impl Tally {
+    fn record(&self, selection: u128, count: u64) -> Result<(), SelectError> {
+        let (total, by_selection) = &mut *self.counts.lock();
+        let known = by_selection.entry(selection).or_default();
+        *total += count.saturating_sub(*known);
+        *known = count.max(*known);
+        let max = self.max;
+        if *total <= max {
+            return Ok(());
+        }
+        let (key, what) = match self.measure {
+            Measure::Series => (SERIES, format!("selects more than {max} series")),
+            Measure::Bytes => (BYTES, format!("fetches more than {max} bytes")),
+        };
+        let exceeded = self
+            .limits
+            .refuse(key, format_args!("the query {what}; narrow its selectors"));
+        Err(SelectError::Limit(exceeded.0))
+    }
+}
+
+fn key_of(selection: impl std::fmt::Debug) -> u128 {
+    xxh3_128(format!("{selection:?}").as_bytes())
+}
+
+impl Counted {
+    pub(super) fn wrap(inner: Arc<dyn Select>, measure: Measure, max: u64, limits: Limits) -> Arc<dyn Select> {
+        let counts = Mutex::default();
+        let tally = Arc::new(Tally {
+            measure,
+            max,
+            limits,
+            counts,
+        });
+        Arc::new(Self { inner, tally })
+    }
+
+    fn set(&self, inner: Box<dyn SeriesSet>, request: &SelectRequest) -> Box<dyn SeriesSet> {
+        Box::new(CountedSet {
+            inner,
+            tally: self.tally.clone(),
+            selection: key_of((&request.matchers, request.range)),
+            count: 0,
+            // A limit includes one series that only shows whether there are more.
+            count_max: match self.tally.measure {
+                Measure::Series => (request.limit as u64).wrapping_sub(1),
+                Measure::Bytes => u64::MAX,
+            },
+        })
+    }
+
+    fn list<'a>(&'a self, selection: u128, list: Pending<'a, LabelList>) -> Pending<'a, LabelList> {
+        Box::pin(async move {
+            let list = list.await?;
+            if self.tally.measure == Measure::Bytes {
+                (self.tally).record(selection, list.items.iter().map(|item| item.len() as u64).sum())?;
+            }
+            Ok(list)
+        })
+    }
+}
+
+impl Select for Counted {
+    fn select(&self, request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
+        Box::pin(async move { Ok(self.set(self.inner.select(request.clone()).await?, &request)) })
+    }
+
+    /// Series that are aggregated elsewhere would not be counted, so none are.
+    fn select_distributed<'a>(
+        &'a self,
+        request: &'a SelectRequest,
+        work: &'a PushDown,
+    ) -> Pending<'a, Option<Box<dyn SeriesSet>>> {
+        Box::pin(async move {
+            if work.deduplication.is_some() {
+                return Ok(None);
+            }
+            let set = self.inner.select_distributed(request, &PushDown::default()).await?;
+            Ok(set.map(|set| self.set(set, request)))
+        })
+    }
+
+    fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
+        self.list(key_of(&matchers), self.inner.label_names(matchers, range, limit))
+    }
+
+    fn label_values(
+        &self,
+        name: String,
+        matchers: Vec<Matcher>,
+        range: TimeRange,
+        limit: usize,
+    ) -> Pending<'_, LabelList> {
+        self.list(key_of(&matchers), self.inner.label_values(name, matchers, range, limit))
+    }
+
+    fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
+        Box::pin(async move {
+            let found = self.inner.exemplars(selectors, range).await?;
+            let size = |series: &ExemplarSeries| match self.tally.measure {
+                Measure::Series => 1,
+                Measure::Bytes => {
+                    let exemplars = series.exemplars.iter().map(|one| one.labels.text_len() + SAMPLE_BYTES);
+                    (series.labels.text_len() + exemplars.sum::<usize>()) as u64
+                }
+            };
+            self.tally.record(0, found.items.iter().map(size).sum())?;
+            Ok(found)
+        })
+    }
+
+    fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
+        self.inner.metadata(family)
+    }
+}
+
+struct CountedSet {
+    inner: Box<dyn SeriesSet>,
+    tally: Arc<Tally>,
+    selection: u128,
+    count: u64,
+    count_max: u64,
+}
+
+impl CountedSet {
+    fn add(&mut self, batch: &[Series]) -> Result<(), SelectError> {
+        match self.tally.measure {
+            Measure::Series => self.count += batch.len() as u64,
+            Measure::Bytes => {
+                for series in batch {
+                    self.count += series.labels.text_len() as u64;
+                    (series.samples).for_each_chunk(&mut |chunk| self.count += chunk.data.len() as u64)?;
+                }
+            }
+        }
+        self.tally.record(self.selection, self.count.min(self.count_max))
+    }
+}
+
+impl SeriesSet for CountedSet {
+    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
+        Box::pin(async move {
+            let batch = self.inner.next().await?;
+            Some(batch.and_then(|batch| self.add(&batch).map(|()| batch)))
+        })
+    }
+
+    fn series_max(&self) -> usize {
+        self.inner.series_max()
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.inner.warnings()
+    }
+
+    fn blocks(&self) -> Vec<String> {
+        self.inner.blocks()
+    }
+}

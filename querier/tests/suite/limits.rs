@@ -1,0 +1,328 @@
+//! The memory quota and the tenants' query limits, in a querier and in a query frontend.
+
+use crate::common::{
+    Memory, NOW, Tenants,
+    api::{Api, Reply, Status, encoded},
+    env, ten_minutes,
+};
+use axum::body::Body;
+use http::Method;
+use model::{
+    limits::{BlockedQuery, QueryLimitSource, QueryLimits},
+    memory::{Budget, Consumer},
+    quota::Quota,
+    select::{SelectError, SelectTenants},
+    tenant::Tenant,
+};
+use parking_lot::Mutex;
+use prometheus_client::{encoding::text::encode, registry::Registry};
+use querier::{
+    Fanout, Policy, Querier, QuerierSettings, Source,
+    frontend::{Frontend, FrontendSettings},
+    http::proxy::{self, Downstream},
+    limits::ReadLimits,
+};
+use std::{sync::Arc, time::Duration};
+use tower::ServiceExt as _;
+
+const MIB: usize = 1 << 20;
+
+/// The limits of the default tenant.
+#[derive(Default)]
+struct Book(Mutex<QueryLimits>);
+
+impl QueryLimitSource for Book {
+    fn query_limits(&self, tenant: &Tenant) -> QueryLimits {
+        match *tenant == Tenant::default() {
+            true => self.0.lock().clone(),
+            false => QueryLimits::default(),
+        }
+    }
+}
+
+/// A process with 16 MiB for reads, which splits range queries by the minute.
+struct Process {
+    api: Api,
+    book: Arc<Book>,
+    budget: Arc<Budget>,
+    quota: Arc<Quota>,
+    registry: Registry,
+}
+
+impl Process {
+    fn new(routes: impl FnOnce(ReadLimits, Frontend, &mut Registry) -> axum::Router) -> Self {
+        let (budget, book, mut registry) = (Budget::new(64 * MIB + 100), Arc::<Book>::default(), Registry::default());
+        let quota = Quota::new(&budget, Consumer::Reads, 0);
+        let limits = ReadLimits::new(quota.clone(), book.clone(), &mut registry);
+        let mut settings = FrontendSettings::default();
+        settings.split_interval = Duration::from_secs(60);
+        let router = routes(limits, Frontend::new(env(), settings, &mut registry), &mut registry);
+        Self {
+            api: Api { router },
+            book,
+            budget,
+            quota,
+            registry,
+        }
+    }
+
+    fn querier(data: Arc<dyn SelectTenants>, settings: QuerierSettings) -> Self {
+        Self::new(|limits, frontend, registry| {
+            let querier = Querier::new(env(), settings, data, Arc::new(Status::default()), registry);
+            querier.set_limits(limits);
+            querier.set_frontend(frontend);
+            querier::http::routes(querier)
+        })
+    }
+
+    /// A querier, and a frontend before another querier that has no limits of its own.
+    fn both(memory: Memory, settings: QuerierSettings) -> [Self; 2] {
+        let data: Arc<dyn SelectTenants> = Arc::new(
+            Tenants::default()
+                .with(Tenant::default(), memory.clone())
+                .with(Tenant::new("other").unwrap(), memory),
+        );
+        let behind = Api::with(data.clone(), settings.clone()).router;
+        let downstream = Downstream {
+            url: "http://downstream".into(),
+            transport: Arc::new(move |request| {
+                let response = behind.clone().oneshot(request.map(Body::from));
+                Box::pin(async { Ok(response.await.unwrap()) })
+            }),
+            retries: 0,
+            forward_headers: Vec::new(),
+        };
+        let proxy = Self::new(|limits, frontend, registry| {
+            proxy::routes_within(
+                limits,
+                env(),
+                QuerierSettings::default(),
+                frontend,
+                downstream,
+                registry,
+            )
+        });
+        [Self::querier(data, settings), proxy]
+    }
+
+    async fn of_other_tenant(&self, uri: &str) -> Reply {
+        self.api.call(Method::GET, uri, &[("x-scope-orgid", "other")], "").await
+    }
+
+    /// Checks that `uri` is refused by the limit `key`, for the default tenant only.
+    async fn refuses(&self, uri: &str, key: &str) {
+        let reply = self.api.get(uri).await;
+        assert_eq!(
+            reply.status,
+            if key == "query_timeout_ms" { 503 } else { 422 },
+            "{uri}: {}",
+            reply.text()
+        );
+        assert!(
+            reply.text().contains(&format!("tenant limit {key}")),
+            "{uri}: {}",
+            reply.text()
+        );
+        assert_eq!(self.of_other_tenant(uri).await.status, 200, "{uri}");
+    }
+
+    fn refusals(&self, key: &str) -> String {
+        let (mut text, prefix) = (
+            String::new(),
+            format!("narthex_querier_limited_total{{limit=\"{key}\"}} "),
+        );
+        encode(&mut text, &self.registry).unwrap();
+        text.lines()
+            .find_map(|line| line.strip_prefix(&prefix))
+            .unwrap()
+            .to_owned()
+    }
+}
+
+fn instant(query: &str) -> String {
+    format!("/api/v1/query?query={}", encoded(query))
+}
+
+fn last_seconds(seconds: i64) -> String {
+    format!("start={}&end={}", NOW / 1000 - seconds, NOW / 1000)
+}
+
+fn range(query: &str, seconds: i64) -> String {
+    format!(
+        "/api/v1/query_range?query={}&step=15&{}",
+        encoded(query),
+        last_seconds(seconds)
+    )
+}
+
+#[tokio::test]
+async fn the_range_limit_covers_the_whole_query_and_its_selectors() {
+    for process in Process::both(ten_minutes(), QuerierSettings::default()) {
+        process.book.0.lock().range_max = Some(Duration::from_secs(300));
+        let labels = |seconds| format!("/api/v1/labels?{}", last_seconds(seconds));
+        for uri in [
+            range("up", 300),
+            range("rate(up[1m])", 240),
+            instant("up[5m] offset 1w"),
+            labels(300),
+        ] {
+            process.api.get(&uri).await.data();
+        }
+        let too_long = [
+            range("up", 315),
+            range("rate(up[2m])", 240),
+            instant("up[6m]"),
+            instant("up[10m:1m]"),
+            labels(301),
+        ];
+        for uri in too_long.iter().map(String::as_str).chain(["/api/v1/series?match[]=up"]) {
+            process.refuses(uri, "query_range_max_ms").await;
+        }
+        assert_eq!(process.refusals("query_range_max_ms"), "6");
+    }
+}
+
+#[tokio::test]
+async fn series_and_bytes_count_for_the_whole_query() {
+    // No part of a minute selects both.
+    let memory = Memory::new()
+        .floats(&[("__name__", "up"), ("pod", "a")], &[(NOW - 900_000, 1.0)])
+        .floats(&[("__name__", "up"), ("pod", "b")], &[(NOW, 1.0)]);
+    for process in Process::both(memory, QuerierSettings::default()) {
+        let uris = [
+            range("sum(up)", 900),
+            instant("up[1h]"),
+            "/api/v1/series?match[]=up".to_owned(),
+        ];
+        process.book.0.lock().series_max = Some(2);
+        for uri in &uris {
+            process.api.get(uri).await.data();
+        }
+        process.book.0.lock().series_max = Some(1);
+        for uri in &uris {
+            process.refuses(uri, "query_series_max").await;
+        }
+        process.api.get("/api/v1/series?match[]=up&limit=1").await.data();
+        *process.book.0.lock() = QueryLimits::default();
+        process.book.0.lock().bytes_max = Some(20);
+        for uri in &uris {
+            process.refuses(uri, "query_bytes_max").await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn blocked_queries_are_refused_with_their_reason() {
+    for process in Process::both(ten_minutes(), QuerierSettings::default()) {
+        process.book.0.lock().blocked = [BlockedQuery::new("odd", "ask the owner").unwrap()].into();
+        for uri in [
+            &instant("sum(odd)"),
+            &range("odd", 300),
+            "/api/v1/series?match[]=odd",
+            "/federate?match[]=odd",
+        ] {
+            process.refuses(uri, "blocked_queries").await;
+        }
+        let text = "tenant limit blocked_queries: the query is blocked: ask the owner";
+        process
+            .api
+            .post("/api/v1/query", "query=odd")
+            .await
+            .fails(422, "execution", text);
+        process.api.get(&instant("up")).await.data();
+        process.api.get("/api/v1/format_query?query=odd").await.data();
+    }
+}
+
+#[tokio::test]
+async fn the_timeout_of_a_tenant_is_named() {
+    let slow = Memory {
+        delay: Duration::from_millis(100),
+        ..ten_minutes()
+    };
+    for process in Process::both(slow, QuerierSettings::default()) {
+        process.book.0.lock().timeout = Some(Duration::from_millis(10));
+        for uri in [&range("up", 300), "/api/v1/labels"] {
+            process.refuses(uri, "query_timeout_ms").await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_split_query_succeeds_where_only_one_part_fits_at_a_time() {
+    let slow = Memory {
+        delay: Duration::from_millis(20),
+        ..ten_minutes()
+    };
+    let expected = Api::new(ten_minutes()).get(&range("up", 600)).await.data();
+    let settings = QuerierSettings {
+        queries_max: 1,
+        queue_max: 0,
+        ..QuerierSettings::default()
+    };
+    for process in Process::both(slow, settings) {
+        assert_eq!(process.api.get(&range("up", 600)).await.data(), expected);
+    }
+}
+
+#[tokio::test]
+async fn large_reads_are_refused_first_and_return_their_memory() {
+    let pods = (0..100).fold(Memory::new(), |memory, pod| {
+        memory.floats(
+            &[("__name__", "busy"), ("pod", &pod.to_string())],
+            &[(NOW - 250_000, 1.0)],
+        )
+    });
+    let process = Process::querier(pods.shared(), QuerierSettings::default());
+    let subquery = |step: &str| instant(&format!("max_over_time(sum by (pod) (busy)[200s:{step}])"));
+    process.api.get(&subquery("100ms")).await.data();
+    let reply = process.api.get(&subquery("1ms")).await;
+    assert_eq!(
+        (reply.status.as_u16(), reply.text().contains("--memory.limit")),
+        (422, true)
+    );
+
+    let noisy = process.quota.lease(&Tenant::new("noisy").unwrap());
+    noisy.hold(16 * MIB).unwrap();
+    process.api.get(&instant("sum(busy)")).await.data();
+    let text = "memory limit reached: the 16 MiB of --memory.limit that reads may use are taken; try again later";
+    process
+        .api
+        .get(&subquery("100ms"))
+        .await
+        .fails(503, "unavailable", text);
+    let form = format!("query=up&padding={}", "a".repeat(MIB));
+    process
+        .api
+        .post("/api/v1/query", &form)
+        .await
+        .fails(503, "unavailable", text);
+    drop(noisy);
+    // An evaluation thread may drop its part just after the response.
+    for _ in 0..1000 {
+        if process.budget.used() > 0 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+    assert_eq!(process.budget.used(), 0);
+}
+
+#[tokio::test]
+async fn an_overloaded_source_is_replaced_by_replicas_or_fails_the_read() {
+    for (spare, status) in [(1, 200), (0, 503)] {
+        let overloaded = Memory::failing(SelectError::Limit("memory limit reached; try again later".to_owned()));
+        let fanout = Fanout::new(Vec::new()).with_policy(Policy::Partial);
+        let sources =
+            [("a", ten_minutes()), ("b", overloaded)].map(|(name, memory)| Source::replica(name, memory.shared()));
+        fanout.set_sources(sources.into(), spare);
+        let api = Api::with(Arc::new(fanout), QuerierSettings::default());
+        for uri in [&instant("up"), "/api/v1/labels", "/api/v1/series?match[]=up"] {
+            let reply = api.get(uri).await;
+            assert_eq!(
+                (reply.status.as_u16(), reply.text().contains("warnings")),
+                (status, false),
+                "{uri}"
+            );
+        }
+    }
+}
