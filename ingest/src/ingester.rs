@@ -4,9 +4,8 @@ use crate::{
     commit::{Committed, Doubt, commit, commit_late},
     head::{Head, HeadMemory, extras::Extras, shard::is_same_histogram},
     lock::Mutex,
-    maintenance::{CutError, Maintenance, cut::CutBlock, snapshot::remove_unfinished},
+    maintenance::{CutError, Maintenance, cut::CutBlock, recovery::Recovered},
     metrics::Metrics,
-    replay::replay,
     select::{
         AllTenants,
         stats::{self, HeadStats},
@@ -15,6 +14,7 @@ use crate::{
     settings::{IngestSettings, SyncPolicy, TenantLabels},
     state::{
         Core, ReplayState,
+        late_memory::LateMemory,
         local_blocks::{LocalBlock, LocalBlocks, read_series},
         replica_label, spill,
     },
@@ -136,11 +136,14 @@ impl Ingester {
 
     fn open_as(
         env: Env,
-        settings: IngestSettings,
+        mut settings: IngestSettings,
         (tenant_labels, is_replica): (TenantLabels, bool),
         bucket: Arc<dyn ObjectStore>,
         registry: &mut Registry,
     ) -> Result<Arc<Self>, OpenError> {
+        let memory = env.memory().limit();
+        settings.pending_bytes_max = settings.pending_bytes_max.min(memory / 16);
+        settings.spill_bytes = settings.spill_bytes.min(memory / 64);
         let dir = settings.dir.clone();
         let io = |error| OpenError::Io {
             dir: dir.clone(),
@@ -153,7 +156,8 @@ impl Ingester {
             _ => io(error),
         })?;
         spill::clean(&*env.fs, &dir).map_err(io)?;
-        let blocks = LocalBlocks::open(Arc::clone(&env.fs), dir.join("blocks")).map_err(io)?;
+        let metrics = Arc::new(Metrics::new(registry));
+        let blocks = LocalBlocks::open(&env, dir.join("blocks"), metrics.blocks_unshipped.clone()).map_err(io)?;
         env.fs.sync_dir(&dir).map_err(io)?;
         let replica = match &settings.replica {
             Some(name) => name.clone(),
@@ -170,7 +174,9 @@ impl Ingester {
             wal: OnceLock::new(),
             replay: ReplayState::default(),
             closing: watch::Sender::new(false),
-            metrics: Arc::new(Metrics::new(registry)),
+            metrics,
+            late_memory: LateMemory::new(env.memory(), settings.out_of_order_bytes_max),
+            spilling: Mutex::default(),
             blocks,
             replica,
             is_replica,
@@ -182,7 +188,7 @@ impl Ingester {
         let maintenance = Maintenance::new(Arc::clone(&core), bucket, wal_dir.clone());
         let (start, rounds) = (Arc::clone(&core), Arc::clone(&maintenance));
         let background = async move {
-            start_up(start, wal_dir).await;
+            start_up(start, &rounds, wal_dir).await;
             rounds.run().await;
         };
         core.env.spawn.task("ingest", Box::pin(background));
@@ -264,7 +270,9 @@ impl Ingester {
     /// Descriptions of the tenant's blocks on this disk, oldest first.
     pub fn blocks(&self, tenant: &Tenant) -> Vec<BlockMeta> {
         let blocks = self.core.blocks.of(tenant, TimeRange::ALL);
-        blocks.iter().map(|local| local.block.meta().clone()).collect()
+        // One that cannot be read was deleted meanwhile.
+        let meta = |local: &Arc<LocalBlock>| self.core.blocks.read_meta(local.ulid).ok();
+        blocks.iter().filter_map(meta).collect()
     }
 
     /// What the head takes, for all tenants.
@@ -350,10 +358,11 @@ impl Ingester {
         durable.map_err(|reason| self.unavailable(&reason))?;
         self.settle_doubts(batch, &mut committed, received, wal).await?;
         if committed.refused {
-            return Err(self.unavailable(
-                "some samples that are old or out of order were not stored: their buffer or block limit is reached, \
-                 or their series just changed; the other samples are stored",
-            ));
+            let reason = self.core.late_memory.refusal(&batch.tenant);
+            let reason = reason.as_deref().unwrap_or("their series or its blocks just changed");
+            return Err(self.unavailable(&format!(
+                "some samples that are old or out of order were not stored: {reason}; the other samples are stored"
+            )));
         }
         self.count(&committed);
         Ok(committed.outcome)
@@ -380,7 +389,7 @@ impl Ingester {
             if committed.doubtful.is_empty() {
                 break;
             }
-            let read_until = self.core.blocks.last_mark();
+            let read_until = self.core.blocks.added();
             self.ask_blocks(batch, committed).await;
             if committed.doubtful.is_empty() {
                 break;
@@ -401,10 +410,13 @@ impl Ingester {
         if let Some(failure) = wal.failure() {
             return Err(failure.to_string());
         }
-        let waiting = wal.waiting_bytes();
-        if waiting > self.core.settings.pending_bytes_max {
+        if self.core.replay.needs_checkpoint.load(Ordering::Relaxed) {
+            return Err("writes resume when a head checkpoint can be written; check the free disk space".into());
+        }
+        let (waiting, waiting_max) = (wal.waiting_bytes(), self.core.settings.pending_bytes_max);
+        if waiting > waiting_max {
             return Err(format!(
-                "overloaded: {waiting} bytes of the write-ahead log are waiting for the disk"
+                "overloaded: {waiting} bytes of the write-ahead log are waiting for the disk (limit {waiting_max})"
             ));
         }
         let (index, tenants_max) = (self.core.head.index.read(), self.core.settings.tenants_max);
@@ -512,19 +524,11 @@ impl Ingester {
 }
 
 /// Replays, then starts what runs in the background.
-async fn start_up(core: Arc<Core>, wal_dir: PathBuf) {
+async fn start_up(core: Arc<Core>, maintenance: &Arc<Maintenance>, wal_dir: PathBuf) {
     let begin = core.env.clock.monotonic();
-    let result = Arc::new(Mutex::new(None));
-    let (out, replaying, dir) = (Arc::clone(&result), Arc::clone(&core), wal_dir.clone());
-    let work = move || {
-        remove_unfinished(&replaying);
-        *out.lock() = Some(replay(&replaying, &dir));
-    };
-    core.env.spawn.blocking("replay", Box::new(work)).await;
-    let replayed = match result.lock().take() {
-        Some(Ok(replayed)) => replayed,
-        Some(Err(error)) => return fail(&core, error.to_string()),
-        None => return fail(&core, "the WAL replay was interrupted".to_owned()),
+    let Recovered { replayed, is_partial } = match maintenance.recover().await {
+        Ok(recovered) => recovered,
+        Err(reason) => return fail(&core, reason),
     };
     let seconds = (core.env.clock.monotonic() - begin).as_secs_f64();
     core.metrics.replay_seconds.set(seconds);
@@ -558,6 +562,9 @@ async fn start_up(core: Arc<Core>, wal_dir: PathBuf) {
     core.env
         .spawn
         .task("wal", Box::pin(Arc::clone(&wal).run(core.env.clone())));
+    if is_partial {
+        maintenance.replace_log(&wal).await;
+    }
     // Whoever sees the WAL may use it.
     let _ = core.wal.set(wal);
 }

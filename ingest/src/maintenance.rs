@@ -2,7 +2,7 @@
 //!
 //! One round runs at a time, and each step enables the next: cut a block, upload it, drop its samples from the head,
 //! write a checkpoint, delete WAL segments, delete the local block. Any step may fail or be interrupted; the next round
-//! resumes.
+//! resumes. Requests to the bucket run beside the rounds, so a slow bucket delays no cut.
 
 mod symbol_order;
 pub(crate) mod cut;
@@ -11,6 +11,7 @@ mod rewrite;
 pub(crate) mod snapshot;
 mod ship;
 mod local_retention;
+pub(crate) mod recovery;
 
 use crate::{
     checkpoint,
@@ -24,10 +25,12 @@ use crate::{
     },
     wal::{Wal, format::FileKind, tombstones::Deletion},
 };
-use cut::{CutBlock, Job};
+use cut::{CutBlock, Job, Workspace};
 use futures::future::{self, Either};
+use local_retention::FOUND_WITHIN;
 use model::{
     admin::{AdminError, Deleted},
+    memory::Demand,
     tenant::Tenant,
 };
 use rewrite::rewrite;
@@ -43,14 +46,16 @@ use std::{
     time::Duration,
 };
 use storage::{block::sync_folders, bucket::ObjectStore};
-use symbol_order::Ranks;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 
 /// Readers that do not know a block keep the head from forgetting its samples for so long after it is in the bucket. No query takes longer.
 const READERS_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// Readers of the bucket have found a block so long after it came there.
-const FOUND_WITHIN: Duration = Duration::from_secs(5 * 60);
+/// A round waits this long for the bucket, and then continues without it.
+const BUCKET_PATIENCE: Duration = Duration::from_secs(1);
+
+/// The least time between two rounds when memory is short.
+const PRESSED_PAUSE: Duration = Duration::from_millis(250);
 
 /// Pause after an image that failed: each try begins a segment.
 const IMAGE_PAUSE: Duration = Duration::from_secs(60);
@@ -90,6 +95,16 @@ pub(crate) struct Maintenance {
     wal_dir: PathBuf,
     /// Held for a round.
     turn: Arc<tokio::sync::Mutex<()>>,
+    /// Held while local blocks are compared with the bucket, and while they are uploaded. Only a holder of `turn` starts
+    /// either.
+    checking: Arc<tokio::sync::Mutex<()>>,
+    uploading: Arc<tokio::sync::Mutex<()>>,
+    /// Changed to cancel both.
+    cancel: watch::Sender<()>,
+    /// Tells running uploads that there may be new blocks.
+    more_blocks: Notify,
+    /// Blocks whose local copies the next round deletes.
+    confirmed: Mutex<Vec<Arc<LocalBlock>>>,
     /// Whether a round has looked for series that ended: a replay brings back those that were dropped since the last image.
     has_looked: AtomicBool,
     /// After a failure, no image is tried before this moment of the monotonic clock.
@@ -109,6 +124,11 @@ impl Maintenance {
             bucket,
             wal_dir,
             turn: Arc::default(),
+            checking: Arc::default(),
+            uploading: Arc::default(),
+            cancel: watch::Sender::new(()),
+            more_blocks: Notify::new(),
+            confirmed: Mutex::default(),
             has_looked: AtomicBool::new(false),
             image_not_before: Mutex::default(),
             bucket_not_before: Mutex::default(),
@@ -126,21 +146,62 @@ impl Maintenance {
     pub(crate) async fn closed(&self) {
         // An error means that the loop is gone as well.
         let _ = self.running.subscribe().wait_for(|running| !running).await;
-        drop(self.turn.lock().await);
+        let _turn = self.turn.lock().await;
+        // These end by themselves, after recording what was uploaded.
+        drop(self.checking.lock().await);
+        drop(self.uploading.lock().await);
+    }
+
+    /// Starts work on the bucket unless it is still running, and waits a moment for it. For who has the turn.
+    async fn beside(&self, slot: &Arc<tokio::sync::Mutex<()>>, work: impl Future<Output = ()> + Send + 'static) {
+        let Ok(slot) = Arc::clone(slot).try_lock_owned() else {
+            return;
+        };
+        let (mut cancel, (tell, told)) = (self.cancel.subscribe(), oneshot::channel::<()>());
+        let task = async move {
+            drop(future::select(Box::pin(work), Box::pin(cancel.changed())).await);
+            drop((slot, tell));
+        };
+        self.core.env.spawn.task("bucket", Box::pin(task));
+        future::select(told, self.core.env.clock.sleep(BUCKET_PATIENCE)).await;
+    }
+
+    /// Cancels the work on the bucket; the next round resumes it. For who has the turn.
+    async fn cancel_bucket_work(&self) {
+        self.cancel.send_replace(());
+        drop(self.checking.lock().await);
+        drop(self.uploading.lock().await);
+    }
+
+    /// Moves chunks to files as fast as they come, also during a cut: a sender that catches up fills a small budget
+    /// between two rounds.
+    async fn keep_spilling(self: Arc<Self>, wal: Arc<Wal>) {
+        let step = (self.core.env.memory().limit() / 64) as u64;
+        while self.unless_closed(wal.grown_by(step)).await.is_some() {
+            let core = Arc::clone(&self.core);
+            self.core
+                .env
+                .spawn
+                .blocking("spill", Box::new(move || spill::spill(&core)))
+                .await;
+        }
     }
 
     /// Rounds until closed. Runs as a task of its own.
     pub(crate) async fn run(self: Arc<Self>) {
-        if self.core.wal().is_some() {
-            let _turn = self.turn.lock().await;
-            self.follow_bucket(true).await;
+        if let Some(wal) = self.core.wal() {
+            let spilling = Arc::clone(&self).keep_spilling(Arc::clone(wal));
+            self.core.env.spawn.task("spill", Box::pin(spilling));
+            let (_turn, this) = (self.turn.lock().await, Arc::clone(&self));
+            self.beside(&self.checking, async move { this.follow_bucket(true).await })
+                .await;
+            self.remove_confirmed().await;
         }
         while !self.core.is_closing() {
             self.pause().await;
             if !self.core.is_closing() {
                 let _turn = self.turn.lock().await;
-                // What failed is told in the log and tried again.
-                let _ = self.round(false).await;
+                self.round().await;
             }
         }
         self.running.send_replace(false);
@@ -149,7 +210,12 @@ impl Maintenance {
     /// Waits for the next round. A log that becomes long meanwhile gets its image at once: a busy node writes hundreds of megabytes
     /// between two rounds, and a start would have to read them all.
     async fn pause(&self) {
-        let pause = self.core.env.clock.sleep(self.core.settings.maintenance_interval);
+        let clock = &self.core.env.clock;
+        let pressed = async {
+            self.core.late_memory.pressure.notified().await;
+            clock.sleep(PRESSED_PAUSE).await;
+        };
+        let pause = future::select(clock.sleep(self.core.settings.maintenance_interval), Box::pin(pressed));
         let mut pause = future::select(pause, Box::pin(self.core.closed()));
         while let Some(wal) = self.core.wal() {
             // Only the waiting may be given up, never an image that is being written.
@@ -167,7 +233,7 @@ impl Maintenance {
 
     /// Cuts and uploads everything that the head holds, and tells when it is in the bucket, as all blocks are then that are here.
     pub(crate) async fn cut_now(self: &Arc<Self>) -> Result<Vec<CutBlock>, CutError> {
-        let round = self.in_turn(async |this| this.round(true).await);
+        let round = self.in_turn(async |this| this.flush().await);
         round.await.map_err(CutError::NotReady)?
     }
 
@@ -175,14 +241,14 @@ impl Maintenance {
     pub(crate) async fn hand_over(self: &Arc<Self>) -> Result<(), String> {
         let done = self.in_turn(async |this| {
             // This also confirms that the bucket has every block.
-            this.round(true).await.map_err(|error| error.to_string())?;
+            this.flush().await.map_err(|error| error.to_string())?;
             let mut copies = this.core.blocks.all();
             let is_spare = |state: BlockState| state.shipped.is_some() && state.absorbed && state.forgotten;
             copies.retain(|local| is_spare(local.state()));
             let core = Arc::clone(&this.core);
             this.background("retention", move || local_retention::remove(&core, &copies))
                 .await;
-            match this.core.blocks.all().len() {
+            match this.core.blocks.count() {
                 0 => Ok(()),
                 left => Err(format!("{left} local blocks cannot be deleted yet")),
             }
@@ -194,6 +260,8 @@ impl Maintenance {
     pub(crate) async fn delete(self: &Arc<Self>, deletion: Deletion) -> Result<Deleted, AdminError> {
         let deleted = self.in_turn(async |this| {
             let (tenant, from) = (deletion.tenant.clone(), deletion.range.min);
+            // An upload in progress would publish the samples after their deletion.
+            this.cancel_bucket_work().await;
             let deleted = this.delete_everywhere(deletion).await;
             // After the last block, and after a failure too: results cached meanwhile may show half of the deletion.
             let mut committer = this.core.committer.lock();
@@ -274,7 +342,7 @@ impl Maintenance {
             tenant.as_ref().is_none_or(|tenant| local.tenant == *tenant)
                 && local.state().shipped.is_none()
                 && !local.state().awaits_start
-                && !local.block.tombstones().is_empty()
+                && local.block.has_tombstones()
         };
         let rewritten = self.background("rewrite", move || {
             let blocks = core.blocks.all().into_iter().filter(is_meant);
@@ -284,27 +352,71 @@ impl Maintenance {
         rewritten.await.unwrap_or_default()
     }
 
-    /// For who has the turn.
-    async fn round(&self, everything: bool) -> Result<Vec<CutBlock>, CutError> {
+    /// For who has the turn. What fails is logged and tried again.
+    async fn round(self: &Arc<Self>) {
+        if let Some(wal) = self.core.wal() {
+            self.cut(false, wal).await;
+            self.tend_bucket().await;
+            self.let_go(wal).await;
+        }
+    }
+
+    /// Starts or continues the work on the bucket. For who has the turn.
+    async fn tend_bucket(self: &Arc<Self>) {
+        let this = Arc::clone(self);
+        self.beside(&self.checking, async move { drop(this.check_bucket(false).await) })
+            .await;
+        // A bucket knows no tombstones, so deleted samples must not get there.
+        self.rewrite(None).await;
+        ship::set_damaged_aside(&self.core, &*self.bucket, false).await;
+        let this = Arc::clone(self);
+        let uploads = async move {
+            let is_due = |local: &LocalBlock| {
+                let state = local.state();
+                // The check may find that a compactor has replaced it.
+                let is_in_doubt = state.inherited && this.checking.try_lock().is_err();
+                this.core.env.clock.monotonic() >= state.not_before && !is_in_doubt && !local.block.has_tombstones()
+            };
+            ship::ship(&this.core, &*this.bucket, &this.more_blocks, is_due).await;
+        };
+        self.more_blocks.notify_one();
+        self.beside(&self.uploading, uploads).await;
+        ship::set_unusable_aside(&self.core);
+    }
+
+    /// Compares the local blocks with the bucket, and notes those that may be deleted.
+    async fn check_bucket(&self, everything: bool) -> Result<(), String> {
+        self.follow_bucket(everything).await;
+        if everything || !self.unshipped().is_empty() || !local_retention::expired(&self.core).is_empty() {
+            let confirmed = self.confirm(everything).await?;
+            self.confirmed.lock().extend(confirmed);
+        }
+        Ok(())
+    }
+
+    async fn remove_confirmed(&self) {
+        let (core, confirmed) = (Arc::clone(&self.core), std::mem::take(&mut *self.confirmed.lock()));
+        if !confirmed.is_empty() {
+            self.background("retention", move || local_retention::remove(&core, &confirmed))
+                .await;
+        }
+    }
+
+    /// A round that cuts everything and waits for the bucket. For who has the turn.
+    async fn flush(&self) -> Result<Vec<CutBlock>, CutError> {
         let Some(wal) = self.core.wal() else {
             return Err(CutError::NotReady(self.core.not_ready()));
         };
-        let mut failures = self.cut(everything, wal).await;
-        self.follow_bucket(everything).await;
-        let is_quiet = !everything && self.unshipped().is_empty() && local_retention::expired(&self.core).is_empty();
-        let confirmed = match is_quiet {
-            true => Ok(Vec::new()),
-            false => self.confirm(everything).await,
-        };
-        let confirmed = confirmed.unwrap_or_else(|reason| {
-            failures.push(reason);
-            Vec::new()
-        });
-        // A bucket knows no tombstones, so deleted samples must not get there.
+        self.cancel_bucket_work().await;
+        ship::set_unusable_aside(&self.core);
+        let mut failures = self.cut(true, wal).await;
+        failures.extend(self.check_bucket(true).await.err());
         failures.extend(self.rewrite(None).await);
         let waiting: Vec<_> = self.unshipped();
-        failures.extend(ship::ship(&self.core, &*self.bucket, everything).await);
-        failures.extend(self.let_go(wal, confirmed).await);
+        failures.extend(ship::set_damaged_aside(&self.core, &*self.bucket, true).await);
+        failures.extend(ship::ship(&self.core, &*self.bucket, &Notify::new(), |_| true).await);
+        ship::set_unusable_aside(&self.core);
+        failures.extend(self.let_go(wal).await);
         let in_bucket = waiting.iter().filter(|local| local.state().shipped.is_some());
         let blocks = in_bucket.map(|local| CutBlock::of(local)).collect();
         match failures.is_empty() {
@@ -327,10 +439,10 @@ impl Maintenance {
         let core = Arc::clone(&self.core);
         let due = self.background("cut", move || {
             let jobs = cut::due(&core, everything);
-            let ranks = (!jobs.is_empty()).then(|| Ranks::new(&core.head));
-            Some((jobs, Arc::new(Mutex::new(ranks?))))
+            let workspace = (!jobs.is_empty()).then(|| Workspace::new(&core.head, core.env.memory()));
+            Some((jobs, Arc::new(Mutex::new(workspace?))))
         });
-        let Some((jobs, ranks)) = due.await.flatten() else {
+        let Some((jobs, workspace)) = due.await.flatten() else {
             return Vec::new();
         };
         let mut failed = BTreeMap::new();
@@ -342,13 +454,13 @@ impl Maintenance {
                 .cloned()
                 .collect();
             if jobs.len() >= TOGETHER_MIN {
-                failed.extend(self.cut_together(jobs, &ranks, wal).await);
+                failed.extend(self.cut_together(jobs, &workspace, wal).await);
                 continue;
             }
             for job in jobs {
                 let tenant = job.tenant().clone();
                 if !failed.contains_key(&tenant)
-                    && let Err(reason) = self.cut_window(job, &ranks, wal).await
+                    && let Err(reason) = self.cut_window(job, &workspace, wal).await
                 {
                     failed.insert(tenant, reason);
                 }
@@ -359,7 +471,12 @@ impl Maintenance {
     }
 
     /// Cuts windows of many tenants, with one wait for the log and one for the disk; gives what failed.
-    async fn cut_together(&self, jobs: Vec<Job>, ranks: &Arc<Mutex<Ranks>>, wal: &Wal) -> BTreeMap<Tenant, String> {
+    async fn cut_together(
+        &self,
+        jobs: Vec<Job>,
+        workspace: &Arc<Mutex<Workspace>>,
+        wal: &Wal,
+    ) -> BTreeMap<Tenant, String> {
         let core = Arc::clone(&self.core);
         let tenants: BTreeSet<Tenant> = jobs.iter().map(|job| job.tenant().clone()).collect();
         let cut_short = || {
@@ -377,11 +494,11 @@ impl Maintenance {
             .max()
             .unwrap_or_default();
         let logged = self.secure_log(wal, until).await;
-        let (core, ranks) = (Arc::clone(&self.core), Arc::clone(ranks));
+        let (core, workspace) = (Arc::clone(&self.core), Arc::clone(workspace));
         let written = self.background("cut", move || match logged {
             Ok(()) => {
                 let marked = marked.into_iter().map(|(marking, job)| (job, marking));
-                cut::write_together(&core, marked.collect(), &mut ranks.lock())
+                cut::write_together(&core, marked.collect(), &mut workspace.lock())
             }
             Err(reason) => {
                 let give_up = |(marking, job): (cut::Marking, Job)| {
@@ -394,14 +511,14 @@ impl Maintenance {
         written.await.unwrap_or_else(cut_short)
     }
 
-    async fn cut_window(&self, job: Job, ranks: &Arc<Mutex<Ranks>>, wal: &Wal) -> Result<(), String> {
+    async fn cut_window(&self, job: Job, workspace: &Arc<Mutex<Workspace>>, wal: &Wal) -> Result<(), String> {
         let core = Arc::clone(&self.core);
         let marked = self.background("cut", move || (cut::mark(&core, &job), job));
         let (marking, job) = marked.await.ok_or("the task was interrupted")?;
         let logged = self.secure_log(wal, marking.logged).await;
-        let (core, ranks) = (Arc::clone(&self.core), Arc::clone(ranks));
+        let (core, workspace) = (Arc::clone(&self.core), Arc::clone(workspace));
         let written = self.background("cut", move || match logged {
-            Ok(()) => cut::write(&core, &job, marking, &mut ranks.lock()).map(drop),
+            Ok(()) => cut::write(&core, &job, marking, &mut workspace.lock()),
             Err(reason) => {
                 cut::give_up(&core, &job, &marking, &reason);
                 Err(reason.to_string())
@@ -425,7 +542,7 @@ impl Maintenance {
     }
 
     /// Forgets, writes an image, and deletes local blocks that the bucket is known to have; gives what failed.
-    async fn let_go(&self, wal: &Arc<Wal>, confirmed: Vec<Arc<LocalBlock>>) -> Vec<String> {
+    async fn let_go(&self, wal: &Arc<Wal>) -> Vec<String> {
         let core = Arc::clone(&self.core);
         let is_first = !self.has_looked.swap(true, Ordering::Relaxed);
         self.background("forget", move || {
@@ -442,6 +559,8 @@ impl Maintenance {
                 .collect();
             leave_to_bucket(&core);
             cut::forget(&core, &safe);
+            core.late_memory.recount(&core.head);
+            core.blocks.close_unused();
             series_gc::drop_idle_series(&core, is_first || !safe.is_empty());
             spill::spill(&core);
         })
@@ -450,11 +569,7 @@ impl Maintenance {
             true => self.try_image(wal).await,
             false => Ok(()),
         };
-        if !confirmed.is_empty() {
-            let core = Arc::clone(&self.core);
-            self.background("retention", move || local_retention::remove(&core, &confirmed))
-                .await;
-        }
+        self.remove_confirmed().await;
         image.err().into_iter().collect()
     }
 
@@ -470,11 +585,8 @@ impl Maintenance {
         let pause = match self.unless_closed(followed).await {
             None => return,
             Some(Ok(removed)) => {
-                let work = move || {
-                    local_retention::remove(&core, &removed);
-                    leave_to_bucket(&core);
-                };
-                self.background("retention", work).await;
+                self.confirmed.lock().extend(removed);
+                self.background("retention", move || leave_to_bucket(&core)).await;
                 FOLLOW_INTERVAL
             }
             Some(Err(error)) => {
@@ -527,7 +639,8 @@ impl Maintenance {
             .filter(|s| !s.absorbed)
             .collect();
         let all_shipped = states.iter().all(|state| state.shipped.is_some());
-        (!states.is_empty() && all_shipped) || self.log_room(wal) == 0
+        let is_needed = self.core.replay.needs_checkpoint.load(Ordering::Relaxed);
+        is_needed || (!states.is_empty() && all_shipped) || self.log_room(wal) == 0
     }
 
     /// So many bytes may be added to the WAL before it is too long. A start reads the image and what came since, so an image much larger
@@ -561,12 +674,12 @@ impl Maintenance {
                 .filter(|local| local.state().shipped.is_none() && !local.state().absorbed)
             {
                 // Only this block and the segments have its samples, so it is read once before the segments go.
-                local
-                    .verify()
-                    .map_err(|reason| format!("block {}: {reason}", local.ulid))?;
+                let verified = local.verify().unwrap_or_else(|error| Err(error.to_string()));
+                verified.map_err(|reason| format!("block {}: {reason}", local.ulid))?;
             }
             let bytes = checkpoint::write(&core, &dir, number, &safe).map_err(|error| error.to_string())?;
             core.metrics.images.inc();
+            core.replay.needs_checkpoint.store(false, Ordering::Relaxed);
             safe.iter()
                 .for_each(|local| local.change(|state| state.absorbed = true));
             delete_segments(&core, &dir, &wal, number).map_err(|error| error.to_string())?;
@@ -617,13 +730,18 @@ fn safe_in_memory(core: &Core) -> Vec<Arc<LocalBlock>> {
             waiting.entry(local.tenant.clone()).or_default().push(local);
         }
     }
-    let max = core.settings.unshipped_blocks_in_memory_max;
+    let budget = core.env.memory();
+    let max = match core.late_memory.is_short(&core.head) || budget.available(Demand::LargeRead) < budget.limit() / 5 {
+        true => 0,
+        false => core.settings.unshipped_blocks_in_memory_max,
+    };
     for mut blocks in waiting.into_values() {
         blocks.truncate(blocks.len().saturating_sub(max));
         for local in blocks.into_iter().filter(|local| !local.state().forgotten) {
             match local.verify() {
-                Ok(()) => safe.push(local),
-                Err(reason) => tracing::error!(block = %local.ulid, reason, "an unshipped block is damaged"),
+                Ok(Ok(())) => safe.push(local),
+                Ok(Err(reason)) => tracing::error!(block = %local.ulid, reason, "an unshipped block is damaged"),
+                Err(error) => tracing::warn!(block = %local.ulid, %error, "cannot verify an unshipped block"),
             }
         }
     }

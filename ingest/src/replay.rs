@@ -5,12 +5,15 @@
 //! dropped and counted, never guessed. Records that the last run wrote but perhaps never synced come back to be written once more: they may be known only to
 //! the page cache, and whoever sends their samples again must not be told more than is true.
 
+mod selection;
 mod series_table;
 mod decode;
 mod floats;
 mod checkpoint;
 mod apply;
 mod files;
+
+pub(crate) use selection::{HASHES, Selection};
 
 use crate::{
     settings::SyncPolicy,
@@ -35,6 +38,18 @@ const STRETCH_BYTES: usize = 2 << 20;
 /// stay in memory to the end.
 const STRETCHES_TOGETHER: u32 = 16;
 
+/// A byte of the WAL takes at most about so many in the head.
+const EXPANSION_MAX: usize = 64;
+
+/// Why a replay did not finish.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Stopped {
+    #[error("the head does not fit in memory")]
+    Full,
+    #[error(transparent)]
+    Failed(#[from] io::Error),
+}
+
 /// What replay found.
 #[derive(Debug, Default)]
 pub(crate) struct Replayed {
@@ -55,40 +70,35 @@ pub(crate) struct Replayed {
     pub(crate) samples: u64,
 }
 
-/// Rebuilds the head from the folder `dir`, which exists.
-pub(crate) fn replay(core: &Core, dir: &Path) -> io::Result<Replayed> {
-    let Sources {
-        image,
-        summary,
-        segments,
-        first,
-        taken,
-    } = sources(&*core.env.fs, dir)?;
-    let total: usize = segments.iter().chain(&image).map(|source| source.len).sum();
-    core.replay.bytes_total.store(total as u64, Ordering::Relaxed);
+/// The files of a WAL, which may be replayed several times.
+pub(crate) struct StoredLog {
+    sources: Sources,
+    /// The local blocks that were added up to this one may hold samples of any replay.
+    blocks: u32,
+}
 
-    let mut replay = Replay::new(core);
-    replay.rebuild.begin(&summary)?;
-    if let Some(image) = &image {
-        replay.file(image, End::Known(image.len))?;
-        core.replay.image_bytes.store(image.len as u64, Ordering::Relaxed);
-        replay.found.next_segment = image.number;
-        // Sequence numbers of an image are its own.
-        replay.found.sequence = 0;
+impl StoredLog {
+    /// Finds the files in the folder `dir`, which exists.
+    pub(crate) fn open(core: &Core, dir: &Path) -> io::Result<Self> {
+        let (sources, blocks) = (sources(&*core.env.fs, dir)?, core.blocks.added());
+        Ok(Self { sources, blocks })
     }
-    // An image is written after its segment was begun.
-    if image.is_some() && segments.is_empty() {
-        replay.note_missing(first);
+
+    /// Rebuilds the selected series in an empty head, in about `room` bytes at most.
+    pub(crate) fn replay(&self, core: &Core, selection: &Selection<'_>, room: usize) -> Result<Replayed, Stopped> {
+        let Sources { image, segments, .. } = &self.sources;
+        let total: usize = segments.iter().chain(image).map(|source| source.len).sum();
+        core.replay.bytes_total.store(total as u64, Ordering::Relaxed);
+        core.replay.bytes_done.store(0, Ordering::Relaxed);
+        let mut replay = Replay::new(core, Rebuild::new(core, selection, self.blocks, room));
+        match replay.all(&self.sources) {
+            Ok(()) => Ok(replay.finish(selection.is_final())),
+            Err(stopped) => {
+                replay.rebuild.abandon();
+                Err(stopped)
+            }
+        }
     }
-    replay.segments(&segments, first)?;
-    replay.found.next_segment = replay.found.next_segment.max(taken + 1);
-    if core.is_closing() {
-        return Err(io::Error::new(
-            io::ErrorKind::Interrupted,
-            "the ingester is shutting down",
-        ));
-    }
-    Ok(replay.finish())
 }
 
 struct Replay<'a> {
@@ -100,6 +110,8 @@ struct Replay<'a> {
     found: Replayed,
     /// The last record that is proven to be on the disk.
     proven: u64,
+    /// Bytes of records that fit in memory whatever they hold. The head is measured when they are used up.
+    unmeasured: usize,
 }
 
 /// A file that was read to its end.
@@ -138,22 +150,57 @@ impl Unproven {
 }
 
 impl<'a> Replay<'a> {
-    fn new(core: &'a Core) -> Self {
+    fn new(core: &'a Core, rebuild: Rebuild<'a>) -> Self {
         Self {
             core,
             decoder: Decoder::default(),
-            rebuild: Rebuild::new(core),
+            rebuild,
             steps: Vec::new(),
             found: Replayed {
                 next_segment: 1,
                 ..Replayed::default()
             },
             proven: 0,
+            unmeasured: 0,
         }
     }
 
+    fn all(&mut self, sources: &Sources) -> Result<(), Stopped> {
+        self.rebuild.begin(&sources.summary)?;
+        if let Some(image) = &sources.image {
+            self.file(image, End::Known(image.len))?;
+            self.core.replay.image_bytes.store(image.len as u64, Ordering::Relaxed);
+            self.found.next_segment = image.number;
+            // Sequence numbers of an image are its own.
+            self.found.sequence = 0;
+            // An image is written after its segment was begun.
+            if sources.segments.is_empty() {
+                self.note_missing(sources.first);
+            }
+        }
+        self.segments(&sources.segments, sources.first)?;
+        self.found.next_segment = self.found.next_segment.max(sources.taken + 1);
+        if self.core.is_closing() {
+            return Err(io::Error::new(io::ErrorKind::Interrupted, "the ingester is shutting down").into());
+        }
+        self.rebuild.take(std::mem::take(&mut self.steps)).map(drop)
+    }
+
+    /// Fails if the head has become too large after `bytes` more of records.
+    fn check_memory(&mut self, bytes: usize) -> Result<(), Stopped> {
+        self.unmeasured = self.unmeasured.saturating_sub(bytes);
+        if self.unmeasured == 0 {
+            let left = self.rebuild.room_left(self.decoder.memory()).or_else(|| {
+                spill(self.core);
+                self.rebuild.room_left(self.decoder.memory())
+            });
+            self.unmeasured = left.ok_or(Stopped::Full)? / EXPANSION_MAX;
+        }
+        Ok(())
+    }
+
     /// Replays segments, of which none should be missing from number `expected` on.
-    fn segments(&mut self, segments: &[Source], mut expected: u64) -> io::Result<()> {
+    fn segments(&mut self, segments: &[Source], mut expected: u64) -> Result<(), Stopped> {
         for (position, segment) in segments.iter().enumerate() {
             if segment.number != expected {
                 self.note_missing(expected);
@@ -181,7 +228,7 @@ impl<'a> Replay<'a> {
     }
 
     /// Replays a file up to its end; of the last one, keeps what must be written again.
-    fn file(&mut self, source: &Source, end: End) -> io::Result<()> {
+    fn file(&mut self, source: &Source, end: End) -> Result<(), Stopped> {
         let mut bytes = source.map(&*self.core.env.fs)?;
         let len = match end {
             End::Known(len) => len.min(source.len),
@@ -207,7 +254,7 @@ impl<'a> Replay<'a> {
         let mut records = Records::new(&bytes[..len], SEGMENT_HEADER_BYTES, first_sequence.saturating_sub(1));
         let keeps_unproven = end == End::Open && self.core.settings.sync != SyncPolicy::Never;
         let mut unproven = keeps_unproven.then(Vec::new);
-        while !self.stretches(&mut records, &mut unproven) {
+        while !self.stretches(&mut records, &mut unproven)? {
             let place = records.place();
             bytes = source.map(&*self.core.env.fs)?;
             records = Records::resume(&bytes[..len], place);
@@ -225,11 +272,12 @@ impl<'a> Replay<'a> {
     }
 
     /// Replays some stretches of a file; `true` at its end.
-    fn stretches(&mut self, records: &mut Records<'_>, unproven: &mut Option<Vec<Unproven>>) -> bool {
+    fn stretches(&mut self, records: &mut Records<'_>, unproven: &mut Option<Vec<Unproven>>) -> Result<bool, Stopped> {
         let core = self.core;
+        let bytes = (core.env.memory().limit() / 2048).min(STRETCH_BYTES);
         for number in 1..=STRETCHES_TOGETHER {
             if core.is_closing() {
-                return true;
+                return Ok(true);
             }
             let before = records.offset();
             let steps = std::mem::take(&mut self.steps);
@@ -248,21 +296,22 @@ impl<'a> Replay<'a> {
                     if number == STRETCHES_TOGETHER {
                         spill(core);
                     }
-                    stretch(records, decoder, sequence, proven, kept)
+                    stretch(records, bytes, decoder, sequence, proven, kept)
                 },
                 || rebuild.take(steps),
             );
-            decoder.recycle(spare);
+            decoder.recycle(spare?);
             let is_end = decoded.is_empty() && records.offset() == before;
             self.steps = decoded;
             core.replay
                 .bytes_done
                 .fetch_add((records.offset() - before) as u64, Ordering::Relaxed);
+            self.check_memory(records.offset() - before)?;
             if is_end {
-                return true;
+                return Ok(true);
             }
         }
-        false
+        Ok(false)
     }
 
     /// Notes what was found in a file.
@@ -319,14 +368,17 @@ impl<'a> Replay<'a> {
         });
     }
 
-    fn finish(mut self) -> Replayed {
-        self.rebuild.take(self.steps);
+    fn finish(self, is_final: bool) -> Replayed {
+        drop(self.decoder);
         let rebuilt = self.rebuild.finish();
         let mut found = self.found;
         found.samples = rebuilt.samples;
         found.samples_dropped = rebuilt.dropped;
         found.wounds.gaps += rebuilt.damaged;
         found.wounds.gap_bytes += rebuilt.damaged_bytes;
+        if !is_final {
+            return found;
+        }
         if found.samples_dropped > 0 {
             tracing::error!(
                 samples = found.samples_dropped,
@@ -342,15 +394,16 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// Decodes the next records, up to about [`STRETCH_BYTES`] of them.
+/// Decodes the next records, up to about `bytes` of them.
 fn stretch(
     records: &mut Records<'_>,
+    bytes: usize,
     decoder: &mut Decoder,
     sequence: &mut u64,
     proven: &mut u64,
     mut unproven: Option<&mut Vec<Unproven>>,
 ) -> Vec<Step> {
-    let end = records.offset() + STRETCH_BYTES;
+    let end = records.offset() + bytes.max(1);
     let mut steps = Vec::new();
     while records.offset() < end {
         let Some(record) = records.next() else { break };

@@ -2,6 +2,7 @@
 
 pub(crate) mod local_blocks;
 pub(crate) mod ended_series;
+pub(crate) mod late_memory;
 pub(crate) mod replica_label;
 pub(crate) mod spill;
 mod changes;
@@ -21,6 +22,7 @@ use crate::{
 };
 use changes::Changes;
 use ended_series::Ends;
+use late_memory::LateMemory;
 use local_blocks::LocalBlocks;
 use model::{
     env::Env,
@@ -34,7 +36,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -46,6 +48,12 @@ const CATCH_UP_MAX_MS: i64 = 7 * 24 * 60 * 60 * 1000;
 
 /// Samples that come later than this after their time are no matter of a slow sender: they tell of another time.
 const BEHIND_MIN_MS: i64 = BLOCK_RANGE_MS;
+
+/// The aligned ranges that compactors merge blocks into, longest first. A block that fits none is never merged.
+const COMPACTION_RANGES_MS: [i64; 3] = [168 * BLOCK_RANGE_MS, 24 * BLOCK_RANGE_MS, 4 * BLOCK_RANGE_MS];
+
+/// Windows that are older than this may share a block.
+const HISTORY_AGE_MS: i64 = 24 * BLOCK_RANGE_MS;
 
 /// Clocks are believed up to here, so that sums of times cannot overflow.
 const TIME_MAX: i64 = i64::MAX / 4;
@@ -62,8 +70,11 @@ pub(crate) struct Core {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) head: Head,
     pub(crate) series_admission: SeriesAdmission,
+    pub(crate) late_memory: LateMemory,
     pub(crate) extras: Mutex<Extras>,
     pub(crate) blocks: LocalBlocks,
+    /// Held while chunks are moved to files.
+    pub(crate) spilling: Mutex<()>,
     /// The commit lock.
     pub(crate) committer: Mutex<Committer>,
     /// Set when replay has finished; before, nothing is taken and nothing answered.
@@ -84,6 +95,9 @@ pub(crate) struct ReplayState {
     pub(crate) bytes_total: AtomicU64,
     /// Size of the newest head image, with which the next start begins.
     pub(crate) image_bytes: AtomicU64,
+    /// Whether series of the WAL were left out of the head. Replay would skip their new samples that are not newer than
+    /// the old ones, so no write is accepted until a checkpoint has replaced that WAL.
+    pub(crate) needs_checkpoint: AtomicBool,
     /// Why replay could not be finished.
     pub(crate) failure: Mutex<Option<String>>,
 }
@@ -132,6 +146,8 @@ pub(crate) struct TenantState {
     pub(crate) changes: Changes,
     /// Series created since the start, by replay too.
     pub(crate) series_created: u64,
+    /// About what the replay has put into memory for it, without samples.
+    pub(crate) replayed_bytes: usize,
     /// How far behind our clock the tenant lives; see [`TenantState::hear`]. `None` until it was heard in this run.
     behind: Option<i64>,
     /// The highest [`Acceptable::min`] so far. See [`TenantState::advance`].
@@ -195,6 +211,7 @@ impl TenantState {
             ends: Ends::default(),
             changes: Changes::default(),
             series_created: 0,
+            replayed_bytes: 0,
             behind: None,
             backfill_before: i64::MIN,
         }
@@ -290,6 +307,34 @@ impl TenantState {
             late_ms,
             now,
             backfill_from,
+        }
+    }
+}
+
+/// Which of a tenant's windows may share a block.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct BlockRanges {
+    history_before: Timestamp,
+    length: i64,
+}
+
+impl BlockRanges {
+    /// The ranges at `now` of a tenant whose samples before `expired_before` are past retention.
+    pub(crate) fn new(now: Timestamp, expired_before: Timestamp) -> Self {
+        // A block expires as a whole, so it must be short compared with the retention.
+        let longest = now.saturating_sub(expired_before) / 2;
+        let mut lengths = COMPACTION_RANGES_MS.into_iter();
+        Self {
+            history_before: block_start(believed(now) - HISTORY_AGE_MS),
+            length: lengths.find(|length| *length <= longest).unwrap_or(BLOCK_RANGE_MS),
+        }
+    }
+
+    /// The start of the range that `at` is in.
+    pub(crate) fn start(&self, at: Timestamp) -> Timestamp {
+        match at < self.history_before {
+            true => at.saturating_sub(at.rem_euclid(self.length)),
+            false => block_start(at),
         }
     }
 }

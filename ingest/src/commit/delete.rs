@@ -65,7 +65,7 @@ pub(crate) fn in_head(core: &Core, deletion: &Deletion) -> Option<(u64, u64)> {
 pub(crate) fn in_blocks(core: &Core, deletion: &Deletion) -> Result<InBlocks, String> {
     let mut found = InBlocks::default();
     for local in core.blocks.of(&deletion.tenant, deletion.range) {
-        let series = bury(core, &local, deletion).map_err(|error| format!("block {}: {error}", local.ulid))?;
+        let series = bury(&local, deletion).map_err(|error| format!("block {}: {error}", local.ulid))?;
         found.series += series;
         if series > 0 && local.state().shipped.is_some() {
             let TimeRange { min, max } = local.range();
@@ -80,10 +80,11 @@ pub(crate) fn in_blocks(core: &Core, deletion: &Deletion) -> Result<InBlocks, St
 }
 
 /// Adds tombstones to one block; gives the number of series that get one.
-fn bury(core: &Core, local: &LocalBlock, deletion: &Deletion) -> Result<u64, String> {
-    let (index, span) = (local.block.index(), local.range());
+fn bury(local: &LocalBlock, deletion: &Deletion) -> Result<u64, String> {
+    let block = local.block.open().map_err(|error| error.to_string())?;
+    let (index, span) = (block.index(), local.range());
     let range = TimeRange::new(deletion.range.min.max(span.min), deletion.range.max.min(span.max));
-    let mut tombstones = (*local.block.tombstones()).clone();
+    let mut tombstones = (*block.tombstones()).clone();
     let mut buried = HashSet::new();
     for selector in &deletion.selectors {
         let mut scan = Scan::new(index, selector, range, true).map_err(|error| error.to_string())?;
@@ -106,8 +107,7 @@ fn bury(core: &Core, local: &LocalBlock, deletion: &Deletion) -> Result<u64, Str
     if buried.is_empty() {
         return Ok(0);
     }
-    let dir = core.blocks.dir(local.ulid);
-    let written = local.block.set_tombstones(&*core.env.fs, &dir, tombstones);
+    let written = local.block.set_tombstones(tombstones);
     written.map_err(|error| format!("write tombstones: {error}"))?;
     Ok(buried.len() as u64)
 }

@@ -13,7 +13,8 @@ use crate::{
         shard::{Lookup, SHARD_SLOTS, Shard, is_same_histogram},
     },
     state::{
-        Acceptable, Core, TenantState,
+        Acceptable, BlockRanges, Core, TenantState,
+        late_memory::Refusal,
         local_blocks::{LocalBlock, read_series},
     },
     wal::late::LateEncoder,
@@ -25,10 +26,9 @@ use model::{
     time::{TimeRange, Timestamp},
     verdict::{Reason, Verdict},
 };
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
-/// Backfill waits while a tenant has this many uncut windows and local blocks: two years' worth. Each block takes two
-/// memory mappings, of which Linux allows a process 65,530 by default.
+/// Backfill waits while it would take a tenant beyond this many uncut windows and local blocks.
 const BACKFILL_WINDOWS_MAX: usize = 8760;
 
 /// What became of a sample that is not newer than the newest of its series.
@@ -45,7 +45,7 @@ pub(crate) struct LateStep<'a> {
     core: &'a Core,
     tenant: &'a Tenant,
     acceptable: Acceptable,
-    /// In the second round: blocks up to this mark were read and do not have what is judged, which lies inside the bounds.
+    /// In the second round: blocks that were added up to this one were read and do not have what is judged, which lies inside the bounds.
     read_until: Option<u32>,
     /// The tenant's blocks that were not read, looked up when the first sample needs them: the start of each, ascending,
     /// and the latest end so far.
@@ -59,6 +59,33 @@ pub(crate) struct LateStep<'a> {
     pub(crate) taken: Vec<Timestamp>,
     /// Whether some could not be taken since memory for them is used up.
     pub(crate) refused: bool,
+    /// Looked up when the first sample is to be stored.
+    room: Option<Box<Room>>,
+}
+
+/// What the tenant holds during a commit.
+struct Room {
+    /// The bytes of its late samples.
+    bytes: usize,
+    /// Its local blocks and uncut windows before the commit.
+    blocks: usize,
+    /// The starts of the blocks that this commit's backfill will be in.
+    new_blocks: BTreeSet<Timestamp>,
+    ranges: BlockRanges,
+    refusal: Option<Refusal>,
+    /// Whether the refusal was of a sample within the out-of-order window, which means that backfill is refused too.
+    refuses_all: bool,
+}
+
+impl Drop for LateStep<'_> {
+    fn drop(&mut self) {
+        if let Some(room) = self.room.take() {
+            let used = self.core.head.late_bytes();
+            self.core
+                .late_memory
+                .settle(self.tenant, room.bytes, used, room.refusal);
+        }
+    }
 }
 
 impl<'a> LateStep<'a> {
@@ -80,6 +107,7 @@ impl<'a> LateStep<'a> {
             encoder: LateEncoder::default(),
             taken: Vec::new(),
             refused: false,
+            room: None,
         }
     }
 
@@ -123,7 +151,11 @@ impl<'a> LateStep<'a> {
         self.encoder.push(shard.hot[place].number, at, &value);
         // No out-of-order sample may be newer than the newest of its series.
         shard.catch_up(place, at, None);
+        let before = self.core.head.late_bytes();
         shard.insert_late(place, at, value);
+        if let Some(room) = &mut self.room {
+            room.bytes = (room.bytes + self.core.head.late_bytes()).saturating_sub(before);
+        }
         self.taken.push(at);
         Judged::Verdict(Verdict::Written)
     }
@@ -134,23 +166,45 @@ impl<'a> LateStep<'a> {
         self.acceptable.backfill_from.max(expired_before)
     }
 
-    /// Whether a sample fits now. Backfill leaves a quarter of the memory to the late samples of live senders.
-    fn has_room(&self, at: Timestamp) -> bool {
-        let (used, max) = (self.core.head.late_bytes(), self.core.settings.out_of_order_bytes_max);
-        if !self.acceptable.is_backfill(at) {
-            return used < max;
+    /// Whether a sample fits now.
+    fn has_room(&mut self, at: Timestamp) -> bool {
+        let (core, tenant, now) = (self.core, self.tenant, self.acceptable.now);
+        let room = self.room.get_or_insert_with(|| {
+            Box::new(Room {
+                bytes: core.late_memory.held(tenant),
+                blocks: self.open_windows + core.blocks.of(tenant, TimeRange::ALL).len(),
+                new_blocks: BTreeSet::new(),
+                ranges: BlockRanges::new(now, core.expired_before(tenant, now)),
+                refusal: None,
+                refuses_all: false,
+            })
+        });
+        let is_backfill = self.acceptable.is_backfill(at);
+        if room.refusal.is_some() && (is_backfill || room.refuses_all) {
+            return false;
         }
-        let windows = self.open_windows + self.unread.as_ref().map_or(0, Vec::len);
-        used < max - max / 4 && windows < BACKFILL_WINDOWS_MAX
+        if is_backfill {
+            room.new_blocks.insert(room.ranges.start(at));
+        }
+        let (reason, is_memory) = if is_backfill && room.blocks + room.new_blocks.len() > BACKFILL_WINDOWS_MAX {
+            let reason = format!("the tenant has reached the limit of {BACKFILL_WINDOWS_MAX} blocks on this node");
+            (reason, false)
+        } else if let Err(reason) = core.late_memory.admit(room.bytes, core.head.late_bytes(), is_backfill) {
+            (reason, true)
+        } else {
+            return true;
+        };
+        (room.refusal, room.refuses_all) = (Some(Refusal { reason, is_memory }), !is_backfill);
+        false
     }
 
     /// Whether a block of that time was not read. Under the commit lock no block can come and have its samples forgotten, so what
     /// is neither in the head nor in a block of this list was never stored here.
     fn may_be_in_a_block(&mut self, at: Timestamp) -> bool {
         let unread = self.unread.get_or_insert_with(|| {
-            let all = self.core.blocks.all().into_iter();
-            let is_unread = |local: &Arc<LocalBlock>| self.read_until.is_none_or(|read| local.mark > read);
-            let unread = all.filter(|local| local.tenant == *self.tenant && is_unread(local));
+            let all = self.core.blocks.of(self.tenant, TimeRange::ALL).into_iter();
+            let is_unread = |local: &Arc<LocalBlock>| self.read_until.is_none_or(|read| local.added > u64::from(read));
+            let unread = all.filter(is_unread);
             let extend = |max: &mut Timestamp, local: Arc<LocalBlock>| {
                 *max = local.range().max.max(*max);
                 Some(TimeRange::new(local.range().min, *max))
@@ -195,13 +249,8 @@ pub(crate) fn restore(
 }
 
 /// After a replay: lets go of late samples that are in local blocks. The log does not tell which of them were cut, but the blocks do.
-pub(crate) fn forget_cut(core: &Core) {
-    let open: Vec<_> = core
-        .blocks
-        .all()
-        .into_iter()
-        .filter(|local| !local.state().absorbed)
-        .collect();
+/// Only the blocks that were added up to `added` can have them.
+pub(crate) fn forget_cut(core: &Core, added: u32) {
     for (number, shard) in core.head.shards().iter().enumerate() {
         let places = shard.lock().late_places();
         for place in places {
@@ -212,6 +261,14 @@ pub(crate) fn forget_cut(core: &Core) {
             let (Some(labels), Some(tenant)) = (labels, tenant) else {
                 continue;
             };
+            let Some(reach) = shard.lock().late_span(place) else {
+                continue;
+            };
+            let mut blocks = core.blocks.of(&tenant, reach);
+            blocks.retain(|local| local.added <= u64::from(added) && !local.state().absorbed);
+            if blocks.is_empty() && reach.max < shard.lock().hot[place].last_at {
+                continue;
+            }
             let read = shard.lock().read_late(place);
             let late = match read {
                 Ok(late) => late,
@@ -221,7 +278,6 @@ pub(crate) fn forget_cut(core: &Core) {
                 }
             };
             let Some(span) = span(&late) else { continue };
-            let blocks: Vec<_> = open.iter().filter(|local| local.tenant == tenant).cloned().collect();
             let known = block_on(read_series(&blocks, &labels, span)).unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot read a local block; its out-of-order samples may be cut again");
                 SampleBuffer::default()

@@ -8,6 +8,13 @@ use model::{tenant::Tenant, time::TimeRange};
 use roaring::RoaringBitmap;
 
 impl Head {
+    /// Drops all series and tenants. Only before the replay has finished, when nobody reads the head.
+    pub(crate) fn clear(&self, seed: u64) {
+        *self.index.write() = super::index::Index::new(seed);
+        self.shards.write().clear();
+        self.late_bytes.store(0, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// Records that samples were deleted from these series.
     pub(crate) fn note_deletion(&self, tenant: &Tenant, slots: &RoaringBitmap) {
         if let Some(candidates) = self.emptied.lock().get_mut(tenant) {

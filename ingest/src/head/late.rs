@@ -31,6 +31,9 @@ use storage::{
 /// Samples that a buffer holds before it is packed. Prometheus's number: small enough to insert into the middle, large enough to pack.
 pub(crate) const OPEN_SAMPLES_MAX: usize = 32;
 
+/// What a series with late samples takes besides them: its entry in a hash table and the least capacity of a buffer.
+const SERIES_BYTES: usize = 192;
+
 /// The value of a late sample.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum LateValue {
@@ -102,7 +105,7 @@ impl LateSeries {
     /// About how much memory it takes.
     fn bytes(&self) -> usize {
         let open: usize = self.open.iter().map(LateSample::bytes).sum();
-        open + self.sealed.iter().map(packed_bytes).sum::<usize>()
+        SERIES_BYTES + open + self.sealed.iter().map(packed_bytes).sum::<usize>()
     }
 }
 
@@ -123,9 +126,14 @@ impl LateSamples {
         }
     }
 
+    /// The places of the series that have late samples, and the bytes of those.
+    pub(crate) fn sizes(&self) -> impl Iterator<Item = (usize, usize)> {
+        self.series.iter().map(|(place, series)| (*place, series.bytes()))
+    }
+
     /// Adds a sample at a time at which the series has none.
     pub(crate) fn insert(&mut self, place: usize, at: Timestamp, value: LateValue, chunks: &mut SealedChunks) {
-        let series = self.series.entry(place).or_default();
+        let series = self.series.entry(place).or_insert_with(|| new_series(&self.total));
         let sample = LateSample { at, value };
         self.total.fetch_add(sample.bytes(), Ordering::Relaxed);
         let position = series.open.partition_point(|held| held.at < at);
@@ -140,7 +148,8 @@ impl LateSamples {
     pub(crate) fn add_packed(&mut self, place: usize, info: ChunkInfo, data: &[u8], chunks: &mut SealedChunks) {
         let sealed = chunks.add(info, |out| out.extend_from_slice(data));
         self.total.fetch_add(packed_bytes(&sealed), Ordering::Relaxed);
-        self.series.entry(place).or_default().add_sealed(sealed);
+        let series = self.series.entry(place).or_insert_with(|| new_series(&self.total));
+        series.add_sealed(sealed);
     }
 
     /// The value of a series at a point in time.
@@ -243,12 +252,21 @@ impl LateSamples {
         out.extend(marked.map(|sealed| sealed.summed(chunks)));
     }
 
-    /// Takes back the marks of a block, in one series or in all.
-    pub(crate) fn unmark(&mut self, place: Option<usize>, block: u32) {
-        let series = self
+    /// Moves the chunks of a series from one block to another, or to none with 0.
+    pub(crate) fn remark(&mut self, place: usize, from: u32, to: u32) {
+        let sealed = self
             .series
-            .iter_mut()
-            .filter(|(at, _)| place.is_none_or(|place| place == **at));
+            .get_mut(&place)
+            .into_iter()
+            .flat_map(|series| &mut series.sealed);
+        sealed
+            .filter(|sealed| sealed.block == from)
+            .for_each(|sealed| sealed.block = to);
+    }
+
+    /// Takes back the marks of a block.
+    pub(crate) fn unmark(&mut self, block: u32) {
+        let series = self.series.iter_mut();
         series
             .flat_map(|(_, series)| &mut series.sealed)
             .filter(|sealed| sealed.block == block)
@@ -267,7 +285,13 @@ impl LateSamples {
                 }
                 !gone
             });
-            !series.sealed.is_empty() || !series.open.is_empty()
+            series.sealed.shrink_to(2 * series.sealed.len());
+            series.open.shrink_to(2 * series.open.len());
+            let is_empty = series.sealed.is_empty() && series.open.is_empty();
+            if is_empty {
+                total.fetch_sub(SERIES_BYTES, Ordering::Relaxed);
+            }
+            !is_empty
         });
         self.series.shrink_to_fit();
     }
@@ -294,7 +318,7 @@ impl LateSamples {
         self.total.fetch_sub(before, Ordering::Relaxed);
         self.total.fetch_add(series.bytes(), Ordering::Relaxed);
         if series.open.is_empty() && series.sealed.is_empty() {
-            self.series.remove(&place);
+            self.remove(place, chunks);
         }
         any
     }
@@ -321,6 +345,11 @@ impl LateSamples {
             );
         }
     }
+}
+
+fn new_series(total: &AtomicUsize) -> LateSeries {
+    total.fetch_add(SERIES_BYTES, Ordering::Relaxed);
+    LateSeries::default()
 }
 
 /// The samples of chunks of one series that may overlap. One that cannot be read is an error: what takes the place of all must not

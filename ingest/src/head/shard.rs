@@ -24,7 +24,7 @@ use model::{
     time::{TimeRange, Timestamp, block_start},
 };
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::{Arc, atomic::AtomicUsize},
 };
 use storage::chunk::{ChunkError, ENCODING_XOR, HistogramChunk};
@@ -342,6 +342,18 @@ impl Shard {
     /// Places of the series that have late samples.
     pub(crate) fn late_places(&self) -> Vec<usize> {
         self.late.places()
+    }
+
+    /// Adds the bytes of late samples to those of their tenants.
+    pub(crate) fn count_late(&self, by_tenant: &mut BTreeMap<u32, usize>) {
+        for (place, bytes) in self.late.sizes() {
+            *by_tenant.entry(self.hot[place].tenant).or_default() += bytes;
+        }
+    }
+
+    /// From the first to the last late sample of a series.
+    pub(crate) fn late_span(&self, place: usize) -> Option<TimeRange> {
+        self.late.extent(place).map(|(_, span)| span)
     }
 
     /// The late samples of a series.

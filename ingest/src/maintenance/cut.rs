@@ -2,14 +2,17 @@
 //!
 //! The window's chunks are closed and marked. Once the WAL has them durably, they are written in label order,
 //! re-encoded only where out-of-order samples fall between them. A failure removes the marks. A crash leaves either a
-//! complete block, whose samples replay skips, or none.
+//! complete block, whose samples replay skips, or none. Windows of old history share a block, see [`BlockRanges`].
 
 mod series;
+mod memory;
+
+pub(crate) use memory::Workspace;
 
 use super::symbol_order::Ranks;
 use crate::{
     head::shard::{SHARD_SLOTS, place, shard_of},
-    state::{Core, TenantState, Window, local_blocks::LocalBlock, millis, new_ulid},
+    state::{BlockRanges, Core, TenantState, Window, late_memory::Urgency, local_blocks::LocalBlock, millis, new_ulid},
 };
 use model::{
     tenant::Tenant,
@@ -30,6 +33,12 @@ const BUSY_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// A tenant with this many uncut windows is backfilling; they are cut without waiting for more samples.
 const WINDOWS_MAX: usize = 1024;
+
+/// Adjacent windows share a block only if the tenant has more than this many uncut ones.
+const SEPARATE_WINDOWS_MAX: usize = 12;
+
+/// Windows share a block up to this many chunks and out-of-order samples.
+const SHARED_CHUNKS_MAX: u64 = 1 << 22;
 
 /// A block that was cut.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,18 +66,20 @@ impl CutBlock {
             tenant: local.tenant.clone(),
             min_time: meta.min_time,
             max_time: meta.max_time,
-            samples: meta.stats.num_samples,
-            series: meta.stats.num_series,
+            samples: meta.samples,
+            series: meta.series,
         }
     }
 }
 
-/// A window to be cut.
+/// A window to be cut, or consecutive ones.
 #[derive(Debug, Clone)]
 pub(crate) struct Job {
     tenant_id: u32,
     tenant: Tenant,
     window: Timestamp,
+    /// The end of the last window.
+    end: Timestamp,
     /// Whether the window is over.
     over: bool,
     /// Whether nothing of it was cut before: if it is over as well, its block spans all of it.
@@ -91,6 +102,7 @@ impl Job {
             tenant_id,
             tenant: tenant.clone(),
             window: *window,
+            end: *window + BLOCK_RANGE_MS,
             over: false,
             untouched: false,
         };
@@ -102,9 +114,12 @@ impl Job {
 pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
     let (now, since) = (core.env.clock.now(), core.env.clock.monotonic());
     let delay = millis(core.settings.cut_delay);
-    let pressed = core.head.late_bytes() >= core.settings.out_of_order_bytes_max / 2;
-    let mut jobs = Vec::new();
+    let urgent = core.late_memory.urgent(&core.head);
+    let mut jobs: Vec<Job> = Vec::new();
     for (tenant_id, tenant) in (0u32..).zip(&mut core.committer.lock().tenants) {
+        if tenant.windows.is_empty() {
+            continue;
+        }
         let TenantState {
             newest,
             cut_until,
@@ -113,12 +128,28 @@ pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
         } = &*tenant;
         let (newest, cut_until, partly_cut) = (*newest, *cut_until, partly_cut.clone());
         let time = tenant.time(now);
-        let pressed = pressed || tenant.windows.len() >= WINDOWS_MAX;
-        for (&window, state) in &mut tenant.windows {
+        let urgency = urgent.get(&tenant.tenant).copied();
+        let pressed = urgency.is_some() || tenant.windows.len() >= WINDOWS_MAX;
+        let is_over = |window: Timestamp| {
             let end = window.saturating_add(BLOCK_RANGE_MS);
             let late = time.saturating_sub(end.saturating_add(delay));
             // Without data from behind the window its sender may be late as a whole, so that one waits once more.
-            let is_over = late >= 0 && (newest >= end || late >= delay);
+            late >= 0 && (newest >= end || late >= delay)
+        };
+        let is_stuck = urgency == Some(Urgency::Now) && !tenant.windows.keys().any(|window| is_over(*window));
+        let ranges = BlockRanges::new(now, core.expired_before(&tenant.tenant, now));
+        let has_many = tenant.windows.len() > SEPARATE_WINDOWS_MAX;
+        // Sparse history that is still arriving waits for the rest of its range.
+        let mut filling = tenant.windows.range(ranges.start(newest)..).map(|(window, _)| *window);
+        let is_sparse = filling
+            .next()
+            .zip(filling.next())
+            .is_some_and(|(first, next)| next - first > BLOCK_RANGE_MS);
+        let mut chunks = 0;
+        for (&window, state) in &mut tenant.windows {
+            let end = window.saturating_add(BLOCK_RANGE_MS);
+            let late = time.saturating_sub(end.saturating_add(delay));
+            let is_over = is_over(window);
             let noticed = *state.noticed.get_or_insert(since);
             if state.seen_chunks != state.chunks {
                 (state.seen_chunks, state.changed) = (state.chunks, since);
@@ -127,16 +158,29 @@ pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
             // Samples for a window that was cut wait for others, so that many small blocks become one.
             let is_again = cut_until.is_some_and(|until| window < until);
             let waited = since.saturating_sub(noticed) >= core.settings.out_of_order_cut_delay;
-            let ripe = match is_again {
-                true => pressed || waited,
-                false => quiet || late >= millis(BUSY_MAX),
+            let shared = jobs.last_mut().filter(|job| {
+                (job.tenant_id, job.over) == (tenant_id, late >= 0)
+                    && ranges.start(job.window) == ranges.start(window)
+                    && (has_many || window > job.end)
+                    && chunks + state.chunks <= SHARED_CHUNKS_MAX
+            });
+            let ripe = match is_again || (is_sparse && window >= ranges.start(newest)) {
+                true => pressed || waited || shared.is_some(),
+                false => urgency.is_some() || quiet || late >= millis(BUSY_MAX),
             };
-            if everything || (is_over && ripe) {
+            if everything || is_stuck || (is_over && ripe) {
                 let untouched = cut_until.is_none_or(|until| window >= until) && !partly_cut.contains(&window);
+                if let Some(job) = shared {
+                    chunks += state.chunks;
+                    (job.end, job.untouched) = (end, job.untouched && untouched);
+                    continue;
+                }
+                chunks = state.chunks;
                 jobs.push(Job {
                     tenant_id,
                     tenant: tenant.tenant.clone(),
                     window,
+                    end,
                     over: late >= 0,
                     untouched,
                 });
@@ -153,7 +197,9 @@ pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
 pub(crate) struct Marking {
     begin: Duration,
     mark: u32,
-    window: Window,
+    windows: Vec<(Timestamp, Window)>,
+    /// Whether other series of the windows follow in another block.
+    has_more: bool,
     /// Series with marked chunks, and the span of those.
     slots: Vec<u32>,
     range: TimeRange,
@@ -164,9 +210,9 @@ pub(crate) struct Marking {
 /// Marks the chunks of a window, completing open ones. [`write`] or [`give_up`] comes next.
 pub(crate) fn mark(core: &Core, job: &Job) -> Marking {
     let begin = core.env.clock.monotonic();
-    let window = take_window(core, job);
+    let windows = take_windows(core, job);
     let mark = core.blocks.next_mark();
-    let span = (job.window, job.window + BLOCK_RANGE_MS);
+    let span = (job.window, job.end);
     let (mut slots, mut range) = (Vec::new(), TimeRange::new(i64::MAX, i64::MIN));
     for (number, places) in places_of(core, job.tenant_id) {
         let Some(shard) = core.head.shard((number * SHARD_SLOTS) as u32) else {
@@ -179,7 +225,8 @@ pub(crate) fn mark(core: &Core, job: &Job) -> Marking {
     Marking {
         begin,
         mark,
-        window,
+        windows,
+        has_more: false,
         slots,
         range,
         logged: core.wal().map_or(0, |wal| wal.log().sequence()),
@@ -194,34 +241,61 @@ pub(crate) fn give_up(core: &Core, job: &Job, marking: &Marking, reason: &str) {
         .shards()
         .iter()
         .for_each(|shard| shard.lock().unmark(marking.mark));
-    give_window_back(core, job, marking.window);
+    give_windows_back(core, job, &marking.windows);
 }
 
-/// Writes the block of a window. `None` when there turned out to be nothing in it.
-pub(crate) fn write(
-    core: &Core,
-    job: &Job,
-    mut marking: Marking,
-    ranks: &mut Ranks,
-) -> Result<Option<Arc<LocalBlock>>, String> {
-    let folder = core.blocks.folder();
-    let written = fill(core, job, &mut marking, ranks, folder)
-        .and_then(|writer| finish(writer)?.map_or(Ok(None), |ulid| open(core, &marking, ulid)));
-    conclude(core, job, &marking, written)
+/// Divides the marked series into as many blocks as the memory requires.
+fn divide(core: &Core, mut marking: Marking, workspace: &Workspace) -> Vec<Marking> {
+    let mut parts = Vec::new();
+    for at in workspace.divisions(&core.head, &marking.slots).into_iter().rev() {
+        let (slots, mark) = (marking.slots.split_off(at), core.blocks.next_mark());
+        for slot in &slots {
+            core.head
+                .with(*slot, |shard, place| shard.remark_series(place, marking.mark, mark));
+        }
+        parts.push(Marking {
+            mark,
+            slots,
+            windows: marking.windows.clone(),
+            ..marking
+        });
+        marking.has_more = true;
+    }
+    parts.push(marking);
+    parts.reverse();
+    parts
+}
+
+/// Writes the block of a window, unless there turns out to be nothing in it.
+pub(crate) fn write(core: &Core, job: &Job, marking: Marking, workspace: &mut Workspace) -> Result<(), String> {
+    let (folder, mut result) = (core.blocks.folder(), Ok(()));
+    for mut marking in divide(core, marking, workspace) {
+        let written = result
+            .and_then(|()| fill(core, job, &mut marking, workspace, folder))
+            .and_then(|writer| finish(writer)?.map_or(Ok(None), |ulid| open(core, &marking, ulid)));
+        result = conclude(core, job, &marking, written).map(drop);
+    }
+    result
 }
 
 /// Writes the blocks of many windows, which become durable in one go: thousands of tenants would otherwise wait for the disk thousands
 /// of times. Windows of one tenant come in order. Gives the tenants whose window could not be cut, with the reason.
-pub(crate) fn write_together(core: &Core, marked: Vec<(Job, Marking)>, ranks: &mut Ranks) -> BTreeMap<Tenant, String> {
+pub(crate) fn write_together(
+    core: &Core,
+    marked: Vec<(Job, Marking)>,
+    workspace: &mut Workspace,
+) -> BTreeMap<Tenant, String> {
     let folder = core.blocks.folder();
     let mut failed = BTreeMap::<Tenant, String>::new();
     let (mut unnamed, mut waiting) = (Vec::new(), Vec::new());
+    let divided = |(job, marking): (Job, Marking)| std::iter::repeat(job).zip(divide(core, marking, workspace));
+    let marked: Vec<_> = marked.into_iter().flat_map(divided).collect();
     for (job, mut marking) in marked {
         if let Some(reason) = failed.get(&job.tenant) {
             give_up(core, &job, &marking, reason);
             continue;
         }
-        let filled = fill(core, &job, &mut marking, ranks, folder);
+        let filled = fill(core, &job, &mut marking, workspace, folder);
         let unnamed_block = filled.and_then(|writer| {
             let finished = writer.map(BlockWriter::finish_unnamed).transpose();
             finished.map(Option::flatten).map_err(|error| error.to_string())
@@ -263,13 +337,20 @@ fn conclude(
                     .cut_seconds
                     .observe((core.env.clock.monotonic() - marking.begin).as_secs_f64());
             }
+            if marking.has_more {
+                return written;
+            }
             let tenant = &mut core.committer.lock().tenants[job.tenant_id as usize];
             tenant.cutting.remove(&job.window);
             if job.over {
-                tenant.cut_until = tenant.cut_until.max(Some(job.window + BLOCK_RANGE_MS));
-                tenant.partly_cut.remove(&job.window);
+                tenant.cut_until = tenant.cut_until.max(Some(job.end));
+                for (window, _) in &marking.windows {
+                    tenant.partly_cut.remove(window);
+                }
             } else if local.is_some() {
-                tenant.partly_cut.insert(job.window);
+                tenant
+                    .partly_cut
+                    .extend((job.window..job.end).step_by(BLOCK_RANGE_MS as usize));
             }
         }
         Err(reason) => give_up(core, job, marking, reason),
@@ -277,22 +358,24 @@ fn conclude(
     written
 }
 
-/// Takes the window off the list. Chunks that begin from now on put it there again.
-fn take_window(core: &Core, job: &Job) -> Window {
+/// Takes the windows off the list. Chunks that begin from now on put them there again.
+fn take_windows(core: &Core, job: &Job) -> Vec<(Timestamp, Window)> {
     let mut committer = core.committer.lock();
     let tenant = &mut committer.tenants[job.tenant_id as usize];
     tenant.cutting.insert(job.window);
-    tenant.windows.remove(&job.window).unwrap_or_default()
+    tenant.windows.extract_if(job.window..job.end, |_, _| true).collect()
 }
 
-fn give_window_back(core: &Core, job: &Job, taken: Window) {
+fn give_windows_back(core: &Core, job: &Job, windows: &[(Timestamp, Window)]) {
     let mut committer = core.committer.lock();
     let tenant = &mut committer.tenants[job.tenant_id as usize];
     tenant.cutting.remove(&job.window);
-    let window = tenant.windows.entry(job.window).or_default();
-    window.chunks += taken.chunks.max(1);
-    // It has waited since then, however often it is copied.
-    window.noticed = [window.noticed, taken.noticed].into_iter().flatten().min();
+    for (start, taken) in windows {
+        let window = tenant.windows.entry(*start).or_default();
+        window.chunks += taken.chunks.max(1);
+        // It has waited since then, however often it is copied.
+        window.noticed = [window.noticed, taken.noticed].into_iter().flatten().min();
+    }
 }
 
 /// Opens a block that was just written.
@@ -314,13 +397,17 @@ fn finish(writer: Option<BlockWriter>) -> Result<Option<Ulid>, String> {
 }
 
 /// Writes a copy of a window into a block in `folder`; nothing of it counts as cut.
-pub(crate) fn copy(core: &Core, job: &Job, ranks: &mut Ranks, folder: &Path) -> Result<(), String> {
-    let mut marking = mark(core, job);
-    let written = fill(core, job, &mut marking, ranks, folder).and_then(finish);
-    let shards = core.head.shards();
-    shards.iter().for_each(|shard| shard.lock().unmark(marking.mark));
-    give_window_back(core, job, marking.window);
-    written.map(drop)
+pub(crate) fn copy(core: &Core, job: &Job, workspace: &mut Workspace, folder: &Path) -> Result<(), String> {
+    let mut written = Ok(());
+    for mut marking in divide(core, mark(core, job), workspace) {
+        written = written.and_then(|()| finish(fill(core, job, &mut marking, workspace, folder)?).map(drop));
+        let shards = core.head.shards();
+        shards.iter().for_each(|shard| shard.lock().unmark(marking.mark));
+        if !marking.has_more {
+            give_windows_back(core, job, &marking.windows);
+        }
+    }
+    written
 }
 
 /// Writes what is marked into a block in `folder`, which is yet to be finished. `None` when there is nothing.
@@ -328,26 +415,41 @@ fn fill(
     core: &Core,
     job: &Job,
     marking: &mut Marking,
-    ranks: &mut Ranks,
+    workspace: &mut Workspace,
     folder: &Path,
 ) -> Result<Option<BlockWriter>, String> {
     let slots = std::mem::take(&mut marking.slots);
-    let Marking { mark, range, .. } = *marking;
     if slots.is_empty() {
         return Ok(None);
     }
-    let mut chosen = ranks.choose(&core.head, &slots);
+    let filled = workspace.with_ranks(&core.head, &slots, |ranks| {
+        fill_ranked(core, job, marking, &slots, ranks, folder)
+    });
+    filled.map(Some)
+}
+
+fn fill_ranked(
+    core: &Core,
+    job: &Job,
+    marking: &Marking,
+    slots: &[u32],
+    ranks: &mut Ranks,
+    folder: &Path,
+) -> Result<BlockWriter, String> {
+    let Marking { mark, range, .. } = *marking;
+    let mut chosen = ranks.choose(&core.head, slots);
     if chosen.len() < slots.len() {
         // Series that came while the round was under way: their turn is the next one.
         let kept: HashSet<u32> = chosen.slots().collect();
         for slot in slots.iter().filter(|slot| !kept.contains(slot)) {
-            core.head.with(*slot, |shard, place| shard.unmark_series(place, mark));
+            core.head
+                .with(*slot, |shard, place| shard.remark_series(place, mark, 0));
         }
-        give_window_back(core, job, Window::default());
+        let anew = |(start, _): &(Timestamp, Window)| (*start, Window::default());
+        give_windows_back(core, job, &marking.windows.iter().map(anew).collect::<Vec<_>>());
     }
-    drop(slots);
     let span = if job.over && job.untouched {
-        (job.window, job.window + BLOCK_RANGE_MS)
+        (job.window, job.end)
     } else {
         (range.min, range.max + 1)
     };
@@ -355,7 +457,7 @@ fn fill(
     let meta = BlockMeta::new(ulid, span.0, span.1).with_thanos(core.external_labels(&job.tenant), "receive");
     let written = write_series(core, folder, meta, ranks, &mut chosen, mark);
     ranks.done(&chosen);
-    written.map(Some).map_err(|error| error.to_string())
+    written.map_err(|error| error.to_string())
 }
 
 /// The series of a tenant: for each shard the places in it.

@@ -5,23 +5,45 @@
 
 use crate::state::{Core, local_blocks::LocalBlock, millis};
 use model::time::BLOCK_RANGE_MS;
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use storage::bucket::{BucketError, ObjectStore, list_blocks, missing_blocks, removed_blocks};
 use ulid::Ulid;
+
+/// Readers of the bucket have found a block so long after it came there.
+pub(crate) const FOUND_WITHIN: Duration = Duration::from_secs(5 * 60);
+
+/// A disk with less free space counts as full.
+const FREE_BYTES_MIN: u64 = 4 << 20;
+
+/// A round deletes at most so many blocks, so that cuts do not wait for long.
+const EXPIRED_MAX: usize = 4096;
 
 /// Blocks that are in the bucket, as far as we know, and long enough for its readers to have found them.
 pub(crate) fn expired(core: &Core) -> Vec<Arc<LocalBlock>> {
     let now = core.env.clock.now();
     let retention = millis(core.settings.block_retention);
+    let is_full = (core.env.fs.free_space(&core.settings.dir)).is_ok_and(|free| free < FREE_BYTES_MIN);
+    let retention_when_full = (retention / 6).max(retention.min(millis(FOUND_WITHIN)));
     let is_expired = |local: &Arc<LocalBlock>| {
         let state = local.state();
         // A sample that comes again inside the out-of-order window is compared with the block.
         let window = millis(core.settings.out_of_order.of(&local.tenant));
         let is_behind = local.range().max < now.saturating_sub(window);
         let is_old = is_behind && state.shipped.is_some_and(|at| now.saturating_sub(at) >= retention);
-        (is_old || is_past_retention(core, local)) && state.absorbed
+        // A full disk has no room for a checkpoint. Without one, a restart cuts the samples again, which loses nothing.
+        let makes_room = is_full
+            && state.forgotten
+            && state
+                .shipped
+                .is_some_and(|at| now.saturating_sub(at) >= retention_when_full);
+        makes_room || ((is_old || is_past_retention(core, local)) && state.absorbed)
     };
-    core.blocks.all().into_iter().filter(is_expired).collect()
+    core.blocks
+        .all()
+        .into_iter()
+        .filter(is_expired)
+        .take(EXPIRED_MAX)
+        .collect()
 }
 
 fn is_past_retention(core: &Core, local: &LocalBlock) -> bool {
@@ -131,7 +153,7 @@ fn ids<'a>(blocks: impl IntoIterator<Item = &'a Arc<LocalBlock>>) -> BTreeSet<Ul
 
 /// Deletes the copies of blocks that [`confirm`] gave.
 pub(crate) fn remove(core: &Core, confirmed: &[Arc<LocalBlock>]) {
-    for local in confirmed {
+    for local in confirmed.iter().filter(|local| local.state().shipped.is_some()) {
         if let Err(error) = core.blocks.remove(local) {
             tracing::warn!(block = %local.ulid, %error, "a local block could not be deleted");
         }

@@ -22,13 +22,14 @@ const NAMED_MAX: u64 = 100;
 /// there is no other copy of it, or it would never get into the bucket.
 pub(crate) fn rewrite(core: &Core, local: &LocalBlock) -> Result<(), String> {
     let failed = |reason| format!("block {}: {reason}", local.ulid);
-    let meta = successor(local.block.meta(), new_ulid(core));
+    let old = local.block.open().map_err(|error| failed(error.to_string()))?;
+    let meta = successor(old.meta(), new_ulid(core));
     let ulid = meta.ulid;
     let mut lost = None;
-    let written = match write(core, &local.block, meta.clone()) {
+    let written = match write(core, &old, meta.clone()) {
         Err(_) if local.state().is_only_copy() && local.block.is_damaged() => {
-            lost = Some(tell_lost(local).map_err(failed)?);
-            write(core, &local.block.bearing_damage(), meta).map_err(failed)?
+            lost = Some(tell_lost(local, &old).map_err(failed)?);
+            write(core, &old.bearing_damage(), meta).map_err(failed)?
         }
         written => written.map_err(failed)?,
     };
@@ -99,9 +100,9 @@ fn each_series(
 }
 
 /// Tells the log what is damaged of the only copy of a block, and sums it up. What was deleted anyway does not count.
-fn tell_lost(local: &LocalBlock) -> Result<String, String> {
+fn tell_lost(local: &LocalBlock, old: &Block) -> Result<String, String> {
     let (block, tenant) = (local.ulid, &local.tenant);
-    let (index, tombstones) = (local.block.index(), local.block.tombstones());
+    let (index, tombstones) = (old.index(), old.tombstones());
     let (mut chunks, mut entries) = (0, 0);
     let mut damaged_entry = |error| {
         entries += 1;
@@ -116,8 +117,7 @@ fn tell_lost(local: &LocalBlock) -> Result<String, String> {
             break;
         }
         for series in batch {
-            let is_lost =
-                |chunk: &&ChunkRef| !tombstones.cover(series.id, chunk.range()) && local.block.chunk(chunk).is_err();
+            let is_lost = |chunk: &&ChunkRef| !tombstones.cover(series.id, chunk.range()) && old.chunk(chunk).is_err();
             for chunk in series.chunks.iter().filter(is_lost) {
                 chunks += 1;
                 if chunks <= NAMED_MAX {

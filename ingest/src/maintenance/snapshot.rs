@@ -1,9 +1,6 @@
 //! Snapshots: a copy of local data as Prometheus blocks, written to a temporary directory and renamed once durable.
 
-use super::{
-    cut::{self, Job},
-    symbol_order::Ranks,
-};
+use super::cut::{self, Job, Workspace};
 use crate::state::{Core, new_ulid};
 use model::{
     env::{File as _, Fs},
@@ -66,9 +63,10 @@ fn fill(core: &Core, tenant: &Tenant, skip_head: bool, folder: &Path) -> Result<
     if skip_head {
         return Ok(());
     }
-    let mut ranks = Ranks::new(&core.head);
+    let mut workspace = Workspace::new(&core.head, core.env.memory());
     let jobs = Job::of_tenant(core, tenant);
-    jobs.iter().try_for_each(|job| cut::copy(core, job, &mut ranks, folder))
+    jobs.iter()
+        .try_for_each(|job| cut::copy(core, job, &mut workspace, folder))
 }
 
 fn copy_folder(fs: &dyn Fs, from: &Path, to: &Path) -> io::Result<()> {

@@ -5,6 +5,7 @@
 
 use crate::head::Head;
 use model::cpu::prefetch::prefetch;
+use roaring::RoaringBitmap;
 
 /// Symbols copied, or series read, under one lock. Labels of so many series fit into the nearest cache: they are fetched together.
 const STEP: usize = 32;
@@ -55,6 +56,24 @@ impl Chosen {
 impl Ranks {
     /// Ranks the symbols that are there now.
     pub(crate) fn new(head: &Head) -> Self {
+        Self::of_symbols(head, |_| true)
+    }
+
+    /// Ranks only the symbols of some series, which takes less memory.
+    pub(crate) fn of_series(head: &Head, slots: &[u32]) -> Self {
+        let mut used = RoaringBitmap::new();
+        for step in slots.chunks(STEP) {
+            let index = head.index.read();
+            let pairs = step.iter().flat_map(|slot| index.pairs(*slot));
+            for (name, value) in pairs {
+                used.insert(name);
+                used.insert(value);
+            }
+        }
+        Self::of_symbols(head, |symbol| used.contains(symbol))
+    }
+
+    fn of_symbols(head: &Head, is_wanted: impl Fn(u32) -> bool) -> Self {
         let (bound, dropped) = {
             let index = head.index.read();
             (index.symbol_bound() as usize, index.dropped())
@@ -63,7 +82,9 @@ impl Ranks {
         for begin in (0..bound).step_by(STEP) {
             let index = head.index.read();
             for symbol in begin..(begin + STEP).min(bound) {
-                texts.push_str(index.text(symbol as u32));
+                if is_wanted(symbol as u32) {
+                    texts.push_str(index.text(symbol as u32));
+                }
                 ends.push(texts.len());
             }
         }

@@ -4,9 +4,11 @@
 //! block already holds are skipped too.
 
 use super::{
+    Stopped,
     checkpoint::restore,
     decode::Step,
     floats::{Cut, Cuts, Floats, is_cut, note},
+    selection::Selection,
     series_table::Slots,
 };
 use crate::{
@@ -34,11 +36,12 @@ use model::{
 };
 use rayon::iter::{IndexedParallelIterator as _, IntoParallelRefIterator as _, ParallelIterator as _};
 use std::{
-    cell::Cell,
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     io,
+    sync::Arc,
 };
 use storage::{
+    block::Block,
     chunk::decode,
     index::{ChunkRef, Scan},
 };
@@ -46,6 +49,15 @@ use ulid::Ulid;
 
 /// Cuts that are learnt one by one: with uneven times there may be half as many as samples, of 24 bytes each.
 const CUTS_MAX: usize = 4_000_000;
+
+/// About what a series takes in the head besides its label texts, and of that, what [`crate::HeadMemory`] leaves out:
+/// posting lists and the allocator's overhead. The same for a distinct label text.
+const SERIES_BYTES: usize = 256;
+const UNCOUNTED_SERIES_BYTES: usize = 48;
+const UNCOUNTED_SYMBOL_BYTES: usize = 32;
+
+/// What it takes to know that blocks have a series, besides its cuts.
+const CUTS_ENTRY_BYTES: usize = 128;
 
 /// What became of the steps.
 #[derive(Debug, Clone, Copy, Default)]
@@ -83,6 +95,18 @@ pub(crate) struct Rebuild<'a> {
     floats: Floats,
     /// Cuts by a hash of tenant and labels, of blocks whose samples may still be in image or segments.
     cuts: HashMap<u128, Vec<Cut>>,
+    /// The blocks that may have such samples, by tenant, until the tenant's first series is replayed.
+    unread_blocks: BTreeMap<Tenant, Vec<Arc<LocalBlock>>>,
+    /// Whether a quarantined block may have had such samples.
+    is_one_missing: bool,
+    /// Cuts that may still be learnt one by one.
+    exact_left: usize,
+    selection: &'a Selection<'a>,
+    /// Blocks that were added after this one hold other series.
+    blocks_added: u32,
+    /// The bytes that the replay may take, and those of cuts and of the ends of series.
+    room: usize,
+    side_bytes: usize,
     /// Memory of records that are in the head.
     spare: Vec<FloatRuns>,
     rebuilt: Rebuilt,
@@ -90,14 +114,23 @@ pub(crate) struct Rebuild<'a> {
 }
 
 impl<'a> Rebuild<'a> {
-    pub(crate) fn new(core: &'a Core) -> Self {
+    pub(crate) fn new(core: &'a Core, selection: &'a Selection<'a>, blocks_added: u32, room: usize) -> Self {
         let mut committer = std::mem::take(&mut *core.committer.lock());
         committer.next_number = committer.next_number.max(1);
         core.head.index.write().defer_lists();
+        let mut slots = Slots::default();
+        slots.skips_unknown = !selection.is_final();
         Self {
             core,
             committer,
-            slots: Slots::default(),
+            slots,
+            unread_blocks: BTreeMap::new(),
+            is_one_missing: false,
+            exact_left: CUTS_MAX.min(room / 4 / size_of::<Cut>()),
+            selection,
+            blocks_added,
+            room,
+            side_bytes: 0,
             slot_cuts: Cuts::default(),
             last: 0,
             images: Vec::new(),
@@ -109,40 +142,39 @@ impl<'a> Rebuild<'a> {
         }
     }
 
-    /// Takes over what an image says about itself, and learns which samples are in blocks that the image does not know to be safe:
-    /// they may still be in image or segments, and must not come into the head again.
+    /// Takes over what an image says about itself, and finds the blocks that the image does not know to be safe:
+    /// their samples may still be in image or segments, and must not come into the head again.
     pub(crate) fn begin(&mut self, summary: &ImageSummary) -> io::Result<()> {
         self.committer.reserve_through(summary.next_number.saturating_sub(1));
         for (tenant, until) in &summary.cut_until {
             self.tenant(tenant).cut_until = Some(*until);
         }
         let absorbed: HashSet<Ulid> = summary.absorbed.iter().copied().collect();
-        let mut is_one_missing = false;
         for local in self.core.blocks.all() {
             // Readers of the bucket look at it when they start.
             local.leave_to_bucket(&self.core.external_labels(&local.tenant), self.now);
             if is_absorbed(local.block.meta(), &absorbed) {
                 local.change(|state| state.absorbed = true);
-            } else if let Err(reason) = local.verify().and_then(|()| self.learn_cuts(&local, &spans)) {
-                // Its samples are still in the WAL, so they are replayed and cut again.
-                self.core.blocks.set_aside(local.ulid, &reason);
-                is_one_missing = true;
-                continue;
             }
-            let window = block_start(local.range().max);
-            let tenant = self.tenant(&local.tenant);
-            tenant.cut_until = tenant.cut_until.max(Some(window + BLOCK_RANGE_MS));
-            if local.range() != TimeRange::new(window, window + BLOCK_RANGE_MS - 1) {
-                tenant.partly_cut.insert(window);
+            let is_relevant = local.added <= u64::from(self.blocks_added) && self.selection.has_tenant(&local.tenant);
+            if is_relevant && !local.state().absorbed {
+                self.unread_blocks.entry(local.tenant.clone()).or_default().push(local);
+            } else {
+                self.note_block(&local);
             }
         }
         // One that was set aside before the image was written is named by it.
-        is_one_missing |= self.core.blocks.is_one_missing(&absorbed)?;
-        if is_one_missing {
-            tracing::warn!("a block was quarantined; replaying its samples to cut it again");
-            self.look_closer();
-        }
+        self.is_one_missing = self.core.blocks.is_one_missing(&absorbed)?;
         Ok(())
+    }
+
+    fn note_block(&mut self, local: &LocalBlock) {
+        let window = block_start(local.range().max);
+        let tenant = self.tenant(&local.tenant);
+        tenant.cut_until = tenant.cut_until.max(Some(window + BLOCK_RANGE_MS));
+        if local.range() != TimeRange::new(window, window + BLOCK_RANGE_MS - 1) {
+            tenant.partly_cut.insert(window);
+        }
     }
 
     fn tenant(&mut self, tenant: &Tenant) -> &mut TenantState {
@@ -150,60 +182,97 @@ impl<'a> Rebuild<'a> {
         &mut self.committer.tenants[id as usize]
     }
 
-    /// Learns anew which samples the blocks have, one by one: between the first and the last that they have of a series may lie some that
-    /// only a missing block had.
-    fn look_closer(&mut self) {
-        self.cuts.clear();
-        let left = Cell::new(CUTS_MAX);
-        let cuts_of = |local: &LocalBlock, chunks: &[ChunkRef]| {
-            let exact = exactly(local, chunks).ok().filter(|cuts| cuts.len() <= left.get());
-            if let Some(cuts) = &exact {
-                left.set(left.get() - cuts.len());
+    /// Learns which samples are in a tenant's blocks, before its first series.
+    fn read_blocks(&mut self, tenant: &Tenant) -> Result<(), Stopped> {
+        let (mut intact, mut is_one_missing) = (Vec::new(), self.is_one_missing);
+        for local in self.unread_blocks.remove(tenant).unwrap_or_default() {
+            if (!local.state().verified || local.block.is_damaged())
+                && let Err(reason) = local.verify()?
+            {
+                // Its samples are still in the WAL, so they are replayed and cut again.
+                self.core.blocks.set_aside(local.ulid, &reason);
+                tracing::warn!("a block was quarantined; replaying its samples to cut it again");
+                is_one_missing = true;
+                continue;
             }
-            // What cannot be known is replayed and cut twice.
-            exact.map_or_else(
-                || spans(local, chunks).map(|cuts| cuts.into_iter().map(Cut::doubted).collect()),
-                Ok,
-            )
-        };
-        let blocks = self.core.blocks.all();
-        for local in blocks.iter().filter(|local| !local.state().absorbed) {
-            if let Err(reason) = self.learn_cuts(local, &cuts_of) {
+            local.change(|state| state.verified = true);
+            self.note_block(&local);
+            intact.push(local);
+        }
+        for local in intact {
+            if let Err(reason) = self.learn_cuts(&local, is_one_missing) {
                 tracing::warn!(block = %local.ulid, reason, "cannot determine the contents of a block; replaying its samples to cut it again");
             }
+            if self.side_bytes > self.room {
+                return Err(Stopped::Full);
+            }
         }
+        Ok(())
     }
 
-    /// Learns which samples a block has that is in order.
-    fn learn_cuts(&mut self, local: &LocalBlock, cuts_of: CutsOf<'_>) -> Result<(), String> {
-        local.change(|state| state.verified = true);
-        let index = local.block.index();
+    /// Learns which samples an intact block has, until memory is full. With `one_by_one`, it does not rely on spans:
+    /// between the first and the last sample of a series may lie some that only a missing block had.
+    fn learn_cuts(&mut self, local: &LocalBlock, one_by_one: bool) -> Result<(), String> {
+        let block = local.block.open().map_err(|error| error.to_string())?;
+        let index = block.index();
         let mut scan = Scan::new(index, &[], TimeRange::ALL, false).map_err(|error| error.to_string())?;
-        let mut learnt = Vec::new();
-        loop {
+        while self.side_bytes <= self.room {
             let batch = scan.next_batch(index, 1024).map_err(|error| error.to_string())?;
             if batch.is_empty() {
                 break;
             }
+            let mut bytes = 0;
             for series in batch {
-                let cuts = cuts_of(local, &series.chunks)?;
-                learnt.push((identity(&local.tenant, &series.labels), cuts));
+                let identity = identity(&local.tenant, &series.labels);
+                if !self.selection.has_series(|| identity) {
+                    continue;
+                }
+                let cuts = match one_by_one.then(|| exactly(&block, &series.chunks)) {
+                    None => spans(&series.chunks),
+                    Some(Ok(cuts)) if cuts.len() <= self.exact_left => {
+                        self.exact_left -= cuts.len();
+                        cuts
+                    }
+                    // What cannot be known is replayed and cut twice.
+                    Some(_) => spans(&series.chunks).into_iter().map(Cut::doubted).collect(),
+                };
+                let known = self.cuts.entry(identity).or_default();
+                bytes += CUTS_ENTRY_BYTES * usize::from(known.is_empty()) + 2 * size_of_val(&cuts[..]);
+                known.reserve_exact(cuts.len());
+                known.extend(cuts);
             }
+            self.count_beside(&local.tenant, bytes);
         }
-        learnt
-            .into_iter()
-            .for_each(|(identity, cuts)| self.cuts.entry(identity).or_default().extend(cuts));
         Ok(())
     }
 
-    /// Takes steps in order; gives back the memory that floats came in.
-    pub(crate) fn take(&mut self, steps: Vec<Step>) -> Vec<FloatRuns> {
-        steps.into_iter().for_each(|step| self.take_step(step));
-        self.put_gathered();
-        std::mem::take(&mut self.spare)
+    fn count_beside(&mut self, tenant: &Tenant, bytes: usize) {
+        self.side_bytes += bytes;
+        self.tenant(tenant).replayed_bytes += bytes;
     }
 
-    fn take_step(&mut self, step: Step) {
+    /// The bytes that the replay may still take when its decoder holds `decoder_bytes`; `None` if it has too many.
+    pub(crate) fn room_left(&self, decoder_bytes: usize) -> Option<usize> {
+        if self.room == usize::MAX {
+            return Some(usize::MAX);
+        }
+        let head = self.core.head.memory();
+        let index = self.core.head.index.read();
+        let uncounted = index.len() * UNCOUNTED_SERIES_BYTES + index.symbol_bound() as usize * UNCOUNTED_SYMBOL_BYTES;
+        let used = head.index + head.samples + uncounted + self.core.head.late_bytes();
+        // Selecting fewer series does not shrink the decoder.
+        let room = self.room.saturating_sub(decoder_bytes).max(self.room / 3);
+        room.checked_sub(used + self.slots.memory() + self.side_bytes)
+    }
+
+    /// Takes steps in order; gives back the memory that floats came in.
+    pub(crate) fn take(&mut self, steps: Vec<Step>) -> Result<Vec<FloatRuns>, Stopped> {
+        steps.into_iter().try_for_each(|step| self.take_step(step))?;
+        self.put_gathered();
+        Ok(std::mem::take(&mut self.spare))
+    }
+
+    fn take_step(&mut self, step: Step) -> Result<(), Stopped> {
         // Floats wait for one another, as series of an image do, but what else changes samples comes behind those that stand before it.
         let goes_before = match step {
             Step::Histograms(_) | Step::Late(_) | Step::Delete(_) => true,
@@ -215,7 +284,15 @@ impl<'a> Rebuild<'a> {
             self.put_gathered();
         }
         match step {
-            Step::Series(tenant, series) => self.series(&tenant, &series),
+            Step::Series(tenant, mut series) => {
+                self.select(&tenant, &mut series);
+                if !series.is_empty() {
+                    self.read_blocks(&tenant)?;
+                    self.series(&tenant, &series);
+                }
+            }
+            Step::Metadata(..) | Step::Exemplars(_) | Step::Ends(..) if !self.selection.is_final() => {}
+            Step::Ends(tenant, _) if !self.selection.has_tenant(&tenant) => {}
             Step::Floats(record) => self.place_floats(record),
             Step::Histograms(entries) => entries.iter().for_each(|entry| self.histogram(entry)),
             Step::Metadata(tenant, all) => {
@@ -235,11 +312,28 @@ impl<'a> Rebuild<'a> {
                 delete::apply(self.core, &mut self.committer, &deletion);
             }
             Step::ImageSeries(payload) => self.images.push(payload),
-            Step::Ends(tenant, ends) => self.tenant(&tenant).ends.restore(&ends),
+            Step::Ends(tenant, ends) => {
+                self.count_beside(&tenant, size_of_val(&ends[..]));
+                self.tenant(&tenant).ends.restore(&ends);
+            }
             Step::Dropped(samples) => self.rebuilt.dropped += samples,
             Step::Damaged(sequence, bytes, damage) => self.rebuilt.damaged(sequence, bytes, damage),
             Step::Nothing => {}
         }
+        Ok(())
+    }
+
+    /// Removes the series that this replay leaves out.
+    fn select(&mut self, tenant: &Tenant, series: &mut Vec<(u64, Labels)>) {
+        let has_tenant = self.selection.has_tenant(tenant);
+        series.retain(|(number, labels)| {
+            let is_selected = has_tenant && self.selection.has_series(|| identity(tenant, labels));
+            if !is_selected && self.selection.is_final() {
+                self.committer.reserve_through(*number);
+                self.slots.skipped.insert(*number);
+            }
+            is_selected
+        });
     }
 
     fn series(&mut self, tenant: &Tenant, series: &[(u64, Labels)]) {
@@ -264,6 +358,7 @@ impl<'a> Rebuild<'a> {
                 .core
                 .find_or_create_series(&mut self.committer, id, *number, hash, labels);
             self.slots.add(*number, slot);
+            self.committer.tenants[id as usize].replayed_bytes += SERIES_BYTES + labels.raw().0.len();
             if !self.cuts.is_empty()
                 && let Some(cuts) = self.cuts.get(&identity(tenant, labels))
             {
@@ -301,8 +396,10 @@ impl<'a> Rebuild<'a> {
 
     /// Samples of a number that is not known: its series record is lost. The number must never mean another series.
     fn unknown(&mut self, number: u64, samples: u64) {
-        self.committer.reserve_through(number);
-        self.rebuilt.dropped += samples;
+        if self.slots.is_lost(number) {
+            self.committer.reserve_through(number);
+            self.rebuilt.dropped += samples;
+        }
     }
 
     /// Puts what has gathered into the head.
@@ -401,8 +498,19 @@ impl<'a> Rebuild<'a> {
         }
     }
 
+    /// Leaves the head incomplete, to be measured and cleared.
+    pub(crate) fn abandon(self) {
+        *self.core.committer.lock() = self.committer;
+    }
+
     /// The head is complete.
     pub(crate) fn finish(mut self) -> Rebuilt {
+        for local in std::mem::take(&mut self.unread_blocks).into_values().flatten() {
+            // The WAL has no series of its tenant.
+            local.change(|state| state.absorbed |= self.selection.is_final());
+            self.note_block(&local);
+        }
+        self.cuts = HashMap::new();
         self.core.head.index.write().list();
         self.catch_up_with_ends();
         self.catch_up_with_blocks();
@@ -413,27 +521,25 @@ impl<'a> Rebuild<'a> {
             }
         }
         *self.core.committer.lock() = self.committer;
-        out_of_order::forget_cut(self.core);
+        out_of_order::forget_cut(self.core, self.blocks_added);
+        self.core.late_memory.recount(&self.core.head);
         self.rebuilt
     }
 }
 
-/// What the chunks of a series have.
-type CutsOf<'a> = &'a dyn Fn(&LocalBlock, &[ChunkRef]) -> Result<Vec<Cut>, String>;
-
 /// All of the time that they span: what was cut together lies together.
-fn spans(_: &LocalBlock, chunks: &[ChunkRef]) -> Result<Vec<Cut>, String> {
+fn spans(chunks: &[ChunkRef]) -> Vec<Cut> {
     let from = chunks.iter().map(|chunk| chunk.min_time).min();
     let until = chunks.iter().map(|chunk| chunk.max_time).max();
     let cut = |(from, until)| Cut { from, until, step: 1 };
-    Ok(from.zip(until).map(cut).into_iter().collect())
+    from.zip(until).map(cut).into_iter().collect()
 }
 
 /// Sample by sample.
-fn exactly(local: &LocalBlock, chunks: &[ChunkRef]) -> Result<Vec<Cut>, String> {
+fn exactly(block: &Block, chunks: &[ChunkRef]) -> Result<Vec<Cut>, String> {
     let mut samples = SampleBuffer::default();
     for reference in chunks {
-        let chunk = local.block.chunk(reference).map_err(|error| error.to_string())?;
+        let chunk = block.chunk(reference).map_err(|error| error.to_string())?;
         let decoded = decode(chunk.encoding, &chunk.data, TimeRange::ALL, &mut samples);
         decoded.map_err(|error| error.to_string())?;
     }

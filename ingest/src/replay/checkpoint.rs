@@ -51,6 +51,7 @@ pub(crate) fn restore(payloads: &[Vec<u8>], shards: &[Arc<Mutex<Shard>>], slots:
         let (mut restored, mut last) = (Restored::default(), 0);
         let outcome = decode_series(payload, |series| match slots.find(&mut last, series.number) {
             Some(slot) => restored.series(&mut shards[shard_of(slot)].lock(), slot, cuts, &series),
+            None if !slots.is_lost(series.number) => {}
             None => {
                 let samples = series.chunks.iter().map(|chunk| u64::from(chunk.samples));
                 restored.dropped += samples.sum::<u64>();

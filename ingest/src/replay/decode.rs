@@ -3,7 +3,6 @@
 //! Floats are encoded against the previous value of their series, which this stage tracks. After data loss, the check
 //! value in each float record shows whether the tracked values are still right.
 
-use super::series_table::Numbers;
 use crate::{
     codec::Damage,
     state::ended_series::{End, decode_ends},
@@ -18,6 +17,7 @@ use crate::{
     },
 };
 use model::{label::Labels, metadata::Metadata, sample::Exemplar, tenant::Tenant};
+use std::collections::HashMap;
 
 /// What a record says.
 pub(crate) enum Step {
@@ -55,7 +55,12 @@ pub(crate) struct Decoder {
 impl Decoder {
     /// Begins a segment that stands on its own.
     pub(crate) fn begin_epoch(&mut self) {
-        self.values.bits.fill(0);
+        self.values.pages.clear();
+    }
+
+    /// Bytes of memory.
+    pub(crate) fn memory(&self) -> usize {
+        self.values.pages.len() * (size_of::<[u64; PAGE]>() + 32)
     }
 
     /// Takes memory back that steps came in.
@@ -102,40 +107,23 @@ impl Decoder {
     }
 }
 
-/// The previous values of all series.
+/// Consecutive series numbers whose values lie together.
+const PAGE: usize = 64;
+
+/// The bits of the previous value of each series, or 0. A replay needs them also for the series that it leaves out.
 #[derive(Default)]
 struct Values {
-    /// By place: the number of the series, and the bits of its previous value or 0.
-    numbers: Vec<u64>,
-    bits: Vec<u64>,
-    by_number: Numbers,
-    /// The place behind those found last: mostly the next number is there.
-    next: usize,
-}
-
-impl Values {
-    fn place(&mut self, number: u64) -> usize {
-        if self.numbers.get(self.next) == Some(&number) {
-            return self.next;
-        }
-        if let Some(place) = self.by_number.get(number) {
-            return place as usize;
-        }
-        let place = self.numbers.len();
-        self.by_number.set(number, place as u32);
-        self.numbers.push(number);
-        self.bits.push(0);
-        place
-    }
+    pages: HashMap<u64, Box<[u64; PAGE]>, foldhash::fast::FixedState>,
 }
 
 impl Bases for Values {
     fn of(&mut self, first: u64, count: usize) -> &mut [u64] {
-        let place = self.place(first);
-        let behind = self.numbers[place..].iter().take(count);
-        let is_next = |(number, skip): &(&u64, u64)| **number == first.wrapping_add(*skip);
-        self.next = place + behind.zip(0..).take_while(is_next).count();
-        &mut self.bits[place..self.next]
+        let page = self
+            .pages
+            .entry(first / PAGE as u64)
+            .or_insert_with(|| Box::new([0; PAGE]));
+        let begin = first as usize % PAGE;
+        &mut page[begin..PAGE.min(begin.saturating_add(count))]
     }
 }
 
@@ -147,20 +135,16 @@ mod tests {
     fn previous_values_come_in_runs_as_long_as_their_series_lie_together() {
         let mut decoder = Decoder::default();
         let values = &mut decoder.values;
-        // New series come one by one.
-        for number in (10..20).chain([40]).chain(20..30) {
-            let [value] = values.of(number, 9) else {
-                panic!("series {number} lies alone")
-            };
-            assert_eq!(std::mem::replace(value, number * 7), 0);
+        for number in (10..20).chain([1 << 40]).chain(20..70) {
+            assert_eq!(std::mem::replace(&mut values.of(number, 9)[0], number * 7), 0);
         }
-        let expected: Vec<u64> = (12..20).map(|number| number * 7).collect();
-        assert_eq!(values.of(12, 100), expected, "until another one lies between");
+        let expected: Vec<u64> = (12..PAGE as u64).map(|number| number * 7).collect();
+        assert_eq!(values.of(12, 100), expected, "until the page ends");
         assert_eq!(*values.of(12, 3), expected[..3]);
-        assert_eq!(values.of(15, 1), [15 * 7]);
-        assert_eq!(values.of(40, 2), [40 * 7]);
-        assert_eq!(values.of(29, 5), [29 * 7]);
+        assert_eq!(values.of(1 << 40, 2), [7 << 40, 0]);
+        assert_eq!(values.of(69, 2), [69 * 7, 0]);
+        assert_eq!(values.of(u64::MAX, 2), [0]);
         decoder.begin_epoch();
-        assert_eq!(decoder.values.of(12, 100), [0; 8]);
+        assert_eq!(decoder.values.of(12, 8), [0; 8]);
     }
 }

@@ -1,6 +1,7 @@
 //! Tables indexed by series number. Numbers are dense, so pages take an eighth of a hash table's memory, and an outlier
 //! costs one page.
 
+use roaring::RoaringTreemap;
 use std::collections::HashMap;
 
 /// Numbers of a page: few pages, so that finding one among them stays in the cache when series come in any order.
@@ -37,9 +38,23 @@ pub(crate) struct Slots {
     by_number: Numbers,
     /// By slot: the number that the series came under last.
     numbers: Vec<u64>,
+    /// The series that this replay leaves out.
+    pub(crate) skipped: RoaringTreemap,
+    /// Whether every unknown number counts as left out.
+    pub(crate) skips_unknown: bool,
 }
 
 impl Slots {
+    /// Whether an unknown number is that of a series whose record is lost.
+    pub(crate) fn is_lost(&self, number: u64) -> bool {
+        !self.skips_unknown && !self.skipped.contains(number)
+    }
+
+    /// Bytes of memory.
+    pub(crate) fn memory(&self) -> usize {
+        self.by_number.pages.len() * PAGE * size_of::<u32>() + self.numbers.capacity() * size_of::<u64>()
+    }
+
     /// Whether a number is known.
     pub(crate) fn knows(&self, number: u64) -> bool {
         self.by_number.get(number).is_some()

@@ -3,12 +3,15 @@
 //! `shipped.json` records finished uploads, so that no block is uploaded twice.
 
 mod readers;
+mod lazy;
 
+pub(crate) use lazy::{LazyBlock, Summary};
 pub(crate) use readers::Pin;
 
 use crate::lock::Mutex;
+use lazy::OpenBlocks;
 use model::{
-    env::Fs,
+    env::{Env, Fs},
     external::TENANT_LABEL,
     label::Labels,
     matcher::Matcher,
@@ -18,6 +21,7 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 use parking_lot::RwLock;
+use prometheus_client::metrics::gauge::Gauge;
 use readers::Readers;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -30,7 +34,7 @@ use std::{
     },
 };
 use storage::{
-    block::{Block, BlockError, BlockMeta, META_FILE, remove_block, remove_leftovers},
+    block::{Block, BlockError, BlockMeta, META_FILE, TOMBSTONES_FILE, Tombstones, remove_block, remove_leftovers},
     file,
     index::Scan,
 };
@@ -56,10 +60,12 @@ pub(crate) struct LocalBlock {
     pub(crate) mark: u32,
     pub(crate) ulid: Ulid,
     pub(crate) tenant: Tenant,
-    pub(crate) block: Block,
+    pub(crate) block: LazyBlock,
     /// How many blocks had been added when it was, itself included.
-    added: u64,
+    pub(crate) added: u64,
     state: Mutex<BlockState>,
+    /// Counts the block while it is listed and not uploaded.
+    unshipped: Gauge,
 }
 
 /// What changes about a block.
@@ -86,9 +92,19 @@ pub(crate) struct BlockState {
     pub(crate) verified: bool,
     /// Whether it is damaged and the next start takes its samples from the log, so that it must not be uploaded.
     pub(crate) awaits_start: bool,
+    /// Whether this process has begun to upload it.
+    pub(crate) attempted: bool,
+    /// Whether an upload showed that it can never be uploaded, for `reason`.
+    pub(crate) unusable: bool,
+    /// Whether it is among the [`LocalBlocks`].
+    listed: bool,
 }
 
 impl BlockState {
+    fn is_waiting(&self) -> bool {
+        self.listed && self.shipped.is_none()
+    }
+
     /// Whether neither the bucket nor the log has its samples.
     pub(crate) fn is_only_copy(&self) -> bool {
         self.absorbed && self.shipped.is_none()
@@ -102,7 +118,7 @@ impl BlockState {
 
 impl LocalBlock {
     /// The block for queries. They look for damage where there may be some, which takes time, and do without what is damaged.
-    pub(crate) fn readable(&self) -> Block {
+    pub(crate) fn readable(&self) -> LazyBlock {
         match self.state.lock().verified && !self.block.is_damaged() {
             true => self.block.clone(),
             false => self.block.bearing_damage(),
@@ -114,7 +130,11 @@ impl LocalBlock {
     }
 
     pub(crate) fn change(&self, change: impl FnOnce(&mut BlockState)) {
-        change(&mut self.state.lock());
+        let mut state = self.state.lock();
+        let was_waiting = state.is_waiting();
+        change(&mut state);
+        self.unshipped
+            .inc_by(i64::from(state.is_waiting()) - i64::from(was_waiting));
     }
 
     /// Leaves a block that was uploaded `before` some moment to the bucket's readers if the local copy is damaged, is
@@ -122,18 +142,24 @@ impl LocalBlock {
     pub(crate) fn leave_to_bucket(&self, labels: &BTreeMap<String, String>, before: Timestamp) {
         let mut state = self.state.lock();
         let was = state.elsewhere;
-        let relabelled = self.block.meta().thanos.as_ref().map(|thanos| &thanos.labels) != Some(labels);
+        let relabelled = !self.block.meta().has_labels(labels);
         let is_wanted = relabelled || state.superseded || self.block.is_damaged();
         state.elsewhere = is_wanted && state.shipped.is_some_and(|at| was || at <= before);
     }
 
-    /// Reads the block from end to end and compares every checksum. What is found wrong is remembered.
-    pub(crate) fn verify(&self) -> Result<(), String> {
-        self.look().inspect_err(|reason| self.block.suspect(reason))
+    /// Reads the block from end to end and compares every checksum. What is found wrong is remembered. The outer error
+    /// says nothing about the block: the process lacks what it takes to open it.
+    pub(crate) fn verify(&self) -> io::Result<Result<(), String>> {
+        let looked = match self.block.open() {
+            Err(BlockError::Io(error)) if is_of_the_process(&error) => return Err(error),
+            Err(error) => Err(error.to_string()),
+            Ok(block) => Self::look(&block),
+        };
+        Ok(looked.inspect_err(|reason| self.block.suspect(reason)))
     }
 
-    fn look(&self) -> Result<(), String> {
-        let index = self.block.index();
+    fn look(block: &Block) -> Result<(), String> {
+        let index = block.index();
         let mut scan = Scan::new(index, &[], TimeRange::ALL, false).map_err(|error| error.to_string())?;
         let mut chunks = 0;
         loop {
@@ -142,11 +168,11 @@ impl LocalBlock {
                 break;
             }
             for reference in batch.iter().flat_map(|series| &series.chunks) {
-                self.block.chunk(reference).map_err(|error| error.to_string())?;
+                block.chunk(reference).map_err(|error| error.to_string())?;
                 chunks += 1;
             }
         }
-        match self.block.meta().stats.num_chunks {
+        match block.meta().stats.num_chunks {
             promised if promised == chunks => Ok(()),
             promised => Err(format!("found {chunks} of {promised} chunks")),
         }
@@ -154,7 +180,12 @@ impl LocalBlock {
 
     /// The span of the block, both ends included.
     pub(crate) fn range(&self) -> TimeRange {
-        self.block.meta().range()
+        let meta = self.block.meta();
+        TimeRange::new(meta.min_time, meta.max_time.saturating_sub(1))
+    }
+
+    fn key(&self) -> (Timestamp, Ulid) {
+        (self.block.meta().min_time, self.ulid)
     }
 }
 
@@ -174,18 +205,56 @@ impl From<OpenError> for String {
 }
 
 /// Whether an error tells of what the process lacks, not of a file.
-fn is_of_the_process(error: &io::Error) -> bool {
+pub(crate) fn is_of_the_process(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::OutOfMemory | io::ErrorKind::PermissionDenied
     )
 }
 
+/// Blocks, oldest first.
+type ByTime = BTreeMap<(Timestamp, Ulid), Arc<LocalBlock>>;
+
+#[derive(Default)]
+struct Listed {
+    all: ByTime,
+    by_tenant: BTreeMap<Tenant, ByTime>,
+}
+
+impl Listed {
+    fn insert(&mut self, block: &Arc<LocalBlock>) {
+        block.change(|state| state.listed = true);
+        self.all.insert(block.key(), Arc::clone(block));
+        let of_tenant = self.by_tenant.entry(block.tenant.clone()).or_default();
+        of_tenant.insert(block.key(), Arc::clone(block));
+    }
+
+    fn remove(&mut self, block: &LocalBlock) {
+        block.change(|state| state.listed = false);
+        self.all.remove(&block.key());
+        if let Some(of_tenant) = self.by_tenant.get_mut(&block.tenant) {
+            of_tenant.remove(&block.key());
+            if of_tenant.is_empty() {
+                self.by_tenant.remove(&block.tenant);
+            }
+        }
+    }
+
+    fn of(&self, tenant: &Tenant, range: TimeRange) -> Vec<Arc<LocalBlock>> {
+        let blocks = self.by_tenant.get(tenant).into_iter().flat_map(BTreeMap::values);
+        blocks.filter(|block| block.range().overlaps(range)).cloned().collect()
+    }
+}
+
 /// All blocks of this node.
 pub(crate) struct LocalBlocks {
     fs: Arc<dyn Fs>,
     folder: PathBuf,
-    blocks: RwLock<Vec<Arc<LocalBlock>>>,
+    blocks: RwLock<Listed>,
+    open: Arc<OpenBlocks>,
+    unshipped: Gauge,
+    /// Held while `shipped.json` is written.
+    saving: Mutex<()>,
     /// Blocks added so far. Changes under the lock of `blocks`.
     added: AtomicU64,
     readers: Arc<Readers>,
@@ -197,7 +266,8 @@ pub(crate) struct LocalBlocks {
 
 impl LocalBlocks {
     /// Opens the blocks in `folder`, made when missing. What a crash left half done goes; a block that cannot be read is set aside.
-    pub(crate) fn open(fs: Arc<dyn Fs>, folder: PathBuf) -> io::Result<Self> {
+    pub(crate) fn open(env: &Env, folder: PathBuf, unshipped: Gauge) -> io::Result<Self> {
+        let fs = Arc::clone(&env.fs);
         fs.create_dir(&folder)?;
         for name in remove_leftovers(&*fs, &folder)? {
             tracing::info!(name, "removed an incomplete block");
@@ -206,9 +276,12 @@ impl LocalBlocks {
         // image without their samples, must not outlive them.
         fs.sync_dir(&folder)?;
         let blocks = Self {
+            open: OpenBlocks::new(Arc::clone(&fs), folder.clone(), Arc::clone(env.memory())),
             fs,
             folder,
-            blocks: RwLock::new(Vec::new()),
+            blocks: RwLock::default(),
+            unshipped,
+            saving: Mutex::default(),
             added: AtomicU64::new(0),
             readers: Arc::default(),
             last_mark: Mutex::new(0),
@@ -219,11 +292,11 @@ impl LocalBlocks {
             let Some(ulid) = Ulid::from_string(&entry.name).ok().filter(|_| entry.is_dir) else {
                 continue;
             };
-            match blocks.open_block(ulid) {
+            match blocks.load(ulid) {
                 // The block is not at fault, and others would follow it.
                 Err(OpenError::Block(BlockError::Io(error))) if is_of_the_process(&error) => return Err(error),
                 Ok((block, tenant)) => {
-                    let opened = blocks.add(block, tenant);
+                    let opened = blocks.add(blocks.next_mark(), block, tenant);
                     opened.change(|state| {
                         state.shipped = shipped.blocks.get(&ulid).copied();
                         state.superseded = state.shipped.is_some() && shipped.superseded.contains(&ulid);
@@ -255,9 +328,37 @@ impl LocalBlocks {
         Ok((block, tenant))
     }
 
-    /// The mark of the newest block.
-    pub(crate) fn last_mark(&self) -> u32 {
-        self.blocks.read().iter().map(|block| block.mark).max().unwrap_or(0)
+    /// Finds what a block is. It is opened only if it can stay open; otherwise its verification finds any damage.
+    fn load(&self, ulid: Ulid) -> Result<(LazyBlock, Tenant), OpenError> {
+        if !self.open.is_full() {
+            let (block, tenant) = self.open_block(ulid)?;
+            return Ok((LazyBlock::opened(&self.open, block), tenant));
+        }
+        let meta = self.read_meta(ulid)?;
+        let has_tombstones = match self.fs.read(&self.dir(ulid).join(TOMBSTONES_FILE)) {
+            Ok(bytes) => Tombstones::read(&bytes).is_ok_and(|tombstones| !tombstones.is_empty()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+            Err(error) => return Err(BlockError::Io(error).into()),
+        };
+        let tenant = tenant_of(&meta).ok_or(OpenError::NoTenant)?;
+        Ok((LazyBlock::closed(&self.open, &meta, has_tombstones), tenant))
+    }
+
+    /// Reads the `meta.json` of a block.
+    pub(crate) fn read_meta(&self, ulid: Ulid) -> Result<BlockMeta, BlockError> {
+        let path = self.dir(ulid).join(META_FILE);
+        BlockMeta::from_json(&self.fs.read(&path)?).map_err(|reason| BlockError::Meta { path, reason })
+    }
+
+    /// Closes the blocks that a large query left open.
+    pub(crate) fn close_unused(&self) {
+        self.open.trim(usize::MAX);
+    }
+
+    /// The [`LocalBlock::added`] of the newest block.
+    pub(crate) fn added(&self) -> u32 {
+        let _listed = self.blocks.read();
+        self.added.load(Ordering::Relaxed) as u32
     }
 
     /// A mark for the next block.
@@ -267,38 +368,39 @@ impl LocalBlocks {
         *last
     }
 
-    fn add(&self, block: Block, tenant: Tenant) -> Arc<LocalBlock> {
-        let mark = self.next_mark();
-        self.add_marked(mark, block, tenant)
-    }
-
     /// Makes a block queryable whose chunks bear `mark`.
     pub(crate) fn add_marked(&self, mark: u32, block: Block, tenant: Tenant) -> Arc<LocalBlock> {
-        let ulid = block.meta().ulid;
+        self.add(mark, LazyBlock::opened(&self.open, block), tenant)
+    }
+
+    fn add(&self, mark: u32, block: LazyBlock, tenant: Tenant) -> Arc<LocalBlock> {
         let mut blocks = self.blocks.write();
         let block = Arc::new(LocalBlock {
             mark,
-            ulid,
+            ulid: block.meta().ulid,
             tenant,
             block,
             added: self.added.fetch_add(1, Ordering::Relaxed) + 1,
             state: Mutex::default(),
+            unshipped: self.unshipped.clone(),
         });
-        let key = (block.range().min, block.ulid);
-        // Sorted anew for each block, the list would cost thousands of tenants more than their blocks.
-        let place = blocks.partition_point(|other| (other.range().min, other.ulid) < key);
-        blocks.insert(place, Arc::clone(&block));
+        blocks.insert(&block);
         block
     }
 
     /// All blocks, oldest first.
     pub(crate) fn all(&self) -> Vec<Arc<LocalBlock>> {
-        self.blocks.read().clone()
+        self.blocks.read().all.values().cloned().collect()
+    }
+
+    /// The number of blocks.
+    pub(crate) fn count(&self) -> usize {
+        self.blocks.read().all.len()
     }
 
     /// The blocks of a tenant that reach into `range`, oldest first.
     pub(crate) fn of(&self, tenant: &Tenant, range: TimeRange) -> Vec<Arc<LocalBlock>> {
-        of_tenant(&self.blocks.read(), tenant, range)
+        self.blocks.read().of(tenant, range)
     }
 
     /// Those of them that label queries read: not the superseded ones that are left to the bucket.
@@ -321,7 +423,7 @@ impl LocalBlocks {
     pub(crate) fn read(&self, tenant: &Tenant, range: TimeRange) -> (Vec<Arc<LocalBlock>>, Arc<Pin>) {
         let blocks = self.blocks.read();
         let pin = self.readers.pin(self.added.load(Ordering::Relaxed));
-        let mut found = of_tenant(&blocks, tenant, range);
+        let mut found = blocks.of(tenant, range);
         found.retain(|local| !local.state.lock().elsewhere);
         (found, Arc::new(pin))
     }
@@ -334,6 +436,7 @@ impl LocalBlocks {
     /// Writes down which blocks are in the bucket. What is not written down in time costs a look into the bucket; what is written of blocks
     /// that are gone does no harm.
     pub(crate) fn save_shipped(&self) -> io::Result<()> {
+        let _saving = self.saving.lock();
         let shipped = |block: &Arc<LocalBlock>| Some((block.ulid, block.state().shipped?));
         let blocks = self.all();
         let superseded = blocks.iter().filter(|block| block.state().superseded);
@@ -356,21 +459,24 @@ impl LocalBlocks {
                 not_before: std::time::Duration::ZERO,
                 verified: true,
                 awaits_start: false,
+                listed: false,
                 ..old.state()
             };
             Arc::new(LocalBlock {
                 mark: old.mark,
                 ulid: block.meta().ulid,
                 tenant: old.tenant.clone(),
-                block,
+                block: LazyBlock::opened(&self.open, block),
                 added: old.added,
+                unshipped: self.unshipped.clone(),
                 state: Mutex::new(state),
             })
         });
+        // A query that has listed the old block may not have opened it yet.
+        let _open = old.block.open();
         let mut blocks = self.blocks.write();
-        blocks.retain(|other| other.ulid != old.ulid);
-        blocks.extend(successor);
-        blocks.sort_by_key(|block| (block.range().min, block.ulid));
+        blocks.remove(old);
+        successor.iter().for_each(|block| blocks.insert(block));
         drop(blocks);
         match lost {
             Some(reason) => {
@@ -384,11 +490,11 @@ impl LocalBlocks {
     /// Removes blocks that others were made of; a crash came before they were gone.
     fn remove_parents(&self) -> io::Result<()> {
         let blocks = self.all();
-        let parents = blocks.iter().flat_map(|local| &local.block.meta().compaction.parents);
-        let parents: BTreeSet<Ulid> = parents.map(|parent| parent.ulid).collect();
+        let parents = blocks.iter().flat_map(|local| &local.block.meta().parents);
+        let parents: BTreeSet<Ulid> = parents.copied().collect();
         for local in blocks.iter().filter(|local| parents.contains(&local.ulid)) {
             tracing::info!(ulid = %local.ulid, "removed a block that was replaced by a rewrite");
-            self.blocks.write().retain(|other| other.ulid != local.ulid);
+            self.blocks.write().remove(local);
             remove_block(&*self.fs, &self.folder, local.ulid)?;
         }
         Ok(())
@@ -397,15 +503,23 @@ impl LocalBlocks {
     /// Deletes a block that is in the bucket. It leaves the list last: as long as the disk has it, it must be noted as shipped, or the next
     /// start sends it again. Who reads it meanwhile has its files mapped.
     pub(crate) fn remove(&self, block: &LocalBlock) -> io::Result<()> {
+        let _open = block.block.open();
         remove_block(&*self.fs, &self.folder, block.ulid)?;
-        self.blocks.write().retain(|other| other.ulid != block.ulid);
+        self.blocks.write().remove(block);
         Ok(())
     }
 
     /// Moves a block that cannot be used out of the way, with the reason beside it.
     pub(crate) fn set_aside(&self, ulid: Ulid, reason: &str) {
         tracing::error!(%ulid, reason, "quarantining an unusable local block");
-        self.blocks.write().retain(|other| other.ulid != ulid);
+        let listed = self
+            .blocks
+            .read()
+            .all
+            .values()
+            .find(|local| local.ulid == ulid)
+            .cloned();
+        listed.inspect(|local| self.blocks.write().remove(local));
         let quarantine = self.folder.join(QUARANTINE_DIR);
         let moved = self.fs.create_dir(&quarantine).and_then(|()| {
             self.fs.rename(&self.dir(ulid), &quarantine.join(ulid.to_string()))?;
@@ -444,7 +558,7 @@ impl LocalBlocks {
             let path = self.folder.join(QUARANTINE_DIR).join(ulid.to_string()).join(META_FILE);
             let read = self.fs.read(&path).map_err(|error| error.to_string());
             let meta = read.and_then(|bytes| BlockMeta::from_json(&bytes));
-            !absorbed.contains(ulid) && !meta.is_ok_and(|meta| is_absorbed(&meta, absorbed))
+            !absorbed.contains(ulid) && !meta.is_ok_and(|meta| is_absorbed(&Summary::of(&meta), absorbed))
         };
         Ok(self.quarantined()?.iter().any(is_missing))
     }
@@ -460,8 +574,8 @@ impl LocalBlocks {
 }
 
 /// Whether a block is among the `absorbed`. An image may know it by the name that it had before it was written anew.
-pub(crate) fn is_absorbed(meta: &BlockMeta, absorbed: &HashSet<Ulid>) -> bool {
-    let parents = meta.compaction.parents.iter().map(|parent| parent.ulid);
+pub(crate) fn is_absorbed(meta: &Summary, absorbed: &HashSet<Ulid>) -> bool {
+    let parents = meta.parents.iter().copied();
     parents.chain([meta.ulid]).any(|ulid| absorbed.contains(&ulid))
 }
 
@@ -491,9 +605,4 @@ pub(crate) async fn read_series(
         }
     }
     Ok(joined)
-}
-
-fn of_tenant(blocks: &[Arc<LocalBlock>], tenant: &Tenant, range: TimeRange) -> Vec<Arc<LocalBlock>> {
-    let of_tenant = |block: &&Arc<LocalBlock>| block.tenant == *tenant && block.range().overlaps(range);
-    blocks.iter().filter(of_tenant).cloned().collect()
 }

@@ -40,6 +40,7 @@ pub(crate) fn clean(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
 
 /// Moves full pieces to files, when they are worth it. What cannot be moved stays in memory until the next try.
 pub(crate) fn spill(core: &Core) {
+    let _spilling = core.spilling.lock();
     let mut moving = Vec::new();
     for shard in core.head.shards() {
         let pieces: Vec<(u32, Bytes)> = {

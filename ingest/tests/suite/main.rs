@@ -17,6 +17,7 @@ mod lost_blocks;
 mod many_tenants;
 mod memory;
 mod out_of_order;
+mod overload;
 mod refusals;
 mod retention;
 mod scattered;

@@ -7,11 +7,15 @@
 
 use std::{
     io,
+    os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
 };
 
 /// Memory for the database's pages. The whole content is smaller, unless the ring document is very large.
 const CACHE_BYTES: u64 = 16 << 20;
+
+/// The free space below which a disk counts as full: one segment of the database's log.
+const PROBE_BYTES: usize = 512 << 10;
 
 /// The version of the keys and values below.
 const FORMAT: &[u8] = b"1";
@@ -144,6 +148,55 @@ impl Disk {
             why: why.to_string(),
         }
     }
+}
+
+/// Whether the disk of a database is too full to open it, which writes a snapshot and begins a log segment.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the database's directory, which does not go through Fs"
+)]
+pub(crate) fn is_full(path: &Path) -> bool {
+    let probe = path.join("space.tmp");
+    let written = std::fs::write(&probe, vec![1; PROBE_BYTES]);
+    let _ = std::fs::remove_file(&probe);
+    written.is_err_and(|error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+}
+
+/// Runs `read` on a temporary copy of a database that cannot be opened in place. `name` is not used by another process.
+pub(crate) fn read_copy<T>(
+    path: &Path,
+    name: &str,
+    read: impl Fn(&Disk) -> Result<T, DiskError>,
+) -> Result<T, DiskError> {
+    let read_in = |temporary: PathBuf| {
+        let copy = temporary.join(name);
+        let failed = |error| DiskError::Io {
+            verb: "copy the ring database to",
+            path: copy.clone(),
+            error,
+        };
+        std::fs::DirBuilder::new().mode(0o700).create(&copy).map_err(failed)?;
+        let result = copy_tree(path, &copy)
+            .map_err(failed)
+            .and_then(|()| read(&Disk::open(&copy)?));
+        let _ = std::fs::remove_dir_all(&copy);
+        result
+    };
+    read_in("/dev/shm".into()).or_else(|_| read_in(std::env::temp_dir()))
+}
+
+fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
+    for entry in std::fs::read_dir(from)? {
+        let entry = entry?;
+        let target = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            std::fs::create_dir(&target)?;
+            copy_tree(&entry.path(), &target)?;
+        } else {
+            std::fs::copy(entry.path(), target)?;
+        }
+    }
+    Ok(())
 }
 
 fn open_database(path: &Path) -> Result<sled::Db, sled::Error> {

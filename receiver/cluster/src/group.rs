@@ -6,6 +6,7 @@
 //!
 //! openraft runs its own tasks and timers on tokio; everything else goes by the clock and the tasks that are handed in.
 
+mod consensus;
 mod caretaker;
 mod poll;
 mod reach;
@@ -23,10 +24,11 @@ use crate::{
     store::{self, TypeConfig},
 };
 use bytes::Bytes;
+use consensus::{Consensus, DISK_FULL};
 use futures::future::BoxFuture;
 use model::env::{Clock, Rng, Spawn};
 use openraft::{
-    BasicNode, Membership, Raft, ServerState, SnapshotPolicy,
+    BasicNode, Membership, ServerState, SnapshotPolicy,
     error::{ClientWriteError, InitializeError, RaftError},
     raft::InstallSnapshotRequest,
 };
@@ -99,7 +101,7 @@ pub enum GroupError {
     /// Its settings make no sense.
     #[error("consensus settings: {0}")]
     Settings(String),
-    /// It stopped, for instance because its disk failed; it says so in the log, and the node must be started again.
+    /// It stopped, for instance because its disk failed.
     #[error("consensus stopped on this node: {0}")]
     Stopped(String),
 }
@@ -149,8 +151,12 @@ pub struct Group {
 
 struct Inner {
     id: MemberId,
-    raft: Raft<TypeConfig>,
+    consensus: parking_lot::Mutex<Consensus>,
+    /// Held while consensus is started again.
+    resuming: tokio::sync::Mutex<()>,
+    env: GroupEnv,
     network: Network,
+    published: watch::Sender<Arc<Document>>,
     document: watch::Receiver<Arc<Document>>,
     settings: GroupSettings,
     metrics: Metrics,
@@ -162,7 +168,8 @@ struct Inner {
 
 // What is asynchronous here is boxed, or whoever uses it would compile all of the consensus once more.
 impl Group {
-    /// Opens the group's database and takes part in the group that it belongs to, if it belongs to one.
+    /// Opens the group's database and takes part in the group that it belongs to, if it belongs to one. With a full disk, it has
+    /// its last document and takes part once there is space.
     pub fn open(
         settings: GroupSettings,
         env: GroupEnv,
@@ -170,34 +177,51 @@ impl Group {
     ) -> BoxFuture<'_, Result<Self, GroupError>> {
         Box::pin(async move {
             let config = raft_config(&settings, &*env.rng)?;
-            let opened = store::open(&settings.dir, Arc::clone(&env.spawn), &*env.rng).await?;
-            let document = opened.published;
+            let opened = store::open(&settings.dir, Arc::clone(&env.spawn), &*env.rng).await;
+            let (id, document, opened) = match opened {
+                Ok(opened) => {
+                    let document = Arc::clone(&opened.published.borrow());
+                    (opened.id, document, Some(opened))
+                }
+                Err(error) if store::is_full(&settings.dir, &*env.spawn).await => {
+                    let peeked = store::peek(&settings.dir, &*env.spawn, &*env.rng).await;
+                    let (id, document) = peeked.map_err(|cause| {
+                        tracing::error!(%cause, "cannot read the ring database while the disk is full");
+                        error
+                    })?;
+                    (id, Arc::new(document), None)
+                }
+                Err(error) => return Err(error.into()),
+            };
+            let (published, document) = watch::channel(document);
             let network = Network {
-                peers: env.peers,
-                clock: env.clock,
+                peers: Arc::clone(&env.peers),
+                clock: Arc::clone(&env.clock),
                 document: document.clone(),
             };
-            let raft = Raft::new(
-                opened.id,
-                Arc::new(config),
-                network.clone(),
-                opened.log,
-                opened.documents,
-            )
-            .await;
-            let raft = raft.map_err(|error| GroupError::Stopped(error.to_string()))?;
-            let metrics = Metrics::register(registry);
             let (stop, stopped) = watch::channel(false);
             let inner = Arc::new(Inner {
-                id: opened.id,
-                raft,
+                id,
+                consensus: parking_lot::Mutex::new(Err(DISK_FULL.into())),
+                resuming: tokio::sync::Mutex::default(),
+                env: env.clone(),
                 network,
+                published,
                 document,
                 settings,
-                metrics,
+                metrics: Metrics::register(registry),
                 stop,
                 misplaced: watch::Sender::new(false),
             });
+            if let Some(opened) = opened
+                && let Err(error) = inner.start(opened, config).await
+                && !store::is_full(&inner.settings.dir, &*env.spawn).await
+            {
+                return Err(error);
+            }
+            if let Err(reason) = inner.raft() {
+                tracing::error!(reason, "starting without consensus");
+            }
             caretaker::start(&inner, stopped, &*env.spawn, env.rng);
             Ok(Self { inner })
         })
@@ -237,9 +261,8 @@ impl Group {
         Box::pin(async move {
             check_address(address).map_err(DocumentError::from)?;
             let node = BasicNode::new(address);
-            match self
-                .inner
-                .raft
+            let raft = self.inner.raft().map_err(|reason| self.inner.not_agreed(reason))?;
+            match raft
                 .initialize(std::collections::BTreeMap::from([(self.inner.id, node)]))
                 .await
             {
@@ -321,8 +344,7 @@ impl Group {
 
     /// How the group stands.
     pub fn status(&self) -> GroupStatus {
-        let metrics = self.inner.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = self.inner.raft_metrics();
         let membership = metrics.membership_config.membership();
         GroupStatus {
             id: self.inner.id,
@@ -330,7 +352,7 @@ impl Group {
             voters: lasting_voters(membership),
             learners: membership.learner_ids().collect(),
             term: metrics.current_term,
-            stopped: metrics.running_state.as_ref().err().map(ToString::to_string),
+            stopped: self.inner.stopped(),
         }
     }
 
@@ -338,9 +360,8 @@ impl Group {
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.inner.stop.send_replace(true);
-            if let Err(error) = self.inner.raft.shutdown().await {
-                tracing::warn!(%error, "stop the consensus group");
-            }
+            let _resuming = self.inner.resuming.lock().await;
+            self.inner.end("the node is shutting down".into()).await;
         })
     }
 }
@@ -434,11 +455,14 @@ impl Inner {
 
     /// Whom to ask for a change: the leader, this member, the other voters, the seeds.
     fn candidates(&self, seeds: &[String]) -> VecDeque<Destination> {
-        let metrics = self.raft.metrics().borrow().clone();
+        let metrics = self.raft_metrics();
         let membership = metrics.membership_config.membership();
         let address = |id: MemberId| membership.get_node(&id).map_or("", |node| node.addr.as_str());
         let mut ids: Vec<MemberId> = metrics.current_leader.into_iter().collect();
         ids.extend(membership.voter_ids());
+        if metrics.running_state.is_err() {
+            ids.extend(self.document.borrow().present().map(|member| member.id));
+        }
         let mut candidates: VecDeque<Destination> = VecDeque::new();
         let known = ids.into_iter().map(|id| self.network.destination(id, address(id)));
         let seeds = seeds.iter().map(|address| Destination {
@@ -466,10 +490,14 @@ impl Inner {
 
     /// Gets a change agreed on if this member leads.
     async fn propose_here(&self, command: Command) -> Answer {
+        let raft = match self.raft() {
+            Ok(raft) => raft,
+            Err(reason) => return Answer::NotAgreed(reason),
+        };
         let write = within(
             &*self.network.clock,
             self.settings.propose_limit / 4,
-            self.raft.client_write(command),
+            raft.client_write(command),
         );
         match write.await {
             Some(Ok(response)) => Answer::Proposed(response.data),
@@ -484,15 +512,16 @@ impl Inner {
 
     async fn answer(&self, envelope: Envelope) -> Result<Answer, PeerError> {
         let meant = envelope.to.is_some();
+        let raft = || self.raft().map_err(PeerError::Unreachable);
         Ok(match envelope.request {
             Request::Append(_) | Request::Vote(_) | Request::Snapshot(_) if !meant => {
                 return Err(PeerError::Refused("a consensus message names no member".into()));
             }
-            Request::Append(request) => Answer::Append(self.raft.append_entries(request).await),
-            Request::Vote(request) => Answer::Vote(self.raft.vote(request).await),
+            Request::Append(request) => Answer::Append(raft()?.append_entries(request).await),
+            Request::Vote(request) => Answer::Vote(raft()?.vote(request).await),
             Request::Snapshot(request) => {
                 check_piece(&request)?;
-                Answer::Snapshot(self.raft.install_snapshot(request).await)
+                Answer::Snapshot(raft()?.install_snapshot(request).await)
             }
             Request::Propose(command) => match self.check_newcomer(&command).await {
                 Ok(()) => self.propose_here(command).await,
@@ -506,7 +535,7 @@ impl Inner {
     }
 
     fn is_leader(&self) -> bool {
-        self.raft.metrics().borrow().state == ServerState::Leader
+        self.raft_metrics().state == ServerState::Leader
     }
 }
 

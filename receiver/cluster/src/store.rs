@@ -5,7 +5,7 @@
 //! The document is stored with each change of it and needs no replay at start-up; a snapshot is a document with its place in the log.
 
 use crate::{
-    disk::{Disk, DiskError},
+    disk::{self, Disk, DiskError},
     document::{Command, DOCUMENT_BYTES_MAX, Document, DocumentError},
     member::MemberId,
 };
@@ -110,6 +110,34 @@ pub(crate) async fn open(path: &Path, spawn: Arc<dyn Spawn>, rng: &dyn Rng) -> R
         documents,
         published,
     })
+}
+
+impl DocumentStore {
+    /// Publishes its document, and those that follow, on a channel that outlives it.
+    pub(crate) fn publish_on(&mut self, channel: watch::Sender<Arc<Document>>) {
+        let document = Arc::clone(&self.published.borrow());
+        channel
+            .send_if_modified(|published| std::mem::replace(published, Arc::clone(&document)).epoch != document.epoch);
+        self.published = channel;
+    }
+}
+
+/// Whether the disk is too full for [`open`].
+pub(crate) async fn is_full(path: &Path, spawn: &dyn Spawn) -> bool {
+    let path = path.to_owned();
+    blocking(spawn, move || Ok(disk::is_full(&path))).await.unwrap_or(false)
+}
+
+/// Reads the id and the document of a member without writing to its disk.
+pub(crate) async fn peek(path: &Path, spawn: &dyn Spawn, rng: &dyn Rng) -> Result<(MemberId, Document), DiskError> {
+    let (path, name) = (path.to_owned(), format!("narthex-ring-{:016x}", rng.next_u64()));
+    let read = |disk: &Disk| {
+        let id = disk
+            .get("id")?
+            .ok_or_else(|| disk.malformed("no id", "this directory never belonged to a member"))?;
+        Ok((id, disk.get_document("document")?.unwrap_or_default()))
+    };
+    blocking(spawn, move || disk::read_copy(&path, &name, read)).await
 }
 
 /// Makes this member the only voter, in its closed database, so that it can lead without the others: they are lost. What it knew and was

@@ -142,6 +142,11 @@ impl Block {
         self.inner.damaged.load(Ordering::Relaxed)
     }
 
+    /// Whether a clone or a query uses it too.
+    pub fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.inner) > 1
+    }
+
     /// Its description.
     pub fn meta(&self) -> &BlockMeta {
         &self.inner.meta

@@ -31,7 +31,11 @@ pub async fn missing_blocks(store: &dyn ObjectStore, blocks: &BTreeSet<Ulid>) ->
     let mut metas = stream::iter(metas).buffer_unordered(TOGETHER);
     while let Some(meta) = metas.next().await {
         match meta {
-            Ok(meta) => missing.retain(|ulid| !meta.compaction.sources.contains(ulid)),
+            Ok(meta) => {
+                for source in &meta.compaction.sources {
+                    missing.remove(source);
+                }
+            }
             // It went meanwhile, or is no block that anybody could read.
             Err(
                 BucketError::Invalid { .. }

@@ -87,20 +87,20 @@ impl Shard {
         out.len() > in_order
     }
 
-    /// Takes back the marks of a block in one series.
-    pub(crate) fn unmark_series(&mut self, place: usize, block: u32) {
+    /// Moves the chunks of a series from one block to another, or to none with 0.
+    pub(crate) fn remark_series(&mut self, place: usize, block: u32, to: u32) {
         let sealed = self.cold.get_mut(place).map(|cold| &mut cold.sealed);
         sealed
             .into_iter()
             .flatten()
             .filter(|sealed| sealed.block == block)
-            .for_each(|sealed| sealed.block = 0);
-        self.late.unmark(Some(place), block);
+            .for_each(|sealed| sealed.block = to);
+        self.late.remark(place, block, to);
     }
 
     /// Takes back the marks of a block that was not written.
     pub(crate) fn unmark(&mut self, block: u32) {
-        self.late.unmark(None, block);
+        self.late.unmark(block);
         for cold in &mut self.cold {
             cold.sealed
                 .iter_mut()

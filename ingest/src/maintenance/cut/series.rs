@@ -13,7 +13,7 @@ use crate::{
     maintenance::symbol_order::{Chosen, Ranks, Sorted},
     state::Core,
 };
-use model::{cpu::prefetch::prefetch, select::Chunk};
+use model::{cpu::prefetch::prefetch, select::Chunk, time::block_start};
 use std::{ops::Range, path::Path, sync::Arc};
 use storage::{
     block::{BlockMeta, BlockWriteError, BlockWriter, SummedChunk},
@@ -22,6 +22,9 @@ use storage::{
 
 /// Series whose chunks are taken together: with four chunks each they fit into the cache of a core.
 const STEP: usize = 1024;
+
+/// About so many chunks of a series are decoded together.
+const MERGED_CHUNKS: usize = 256;
 
 /// Writes the chunks of `chosen` that bear `mark` into a block in `folder`, which is yet to be finished.
 pub(super) fn write_series(
@@ -69,12 +72,17 @@ fn write_one(
     }
     // What came late goes between what came in order; chunks of a block do not overlap.
     let mut chunks: Vec<Chunk> = chunks.iter().map(|summed| summed.chunk.clone()).collect();
-    let samples = merged(&mut chunks).map_err(|error| writer.unreadable(labels, error))?;
-    let chunks: Vec<SummedChunk> = chunk::encode_samples(&samples)
-        .into_iter()
-        .map(SummedChunk::of)
-        .collect();
-    writer.add_numbered_series(labels, &chunks)
+    chunks.sort_by_key(|chunk| chunk.min_time);
+    let (mut rest, mut encoded) = (&mut chunks[..], Vec::new());
+    while !rest.is_empty() {
+        // Chunks of different windows never overlap, so a long backfill is decoded a few windows at a time.
+        let last = block_start(rest[rest.len().min(MERGED_CHUNKS) - 1].min_time);
+        let (part, behind) = rest.split_at_mut(rest.partition_point(|chunk| block_start(chunk.min_time) <= last));
+        let samples = merged(part).map_err(|error| writer.unreadable(labels, error))?;
+        encoded.extend(chunk::encode_samples(&samples).into_iter().map(SummedChunk::of));
+        rest = behind;
+    }
+    writer.add_numbered_series(labels, &encoded)
 }
 
 /// Chunks taken out of the head. Its memory is used again.

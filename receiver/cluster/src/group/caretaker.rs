@@ -4,7 +4,7 @@
 //! made now is tried again. On every member it keeps the metrics current, and ends a row of elections that
 //! nobody wins.
 
-use super::{Inner, lasting_voters};
+use super::{Inner, consensus::GroupMetrics, lasting_voters};
 use crate::{
     member::{MemberId, State},
     network::within,
@@ -12,7 +12,7 @@ use crate::{
 };
 use futures::{FutureExt, select_biased};
 use model::env::{Rng, Spawn};
-use openraft::{BasicNode, ChangeMembers, RaftMetrics};
+use openraft::{BasicNode, ChangeMembers};
 use std::{
     sync::{Arc, Weak},
     time::Duration,
@@ -28,22 +28,30 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// How far behind the end of the log a learner may be to become a voter.
 const LAG_MAX: u64 = 100;
 
-type GroupMetrics = RaftMetrics<MemberId, BasicNode>;
-
 /// Starts the task; it ends with the group.
 pub(super) fn start(inner: &Arc<Inner>, mut stop: watch::Receiver<bool>, spawn: &dyn Spawn, rng: Arc<dyn Rng>) {
     let clock = Arc::clone(&inner.network.clock);
     let mut document = inner.document.clone();
-    let mut metrics = inner.raft.metrics();
     let weak = Arc::downgrade(inner);
     let task = async move {
         let (mut leader, mut patience) = (None, Patience::default());
-        while let Some(pause) = look(&weak, &mut leader, &mut patience, &*rng).await {
+        loop {
+            let mut metrics = weak.upgrade().and_then(|inner| Some(inner.raft().ok()?.metrics()));
+            metrics.iter_mut().for_each(watch::Receiver::mark_unchanged);
+            let Some(pause) = look(&weak, &mut leader, &mut patience, &*rng).await else {
+                return;
+            };
+            let metrics_changed = async {
+                match &mut metrics {
+                    Some(metrics) => drop(metrics.changed().await),
+                    None => std::future::pending().await,
+                }
+            };
             // Changes that come while one is made are not lost: the channels remember that there was one.
             let something = async {
                 select_biased! {
                     _ = document.changed().fuse() => {}
-                    _ = metrics.changed().fuse() => {}
+                    () = metrics_changed.fuse() => {}
                     () = clock.sleep(LOOK_EVERY).fuse() => {}
                 }
             };
@@ -67,15 +75,16 @@ async fn look(
     rng: &dyn Rng,
 ) -> Option<Option<Duration>> {
     let inner = weak.upgrade().filter(|inner| !*inner.stop.borrow())?;
-    let metrics = inner.raft.metrics().borrow().clone();
+    let metrics = inner.raft_metrics();
     tell(&inner, &metrics, leader);
-    if let Err(error) = &metrics.running_state {
-        tracing::error!(%error, "consensus stopped on this node: it receives no ring changes until it is restarted");
-        return None;
+    if let Some(reason) = inner.stopped() {
+        inner.resume(reason).await;
+        return Some(Some(LOOK_EVERY));
     }
     let now = inner.network.clock.monotonic();
     if patience.is_over(now, metrics.current_leader.is_some(), inner.settings.election, rng)
-        && let Err(error) = inner.raft.trigger().elect().await
+        && let Ok(raft) = inner.raft()
+        && let Err(error) = raft.trigger().elect().await
     {
         tracing::debug!(%error, "cannot start an election");
     }
@@ -141,15 +150,11 @@ fn plan(inner: &Inner, metrics: &GroupMetrics) -> Option<Step> {
 }
 
 async fn take(inner: &Inner, step: &Step) -> Result<(), String> {
+    let raft = inner.raft()?;
     let result = match step.clone() {
-        Step::Add(id, address) => inner.raft.add_learner(id, BasicNode::new(address), false).await,
-        Step::Vote(voters) => inner.raft.change_membership(voters, true).await,
-        Step::Forget(gone) => {
-            inner
-                .raft
-                .change_membership(ChangeMembers::RemoveNodes(gone), true)
-                .await
-        }
+        Step::Add(id, address) => raft.add_learner(id, BasicNode::new(address), false).await,
+        Step::Vote(voters) => raft.change_membership(voters, true).await,
+        Step::Forget(gone) => raft.change_membership(ChangeMembers::RemoveNodes(gone), true).await,
     };
     result.map(drop).map_err(|error| error.to_string())
 }

@@ -393,7 +393,7 @@ async fn a_newcomer_learns_by_snapshot_what_the_log_no_longer_holds() {
     });
     let results = futures::future::join_all(changes.map(|change| groups[0].propose(change))).await;
     assert!(results.iter().all(Result::is_ok));
-    let raft = &groups[0].inner.raft;
+    let raft = groups[0].inner.raft().unwrap();
     let applied = raft.metrics().borrow().last_applied.unwrap();
     raft.trigger().snapshot().await.unwrap();
     until("there is a snapshot", || {
@@ -577,4 +577,35 @@ fn who_only_begins_to_vote_does_not_count_as_a_voter() {
     assert_eq!(voters(&[&[1, 2, 3]]), ids(&[1, 2, 3]));
     assert_eq!(voters(&[&[1], &[1, 2, 3]]), ids(&[1]), "the ring ends with member 1");
     assert_eq!(voters(&[&[1, 2, 3], &[2, 3, 4]]), ids(&[2, 3]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn consensus_resumes_by_itself_after_it_stopped_on_a_majority() {
+    let wires = Arc::new(Wires::default());
+    let (nodes, groups) = ring(&wires, 3).await;
+    let mut watched = groups[2].watch();
+    for group in &groups[1..] {
+        // A failed write ends it in the same way.
+        group.inner.raft().unwrap().shutdown().await.unwrap();
+    }
+    let change = Command::SetTenant {
+        tenant: "team".into(),
+        limits: Limits {
+            active_series_max: Some(7),
+            ..Limits::default()
+        },
+    };
+    let epoch = groups[1].propose(change).await.unwrap();
+    watched.wait_for(|document| document.epoch >= epoch).await.unwrap();
+    assert_eq!(groups[2].status().stopped, None);
+
+    // What a start with a full disk reads.
+    nodes[2].stop().await;
+    let peeked = store::peek(
+        nodes[2].dir.path(),
+        &TestSpawn::Tokio,
+        &TestRng::new(std::process::id().into()),
+    )
+    .await;
+    assert_eq!(peeked.unwrap(), (groups[2].id(), (*groups[2].document()).clone()));
 }

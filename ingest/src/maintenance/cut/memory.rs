@@ -1,0 +1,94 @@
+//! Keeps the working memory of a cut within the budget.
+//!
+//! Writing a block takes several copies of its label texts, which can exceed the memory of the head. If that does not
+//! fit, a window is written as several blocks with different series. A compactor merges them.
+
+use crate::{head::Head, maintenance::symbol_order::Ranks};
+use model::memory::{Budget, Charge, Consumer, Demand};
+use roaring::RoaringBitmap;
+use std::sync::Arc;
+
+/// What writing a block takes for each series, for each of its labels, and for each distinct text.
+const SERIES_BYTES: usize = 40;
+const LABEL_BYTES: usize = 8;
+const SYMBOL_BYTES: usize = 64;
+
+/// A text is in the ranks, in the index writer, and in its offset table, which grows by doubling.
+const TEXT_COPIES: usize = 4;
+
+/// Series or symbols that are read under one lock.
+const STEP: usize = 256;
+
+/// The memory of one round of cuts.
+pub(crate) struct Workspace {
+    /// The ranks of all symbols, if a block of the whole head would fit.
+    ranks: Option<Ranks>,
+    /// What one block may take.
+    charge: Charge,
+}
+
+impl Workspace {
+    pub(crate) fn new(head: &Head, budget: &Arc<Budget>) -> Self {
+        // The thresholds of the budget leave a tenth for this.
+        let room = budget.available(Demand::LargeRead).max(budget.limit() / 10);
+        let needed = match budget.limit() {
+            usize::MAX => 0,
+            _ => bytes_for_all(head),
+        };
+        let charge = budget.charge(Consumer::Backfill);
+        charge.grow(needed.min(room));
+        Self {
+            ranks: (needed <= room).then(|| Ranks::new(head)),
+            charge,
+        }
+    }
+
+    /// The positions at which `slots` have to be divided into blocks, ascending.
+    pub(super) fn divisions(&self, head: &Head, slots: &[u32]) -> Vec<usize> {
+        let (mut divisions, mut seen, mut bytes) = (Vec::new(), RoaringBitmap::new(), 0);
+        if self.ranks.is_some() {
+            return divisions;
+        }
+        for (number, step) in slots.chunks(STEP).enumerate() {
+            let index = head.index.read();
+            for (offset, slot) in step.iter().enumerate() {
+                if bytes > self.charge.bytes() {
+                    divisions.push(number * STEP + offset);
+                    (seen, bytes) = (RoaringBitmap::new(), 0);
+                }
+                bytes += SERIES_BYTES;
+                for (name, value) in index.pairs(*slot) {
+                    let new = [name, value].into_iter().filter(|symbol| seen.insert(*symbol));
+                    bytes += LABEL_BYTES + new.map(|symbol| text_bytes(index.text(symbol))).sum::<usize>();
+                }
+            }
+        }
+        divisions
+    }
+
+    /// Runs `work` with ranks that cover the series in `slots`.
+    pub(super) fn with_ranks<T>(&mut self, head: &Head, slots: &[u32], work: impl FnOnce(&mut Ranks) -> T) -> T {
+        match &mut self.ranks {
+            Some(ranks) => work(ranks),
+            None => work(&mut Ranks::of_series(head, slots)),
+        }
+    }
+}
+
+fn text_bytes(text: &str) -> usize {
+    SYMBOL_BYTES + TEXT_COPIES * text.len()
+}
+
+/// About what a block of all series would take. Labels are counted on a sample of them.
+fn bytes_for_all(head: &Head) -> usize {
+    let symbols = head.index.read().symbol_bound();
+    let (slots, mut bytes) = ((head.shards().len() * super::SHARD_SLOTS) as u32, 0);
+    for begin in (0..symbols).step_by(STEP) {
+        let (index, end) = (head.index.read(), symbols.min(begin + STEP as u32));
+        bytes += (begin..end).map(|symbol| text_bytes(index.text(symbol))).sum::<usize>();
+    }
+    for slot in (0..slots).step_by(STEP) {
+        bytes += STEP * LABEL_BYTES * head.index.read().pairs(slot).count();
+    }
+    bytes + SERIES_BYTES * head.index.read().len()
+}

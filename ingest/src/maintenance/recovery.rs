@@ -1,0 +1,236 @@
+//! Starts on a WAL whose head does not fit the memory budget.
+//!
+//! When a replay runs out of memory, the largest tenants are left out of it. Their series are replayed in passes of
+//! their own, as many as fit at a time, and each pass is cut into ordinary local blocks. The WAL does not change until
+//! a checkpoint replaces it, and replay skips what local blocks hold, so a crash at any point only repeats work.
+
+use super::{
+    Maintenance,
+    cut::{self, Workspace},
+    snapshot::remove_unfinished,
+};
+use crate::{
+    head::extras::Extras,
+    replay::{HASHES, Replayed, Selection, Stopped, StoredLog},
+    state::{Committer, Core},
+    wal::Wal,
+};
+use model::tenant::Tenant;
+use std::{
+    collections::BTreeSet,
+    io,
+    path::Path,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use storage::block::sync_folders;
+
+/// The percentages of the budget that a replay may fill: at first, after tenants were left out, for a pass that is cut
+/// afterwards, and when no block can be written.
+const WHOLE_PERCENT: usize = 62;
+const REST_PERCENT: usize = 45;
+const PASS_PERCENT: usize = 35;
+const UTMOST_PERCENT: usize = 78;
+
+/// A tenant is divided into at most so many passes. What is still too large then is in a few series.
+const PASSES_MAX: u64 = 4096;
+
+/// The pause before another attempt when blocks cannot be written.
+const RETRY_PAUSE: Duration = Duration::from_secs(15);
+
+/// A replayed WAL.
+pub(crate) struct Recovered {
+    pub(crate) replayed: Replayed,
+    /// Whether some of its series are in blocks instead of the head.
+    pub(crate) is_partial: bool,
+}
+
+enum Failure {
+    Log(io::Error),
+    /// What does not fit in memory could not be written.
+    Blocks(String),
+}
+
+impl Maintenance {
+    /// Replays the WAL. While it fits neither in memory nor on the disk, local blocks are uploaded to make room.
+    pub(crate) async fn recover(self: &Arc<Self>) -> Result<Recovered, String> {
+        loop {
+            let (core, dir) = (Arc::clone(&self.core), self.wal_dir.clone());
+            let (tell, told) = tokio::sync::oneshot::channel();
+            let work = move || {
+                remove_unfinished(&core);
+                drop(tell.send(recover(&core, &dir)));
+            };
+            self.core.env.spawn.blocking("replay", Box::new(work)).await;
+            let reason = match told.await.map_err(|_| "the WAL replay was interrupted")? {
+                Ok(recovered) => {
+                    *self.core.replay.failure.lock() = None;
+                    return Ok(recovered);
+                }
+                Err(Failure::Log(error)) => return Err(error.to_string()),
+                Err(Failure::Blocks(reason)) => reason,
+            };
+            let reason = format!(
+                "it does not fit in memory and blocks cannot be written ({reason}); free disk space or raise --memory.limit"
+            );
+            tracing::error!(reason, "cannot replay the write-ahead log yet; retrying");
+            *self.core.replay.failure.lock() = Some(reason.clone());
+            let turn = self.turn.lock().await;
+            self.tend_bucket().await;
+            self.remove_confirmed().await;
+            drop(turn);
+            self.unless_closed(self.core.env.clock.sleep(RETRY_PAUSE))
+                .await
+                .ok_or(reason)?;
+        }
+    }
+
+    /// Writes the checkpoint that a partial replay needs. If that fails, later rounds do.
+    pub(crate) async fn replace_log(&self, wal: &Arc<Wal>) {
+        self.core.replay.needs_checkpoint.store(true, Ordering::Relaxed);
+        let _turn = self.turn.lock().await;
+        let _ = self.try_image(wal).await;
+    }
+}
+
+fn recover(core: &Core, dir: &Path) -> Result<Recovered, Failure> {
+    let log = StoredLog::open(core, dir).map_err(Failure::Log)?;
+    let (mut left_out, mut room) = (BTreeSet::new(), percent(core, WHOLE_PERCENT));
+    loop {
+        if let Some(replayed) = attempt(core, &log, &Selection::Except(&left_out), room)? {
+            let is_partial = !left_out.is_empty();
+            return Ok(Recovered { replayed, is_partial });
+        }
+        let largest = largest_tenants(core, &left_out);
+        clear(core);
+        if largest.is_empty() {
+            room = usize::MAX;
+            continue;
+        }
+        tracing::warn!(
+            tenants = largest.len(),
+            largest = %largest[0],
+            "the head does not fit --memory.limit; writing the largest tenants to blocks"
+        );
+        match write_blocks(core, &log, dir, &largest) {
+            Ok(()) => left_out.extend(largest),
+            Err(Failure::Blocks(reason)) => {
+                // Blocks of this attempt may hold parts of the tenants that are replayed now.
+                let log = StoredLog::open(core, dir).map_err(Failure::Log)?;
+                let replayed = attempt(core, &log, &Selection::Except(&left_out), percent(core, UTMOST_PERCENT))?;
+                let is_partial = !left_out.is_empty();
+                let recovered = replayed.map(|replayed| Recovered { replayed, is_partial });
+                return recovered.ok_or(Failure::Blocks(reason)).inspect_err(|_| clear(core));
+            }
+            Err(failure) => return Err(failure),
+        }
+        room = percent(core, REST_PERCENT);
+    }
+}
+
+fn percent(core: &Core, percent: usize) -> usize {
+    match core.env.memory().limit() {
+        usize::MAX => usize::MAX,
+        limit => limit / 100 * percent,
+    }
+}
+
+/// Replays into an empty head. `None` if the selection takes more than `room` bytes; the head then holds a part of it.
+fn attempt(core: &Core, log: &StoredLog, selection: &Selection<'_>, room: usize) -> Result<Option<Replayed>, Failure> {
+    match log.replay(core, selection, room) {
+        Ok(replayed) => Ok(Some(replayed)),
+        Err(Stopped::Full) => Ok(None),
+        Err(Stopped::Failed(error)) => Err(Failure::Log(error)),
+    }
+}
+
+/// The largest tenants of an incomplete head, which together have at least half of it.
+fn largest_tenants(core: &Core, left_out: &BTreeSet<Tenant>) -> Vec<Tenant> {
+    core.late_memory.recount(&core.head);
+    let committer = core.committer.lock();
+    let tenants = committer
+        .tenants
+        .iter()
+        .filter(|state| !left_out.contains(&state.tenant));
+    let mut sizes: Vec<_> = tenants
+        .map(|state| {
+            (
+                state.replayed_bytes + core.late_memory.held(&state.tenant),
+                &state.tenant,
+            )
+        })
+        .filter(|(bytes, _)| *bytes > 0)
+        .collect();
+    sizes.sort_unstable_by(|a, b| b.cmp(a));
+    let mut left = sizes.iter().map(|(bytes, _)| bytes).sum::<usize>().div_ceil(2);
+    let largest = sizes.into_iter().take_while(|(bytes, _)| {
+        let before = left;
+        left = left.saturating_sub(*bytes);
+        before > 0
+    });
+    largest.map(|(_, tenant)| tenant.clone()).collect()
+}
+
+/// Writes all that the WAL has of some tenants to blocks, and leaves the head empty.
+fn write_blocks(core: &Core, log: &StoredLog, dir: &Path, tenants: &[Tenant]) -> Result<(), Failure> {
+    // A block must not outlive a crash that the records of its samples do not.
+    sync_folders(&*core.env.fs, [dir]).map_err(|error| Failure::Blocks(error.to_string()))?;
+    let mut groups = vec![tenants];
+    while let Some(group) = groups.pop() {
+        let selected = group.iter().cloned().collect();
+        let (mut from, mut width) = (0, HASHES);
+        while from < HASHES {
+            let room = match width > HASHES / PASSES_MAX {
+                true => percent(core, PASS_PERCENT),
+                false => usize::MAX,
+            };
+            let fits = attempt(core, log, &Selection::Only(&selected, from..from + width), room)?.is_some();
+            let written = if fits { cut_all(core) } else { Ok(()) };
+            clear(core);
+            written.map_err(Failure::Blocks)?;
+            if fits {
+                from += width;
+                // If one large series made the passes narrow, the rest is not that slow.
+                if room == usize::MAX {
+                    width = 1 << from.trailing_zeros();
+                }
+            } else if group.len() > 1 {
+                groups.extend(group.chunks(group.len().div_ceil(2)));
+                break;
+            } else {
+                width /= 2;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn cut_all(core: &Core) -> Result<(), String> {
+    let jobs = cut::due(core, true);
+    let mut workspace = Workspace::new(&core.head, core.env.memory());
+    for group in jobs.chunks(super::TOGETHER_MAX) {
+        let marked = group.iter().map(|job| (job.clone(), cut::mark(core, job))).collect();
+        if let Some((tenant, reason)) = cut::write_together(core, marked, &mut workspace).pop_first() {
+            return Err(format!("cut tenant {tenant}: {reason}"));
+        }
+    }
+    let is_done = core
+        .committer
+        .lock()
+        .tenants
+        .iter()
+        .all(|tenant| tenant.windows.is_empty());
+    is_done.then_some(()).ok_or_else(|| "some series were not cut".into())
+}
+
+/// Empties the head. All blocks are then the only copies outside of the WAL.
+fn clear(core: &Core) {
+    *core.committer.lock() = Committer::default();
+    *core.extras.lock() = Extras::default();
+    core.head.clear(core.env.rng.next_u64());
+    core.late_memory.recount(&core.head);
+    core.metrics.series.set(0);
+    for local in core.blocks.all() {
+        local.change(|state| state.forgotten = true);
+    }
+}

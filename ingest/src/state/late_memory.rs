@@ -1,0 +1,163 @@
+//! Shares the memory for out-of-order samples and backfill among tenants.
+//!
+//! A tenant may hold a multiple of what is still free. So one tenant alone can use most of the memory, and there is
+//! always room for a tenant that holds little.
+
+use crate::{head::Head, lock::Mutex};
+use model::{
+    memory::{Budget, Charge, Consumer, Demand},
+    tenant::Tenant,
+};
+use std::{collections::BTreeMap, sync::Arc};
+use tokio::sync::Notify;
+
+/// The multiples for backfill and for the late samples of live senders: three quarters and seven eighths of the limit.
+const BACKFILL_MULTIPLE: usize = 3;
+const LATE_MULTIPLE: usize = 7;
+
+/// The budget is charged ahead of the samples in steps of at most this size.
+const STEP_BYTES: usize = 64 << 10;
+
+/// What a tenant holds.
+#[derive(Debug, Clone, Default)]
+struct Held {
+    bytes: usize,
+    /// Whether it was refused for lack of memory since the last cut.
+    is_starved: bool,
+    /// The limit that refused it last.
+    refusal: Option<String>,
+}
+
+/// How urgently a tenant's windows have to be cut.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    /// Windows that are over do not wait for more samples.
+    Early,
+    /// If no window is over, the current ones are cut.
+    Now,
+}
+
+/// The memory of all out-of-order samples.
+pub(crate) struct LateMemory {
+    limit: usize,
+    charge: Charge,
+    tenants: Mutex<BTreeMap<Tenant, Held>>,
+    /// Notified when a cut should not wait for the next round.
+    pub(crate) pressure: Notify,
+}
+
+impl LateMemory {
+    /// At most `limit` bytes, and at most the budget's share for backfill.
+    pub(crate) fn new(budget: &Arc<Budget>, limit: usize) -> Self {
+        Self {
+            limit: limit.min(budget.share(Consumer::Backfill)),
+            charge: budget.charge(Consumer::Backfill),
+            tenants: Mutex::default(),
+            pressure: Notify::new(),
+        }
+    }
+
+    /// The bytes that a tenant holds.
+    pub(crate) fn held(&self, tenant: &Tenant) -> usize {
+        self.tenants.lock().get(tenant).map_or(0, |held| held.bytes)
+    }
+
+    /// Charges for another sample of a tenant that holds `own` of the `used` bytes, or names the limit that forbids it.
+    pub(crate) fn admit(&self, own: usize, used: usize, is_backfill: bool) -> Result<(), String> {
+        let (budget, free) = (self.charge.budget(), self.limit.saturating_sub(used));
+        let fits = match is_backfill {
+            true => own / BACKFILL_MULTIPLE < free && free > self.limit / 16,
+            false => own / LATE_MULTIPLE < free,
+        };
+        if !fits {
+            budget.count_refusal(Demand::Backfill);
+            return Err(format!(
+                "the tenant holds {own} bytes of such samples, which is its share of the node's limit of {} bytes \
+                 (a tenth of --memory.limit, at most 1 GiB)",
+                self.limit
+            ));
+        }
+        let charged = self.charge.bytes();
+        if used < charged {
+            return Ok(());
+        }
+        // A live sender retries its whole request, so refusing its few late samples would stop its current ones.
+        let demand = match is_backfill || own > self.limit / 64 {
+            true => Demand::Backfill,
+            false => Demand::Write,
+        };
+        self.charge.grow(used - charged);
+        let grown = self.charge.try_grow(demand, STEP_BYTES.min(free));
+        grown.map_err(|error| error.to_string())
+    }
+
+    /// Records what a tenant holds after a commit, when all hold `used` bytes, and whether it was refused.
+    pub(crate) fn settle(&self, tenant: &Tenant, bytes: usize, used: usize, refusal: Option<Refusal>) {
+        let mut tenants = self.tenants.lock();
+        let held = tenants.entry(tenant.clone()).or_default();
+        held.bytes = bytes;
+        if refusal.is_some() || used >= self.limit / 2 {
+            self.pressure.notify_one();
+        }
+        if let Some(refusal) = refusal {
+            held.is_starved |= refusal.is_memory;
+            held.refusal = Some(refusal.reason);
+        }
+    }
+
+    /// The limit that refused a tenant last, if one did in this or the previous round of maintenance.
+    pub(crate) fn refusal(&self, tenant: &Tenant) -> Option<String> {
+        self.tenants.lock().get(tenant)?.refusal.clone()
+    }
+
+    /// Whether memory has to be freed soon.
+    pub(crate) fn is_short(&self, head: &Head) -> bool {
+        head.late_bytes() >= self.limit / 2 || self.tenants.lock().values().any(|held| held.is_starved)
+    }
+
+    /// The tenants to cut early. Those that hold little keep waiting, or they would get many tiny blocks.
+    pub(crate) fn urgent(&self, head: &Head) -> BTreeMap<Tenant, Urgency> {
+        if !self.is_short(head) {
+            return BTreeMap::new();
+        }
+        let tenants = self.tenants.lock();
+        let least = (head.late_bytes() / tenants.len().max(1) / 2).max(1);
+        let urgency = |held: &Held| match held.is_starved && held.bytes >= self.limit / 8 {
+            true => Urgency::Now,
+            false => Urgency::Early,
+        };
+        let large = tenants.iter().filter(|(_, held)| held.bytes >= least);
+        large.map(|(tenant, held)| (tenant.clone(), urgency(held))).collect()
+    }
+
+    /// Measures the head again, after samples came or went other than by a commit.
+    pub(crate) fn recount(&self, head: &Head) {
+        let mut by_id = BTreeMap::<u32, usize>::new();
+        for shard in head.shards() {
+            shard.lock_behind().count_late(&mut by_id);
+        }
+        let index = head.index.read();
+        let named = |(id, bytes): (u32, usize)| Some((index.tenants().get(id as usize)?.tenant.clone(), bytes));
+        let measured: BTreeMap<Tenant, usize> = by_id.into_iter().filter_map(named).collect();
+        drop(index);
+        let mut tenants = self.tenants.lock();
+        tenants.retain(|tenant, held| {
+            let bytes = measured.get(tenant).copied().unwrap_or(0);
+            // A tenant whose samples were not freed is as short of memory as before.
+            let was_starved = held.is_starved;
+            held.is_starved &= bytes > held.bytes / 2;
+            held.bytes = bytes;
+            bytes > 0 || was_starved
+        });
+        for (tenant, bytes) in measured {
+            tenants.entry(tenant).or_default().bytes = bytes;
+        }
+        self.charge.set(head.late_bytes());
+    }
+}
+
+/// Why a commit did not store all out-of-order samples.
+pub(crate) struct Refusal {
+    pub(crate) reason: String,
+    pub(crate) is_memory: bool,
+}

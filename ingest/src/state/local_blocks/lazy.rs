@@ -1,0 +1,276 @@
+//! Opens local blocks on demand, so that their number is not limited by memory or by `vm.max_map_count`.
+
+use crate::lock::Mutex;
+use futures::future::BoxFuture;
+use model::{
+    env::Fs,
+    matcher::Matcher,
+    memory::{Budget, Demand},
+    select::{IdentifiedSet, LabelList, Select, SelectError, SelectRequest, SeriesSet},
+    time::{TimeRange, Timestamp},
+};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    hash::BuildHasher as _,
+    io,
+    path::PathBuf,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
+use storage::block::{Block, BlockError, BlockMeta, Tombstones};
+use ulid::Ulid;
+
+/// Queries open no more blocks than this. Each takes two mappings, of which Linux allows 65,530 by default.
+const MAPPED_MAX: usize = 24_000;
+
+/// The files of a block of up to this size are read instead of mapped.
+const UNMAPPED_BYTES_MAX: u64 = 8 << 10;
+
+/// About what an open block takes on the heap.
+const OPEN_BYTES: usize = 24 << 10;
+
+/// What stays in memory of a block's `meta.json`.
+pub(crate) struct Summary {
+    pub(crate) ulid: Ulid,
+    pub(crate) min_time: Timestamp,
+    /// Exclusive.
+    pub(crate) max_time: Timestamp,
+    pub(crate) samples: u64,
+    pub(crate) series: u64,
+    /// The blocks that it is a rewrite of.
+    pub(crate) parents: Box<[Ulid]>,
+    /// The size of its chunks and index.
+    pub(crate) bytes: u64,
+    labels_hash: Option<u64>,
+}
+
+impl Summary {
+    pub(crate) fn of(meta: &BlockMeta) -> Self {
+        let files = meta.thanos.iter().flat_map(|thanos| &thanos.files);
+        Self {
+            ulid: meta.ulid,
+            min_time: meta.min_time,
+            max_time: meta.max_time,
+            samples: meta.stats.num_samples,
+            series: meta.stats.num_series,
+            parents: meta.compaction.parents.iter().map(|parent| parent.ulid).collect(),
+            bytes: files.map(|file| file.size_bytes).fold(0, u64::saturating_add),
+            labels_hash: meta.thanos.as_ref().map(|thanos| hash(&thanos.labels)),
+        }
+    }
+
+    /// Whether the block has exactly these external labels.
+    pub(crate) fn has_labels(&self, labels: &BTreeMap<String, String>) -> bool {
+        self.labels_hash == Some(hash(labels))
+    }
+}
+
+fn hash(labels: &BTreeMap<String, String>) -> u64 {
+    foldhash::quality::FixedState::default().hash_one(labels)
+}
+
+/// The open blocks of a directory. The oldest that nobody uses are closed first.
+pub(super) struct OpenBlocks {
+    fs: Arc<dyn Fs>,
+    folder: PathBuf,
+    budget: Arc<Budget>,
+    queue: Mutex<VecDeque<Weak<Shared>>>,
+}
+
+impl OpenBlocks {
+    pub(super) fn new(fs: Arc<dyn Fs>, folder: PathBuf, budget: Arc<Budget>) -> Arc<Self> {
+        Arc::new(Self {
+            fs,
+            folder,
+            budget,
+            queue: Mutex::default(),
+        })
+    }
+
+    /// How many stay open without a user.
+    fn capacity(&self) -> usize {
+        (self.budget.limit() / 20 / OPEN_BYTES).clamp(16, 8192)
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.queue.lock().len() >= self.capacity()
+    }
+
+    /// Tries to close up to `attempts` of the blocks beyond the capacity.
+    pub(super) fn trim(&self, attempts: usize) {
+        let excess = self.queue.lock().len().saturating_sub(self.capacity());
+        for _ in 0..attempts.min(excess) {
+            let oldest = self.queue.lock().pop_front();
+            let Some(shared) = oldest.as_ref().and_then(Weak::upgrade) else {
+                continue;
+            };
+            let mut open = shared.open.lock();
+            match open.take_if(|block| !block.is_shared()) {
+                Some(block) => drop(shared.damaged.fetch_or(block.is_damaged(), Relaxed)),
+                None => self.queue.lock().extend(oldest),
+            }
+        }
+    }
+}
+
+/// A local block that may be closed. Clones share it.
+#[derive(Clone)]
+pub(crate) struct LazyBlock {
+    shared: Arc<Shared>,
+    /// See [`Block::bearing_damage`].
+    bears_damage: bool,
+}
+
+struct Shared {
+    summary: Summary,
+    blocks: Arc<OpenBlocks>,
+    open: Mutex<Option<Block>>,
+    /// Whether damage was found before the block was last closed.
+    damaged: AtomicBool,
+    has_tombstones: AtomicBool,
+}
+
+impl LazyBlock {
+    pub(super) fn closed(blocks: &Arc<OpenBlocks>, meta: &BlockMeta, has_tombstones: bool) -> Self {
+        let shared = Shared {
+            summary: Summary::of(meta),
+            blocks: Arc::clone(blocks),
+            open: Mutex::default(),
+            damaged: AtomicBool::new(false),
+            has_tombstones: AtomicBool::new(has_tombstones),
+        };
+        Self {
+            shared: Arc::new(shared),
+            bears_damage: false,
+        }
+    }
+
+    pub(super) fn opened(blocks: &Arc<OpenBlocks>, block: Block) -> Self {
+        let lazy = Self::closed(blocks, block.meta(), !block.tombstones().is_empty());
+        *lazy.shared.open.lock() = Some(block);
+        blocks.queue.lock().push_back(Arc::downgrade(&lazy.shared));
+        blocks.trim(4);
+        lazy
+    }
+
+    pub(crate) fn meta(&self) -> &Summary {
+        &self.shared.summary
+    }
+
+    fn dir(&self) -> PathBuf {
+        self.shared.blocks.folder.join(self.meta().ulid.to_string())
+    }
+
+    /// The open block. It is not closed while the result exists.
+    pub(crate) fn open(&self) -> Result<Block, BlockError> {
+        let Shared { blocks, open, .. } = &*self.shared;
+        let mut open = open.lock();
+        if let Some(block) = &*open {
+            return Ok(block.clone());
+        }
+        let block = open.insert(Block::open(&*blocks.fs, &self.dir())?).clone();
+        drop(open);
+        blocks.queue.lock().push_back(Arc::downgrade(&self.shared));
+        blocks.trim(4);
+        Ok(block)
+    }
+
+    /// Like [`Self::open`], within the limits that queries have together.
+    fn open_for_query(&self) -> Result<Block, SelectError> {
+        let blocks = &self.shared.blocks;
+        let unavailable = |reason: &dyn std::fmt::Display| {
+            SelectError::Unavailable(format!("open local block {}: {reason}", self.meta().ulid))
+        };
+        let is_closed = self.shared.open.lock().is_none();
+        if is_closed {
+            blocks.trim(4);
+            let open = blocks.queue.lock().len();
+            if open >= MAPPED_MAX && self.meta().bytes > UNMAPPED_BYTES_MAX {
+                let reason = format!("the limit of {MAPPED_MAX} open blocks is reached; query a shorter time range");
+                return Err(unavailable(&reason));
+            }
+            if open > 2 * blocks.capacity() {
+                let room = blocks.budget.check(Demand::LargeRead, OPEN_BYTES);
+                room.map_err(|error| unavailable(&error))?;
+            }
+        }
+        let block = self.open().map_err(|error| unavailable(&error))?;
+        Ok(match self.bears_damage {
+            true => block.bearing_damage(),
+            false => block,
+        })
+    }
+
+    /// See [`Block::bearing_damage`].
+    pub(super) fn bearing_damage(&self) -> Self {
+        Self {
+            bears_damage: true,
+            ..self.clone()
+        }
+    }
+
+    /// Whether any part was found damaged since the start.
+    pub(crate) fn is_damaged(&self) -> bool {
+        let open = self.shared.open.lock();
+        open.as_ref().is_some_and(Block::is_damaged) || self.shared.damaged.load(Relaxed)
+    }
+
+    /// Records damage.
+    pub(super) fn suspect(&self, reason: &str) {
+        self.shared.open.lock().iter().for_each(|block| block.suspect(&reason));
+        self.shared.damaged.store(true, Relaxed);
+    }
+
+    pub(crate) fn has_tombstones(&self) -> bool {
+        self.shared.has_tombstones.load(Relaxed)
+    }
+
+    /// See [`Block::set_tombstones`].
+    pub(crate) fn set_tombstones(&self, tombstones: Tombstones) -> io::Result<()> {
+        let block = self.open().map_err(io::Error::other)?;
+        let has_tombstones = !tombstones.is_empty();
+        block.set_tombstones(&*self.shared.blocks.fs, &self.dir(), tombstones)?;
+        self.shared.has_tombstones.store(has_tombstones, Relaxed);
+        Ok(())
+    }
+}
+
+impl Select for LazyBlock {
+    fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
+        Box::pin(async move { self.open_for_query()?.select(request).await })
+    }
+
+    fn select_identified(
+        &self,
+        request: &SelectRequest,
+        key: u64,
+    ) -> Option<BoxFuture<'_, Result<Box<dyn IdentifiedSet>, SelectError>>> {
+        let request = request.clone();
+        Some(Box::pin(async move {
+            let block = self.open_for_query()?;
+            let unsupported = || SelectError::Unavailable("the block cannot identify its series".into());
+            block.select_identified(&request, key).ok_or_else(unsupported)?.await
+        }))
+    }
+
+    fn label_names(
+        &self,
+        matchers: Vec<Matcher>,
+        range: TimeRange,
+        limit: usize,
+    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
+        Box::pin(async move { self.open_for_query()?.label_names(matchers, range, limit).await })
+    }
+
+    fn label_values(
+        &self,
+        name: String,
+        matchers: Vec<Matcher>,
+        range: TimeRange,
+        limit: usize,
+    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
+        Box::pin(async move { self.open_for_query()?.label_values(name, matchers, range, limit).await })
+    }
+}
