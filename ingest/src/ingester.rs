@@ -633,6 +633,10 @@ impl Push for Ingester {
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
         Box::pin(self.push_batch(batch, received))
     }
+
+    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
+        self.core.series_admission.notes.get(tenant)
+    }
 }
 
 impl Administer for Ingester {

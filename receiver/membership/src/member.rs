@@ -71,9 +71,6 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use usage::Usage;
 
-/// Series whose numbers at other nodes are remembered, about 80 bytes each; as many again may be about to be forgotten.
-const SERIES_MAX: usize = 8 << 20;
-
 /// The folder of the group's database, in the data folder.
 const RING_DIR: &str = "ring";
 
@@ -154,6 +151,10 @@ impl Push for Gate {
         }
         self.ingester.push(batch, received)
     }
+
+    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
+        self.ingester.explain_refusal(tenant)
+    }
 }
 
 /// The gate for others: counts what comes.
@@ -172,6 +173,10 @@ impl Push for Counting {
         let samples = batch.floats.len() + batch.histograms.len();
         self.usage.count(&batch.tenant, samples, self.clock.monotonic());
         self.gate.push(batch, received)
+    }
+
+    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
+        self.gate.explain_refusal(tenant)
     }
 }
 
@@ -193,7 +198,8 @@ impl Membership {
             shut: AtomicBool::new(false),
         });
         let connect = Arc::new(GrpcConnect::new(env.clone(), security.clone(), registry));
-        let replicator = Replicator::new(env.clone(), gate.clone(), connect, SERIES_MAX, registry);
+        let series_max = receiver::replicate::series_max(env.memory());
+        let replicator = Replicator::new(env.clone(), gate.clone(), connect, series_max, registry);
         let file_hash = Gauge::default();
         if settings.ring_file.is_some() {
             let help = "Hash of the ring file in use; equal to Thanos's thanos_receive_config_hash";
@@ -261,7 +267,7 @@ impl Membership {
     /// What this node answers over gRPC.
     pub fn services(&self) -> Routes {
         let (ring, alone) = (self.group.clone(), self.no_group());
-        let push = PushService::new(self.near(), self.replicator.process());
+        let push = PushService::new(self.near(), self.replicator.process()).with_memory(self.env.memory());
         let push = push.for_rings(move |founder| match (&ring, founder) {
             (Some(ring), founder) => ring.welcomes(founder),
             (None, Some(_)) => Err(alone.to_owned()),
