@@ -37,6 +37,10 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// Longest frame that is taken: a push of some thousand samples fits, so that it is written and read in one go.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
 
+/// Calls that a client may cancel before the server has begun them. Beyond it the connection is closed, which fails the
+/// calls of all tenants, and a refused query cancels one call for each of its selectors.
+const RESET_STREAMS_MAX: usize = 16_384;
+
 /// How long a connection may take to come about.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
 
@@ -108,6 +112,7 @@ async fn serve_connections(
         .max_frame_size(FRAME_BYTES_MAX)
         .http2_keepalive_interval(Some(PING_TIME_MAX))
         .http2_keepalive_timeout(Some(PING_TIME_MAX))
+        .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX))
         .add_routes(services)
         .serve_with_incoming_shutdown(incoming, stop);
     futures::pin_mut!(follow_readiness);
