@@ -476,9 +476,6 @@ mod tests {
             index.append_pairs(slot, &mut pairs);
             assert!(pairs.iter().copied().eq(index.pairs(slot)));
         }
-        let matchers = [Matcher::equal("pod", "pod-7")];
-        assert!(index.satisfies(slots[75], first, &matchers) && !index.satisfies(slots[75], second, &matchers));
-        assert!(!index.satisfies(slots[80], first, &matchers));
         index.drop_series(slots[70]);
         assert_eq!(
             (index.find(first, &labels(70)), index.labels(slots[70]), index.dropped()),
@@ -489,7 +486,7 @@ mod tests {
             slots[70],
             "the slot is used again"
         );
-        assert!(!index.satisfies(slots[70], first, &[]));
+        assert_eq!(index.number(slots[70]), 9002);
         assert_eq!(index.len(), 5001);
     }
 

@@ -37,7 +37,7 @@ use crate::{
         counts::Counts,
     },
     plan::{Grid, Kind, Node},
-    query::{Cancel, QueryError},
+    query::{Cancel, QueryError, SAMPLE_BYTES},
 };
 use model::{
     cpu::{give_way_at_times, on_this},
@@ -148,7 +148,7 @@ impl Evaluator<'_> {
         if grid.count == 0 {
             return Ok(Matrix::default());
         }
-        self.check_steps(grid)?;
+        let _steps = self.check_steps(grid)?;
         match &node.kind {
             Kind::Instant(instant) => self.instant(instant, node.span, grid),
             Kind::Plus(inner) => self.vector(inner, grid),
@@ -170,7 +170,7 @@ impl Evaluator<'_> {
     /// Evaluates a node that is a scalar.
     pub(crate) fn scalar(&mut self, node: &Node, grid: Grid) -> Result<Scalars, QueryError> {
         self.shared.cancel.check()?;
-        self.check_steps(grid)?;
+        let _steps = self.check_steps(grid)?;
         match &node.kind {
             Kind::Number(value) => Ok(Scalars::Constant(*value)),
             Kind::Invariant(inner) => {
@@ -204,9 +204,11 @@ impl Evaluator<'_> {
         result
     }
 
-    /// A grid with more steps than samples may be held cannot have a result.
-    fn check_steps(&self, grid: Grid) -> Result<(), QueryError> {
-        self.shared.budget.reserve_steps(grid.count)
+    /// A grid with more steps than samples may be held cannot have a result. Each level of nesting may keep a scalar
+    /// for every step.
+    fn check_steps(&self, grid: Grid) -> Result<Charge, QueryError> {
+        self.shared.budget.reserve_steps(grid.count)?;
+        self.shared.budget.working(grid.count.saturating_mul(size_of::<f64>()))
     }
 
     /// Works on each item, on several threads when there are many; results and notes are in the order of the items.
@@ -259,6 +261,9 @@ impl Evaluator<'_> {
         let mut charge = self.shared.budget.take(samples)?;
         // Of vectors with a single step, the columns take more than their samples.
         charge.grow_bytes(columns.len() * size_of::<column::Column>())?;
+        // Absent cells take memory too.
+        let bytes: usize = columns.iter().map(|column| column.cells.bytes()).sum();
+        charge.grow_working(bytes.saturating_sub(samples * SAMPLE_BYTES))?;
         Ok(Matrix { columns, charge })
     }
 

@@ -17,7 +17,7 @@ use axum::{
     extract::{Path, State},
     response::Response,
 };
-use futures::future::try_join_all;
+use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture};
 use model::{
     matcher::{Matcher, compiles_quickly},
     metadata::Metadata,
@@ -37,6 +37,9 @@ pub(super) const TRUNCATED: &str = "results truncated due to limit";
 
 /// Selectors that one request may name.
 const SELECTORS_MAX: usize = 1000;
+
+/// Selectors of one request that are looked up at the same time.
+const SELECTORS_AT_ONCE: usize = 8;
 
 /// The sets of matchers of `match[]`, each of which must exclude something.
 pub(super) async fn selectors(querier: &Querier, asked: &Asked) -> Result<Vec<Vec<Matcher>>, ApiError> {
@@ -175,7 +178,15 @@ pub(super) async fn list_names(
         Some(name) => select.label_values(name.clone(), matchers, range, limit),
         None => select.label_names(matchers, range, limit),
     };
-    Ok(union(try_join_all(selectors.into_iter().map(ask)).await?))
+    Ok(union(in_turns(selectors.into_iter().map(ask).collect()).await?))
+}
+
+/// The results of the calls, of which only a few are in progress at a time.
+async fn in_turns<T>(calls: Vec<BoxFuture<'_, Result<T, SelectError>>>) -> Result<Vec<T>, SelectError> {
+    futures::stream::iter(calls)
+        .buffered(SELECTORS_AT_ONCE)
+        .try_collect()
+        .await
 }
 
 /// One sorted list of several; a lone one stays as it is.
@@ -308,7 +319,7 @@ pub(super) async fn select_any(
     select: &dyn Select,
     requests: impl Iterator<Item = SelectRequest>,
 ) -> Result<Box<dyn SeriesSet>, SelectError> {
-    let mut sets = try_join_all(requests.map(|request| select.select(request))).await?;
+    let mut sets = in_turns(requests.map(|request| select.select(request)).collect()).await?;
     match sets.pop() {
         Some(lone) if sets.is_empty() => Ok(lone),
         last => {

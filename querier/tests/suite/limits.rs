@@ -326,3 +326,33 @@ async fn an_overloaded_source_is_replaced_by_replicas_or_fails_the_read() {
         }
     }
 }
+
+#[tokio::test]
+async fn operators_are_refused_before_they_multiply_series_by_steps() {
+    let pods = (0..2000).fold(Memory::new(), |memory, pod| {
+        memory.floats(
+            &[("__name__", "busy"), ("pod", &pod.to_string())],
+            &[(NOW - 250_000, 1.0)],
+        )
+    });
+    let process = Process::querier(
+        pods.shared(),
+        QuerierSettings {
+            samples_max: usize::MAX / 64,
+            ..QuerierSettings::default()
+        },
+    );
+    let nested = format!("vector({}time(){})", "time() + (".repeat(30), ")".repeat(30));
+    // Unchecked, the first would allocate 1.6 GB.
+    for inner in [&format!("busy @ {}", NOW / 1000), &nested] {
+        let reply = process
+            .api
+            .get(&instant(&format!("max_over_time(({inner})[100s:1ms])")))
+            .await;
+        assert_eq!(
+            (reply.status.as_u16(), reply.text().contains("--memory.limit")),
+            (422, true),
+            "{inner}"
+        );
+    }
+}

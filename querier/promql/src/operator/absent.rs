@@ -5,6 +5,7 @@ use crate::{
     operator::{
         Evaluator, Scratch,
         column::{Cells, Column, Matrix},
+        part::PART_SERIES_MIN,
         range::{Look, check_extension, for_each_window},
     },
     plan::{Call, Grid, Kind, Node, Yield},
@@ -31,27 +32,30 @@ impl Evaluator<'_> {
             check_extension(call.function, extension)?;
         }
         let items = source.items();
-        let presence = self.each(&items, |shared, item, scratch: &mut Scratch| {
+        let presence = self.parts(&items, PART_SERIES_MIN, |shared, items, scratch: &mut Scratch| {
+            let charge = shared.budget.working(grid.count)?;
             let mut present = vec![false; grid.count];
-            item.for_each_run(
-                shared,
-                (&frame, WindowUse::All),
-                grid,
-                scratch,
-                |first, grid, scratch| {
-                    let (samples, mut look) = (Samples::of(&scratch.buffer), Look::default());
-                    for_each_window(samples, frame, grid, shared.settings.lookback_ms, |step, window| {
-                        present[first + step] = !window.samples.is_empty();
-                        look.at(first + step, &window.samples, shared).map(drop)
-                    })?;
-                    look.end(scratch);
-                    Ok(())
-                },
-            )?;
-            Ok(present)
+            for item in items {
+                item.for_each_run(
+                    shared,
+                    (&frame, WindowUse::All),
+                    grid,
+                    scratch,
+                    |first, grid, scratch| {
+                        let (samples, mut look) = (Samples::of(&scratch.buffer), Look::default());
+                        for_each_window(samples, frame, grid, shared.settings.lookback_ms, |step, window| {
+                            present[first + step] |= !window.samples.is_empty();
+                            look.at(first + step, &window.samples, shared).map(drop)
+                        })?;
+                        look.end(scratch);
+                        Ok(())
+                    },
+                )?;
+            }
+            Ok((present, charge))
         })?;
         let mut present = vec![false; grid.count];
-        for series in presence {
+        for (series, _charge) in presence {
             present.iter_mut().zip(series).for_each(|(any, one)| *any |= one);
         }
         self.absence(arg, &present)

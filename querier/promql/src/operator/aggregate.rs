@@ -197,11 +197,12 @@ impl Evaluator<'_> {
             self.notes
                 .add(Note::HistogramIgnored(aggregate.op), aggregate.inner.span);
         }
-        let mut columns = Vec::new();
+        let (mut columns, mut working) = (Vec::new(), self.shared.budget.nothing());
         for group in groups(&matrix.columns, &aggregate.grouping, aggregate.without) {
             self.shared.cancel.check()?;
             let members: Vec<&Column> = group.members.iter().map(|&index| &matrix.columns[index]).collect();
             let cells = quantiles(&members, &phi, grid);
+            working.grow_working(cells.bytes())?;
             if !cells.is_empty() {
                 columns.push(Column {
                     labels: group.labels,
@@ -210,7 +211,7 @@ impl Evaluator<'_> {
                 });
             }
         }
-        drop(matrix);
+        drop((matrix, working));
         self.matrix(columns)
     }
 

@@ -148,7 +148,7 @@ impl Evaluator<'_> {
     ) -> Result<Matrix, QueryError> {
         let op = binary.op;
         let mut columns = matrix.columns;
-        drop(matrix.charge);
+
         let notes = &mut self.notes;
         let mut note = |note: Note<'_>| notes.add(note, span);
         for column in &mut columns {
@@ -182,6 +182,7 @@ impl Evaluator<'_> {
             }
             column.cells = cells;
         }
+        drop(matrix.charge);
         columns.retain(|column| !column.cells.is_empty());
         if !drops_name(op) && !binary.return_bool {
             return self.matrix(columns);
@@ -192,7 +193,7 @@ impl Evaluator<'_> {
     pub(super) fn negate(&mut self, inner: &Node, grid: Grid) -> Result<Matrix, QueryError> {
         let matrix = self.vector(inner, grid)?;
         let mut columns = matrix.columns;
-        drop(matrix.charge);
+
         for column in &mut columns {
             if column.cells.has_histograms() {
                 let mut cells = Cells::default();
@@ -212,6 +213,7 @@ impl Evaluator<'_> {
                 column.cells.map_floats(|_, value| -value);
             }
         }
+        drop(matrix.charge);
         self.without_names(columns)
     }
 }

@@ -18,6 +18,9 @@ use std::sync::{
 /// Working memory for each step of a grid: a column on each of a few threads, or an empty accumulator.
 const STEP_BYTES: usize = 32;
 
+/// More than any process has, and too little for sums to overflow.
+const WORKING_BYTES_MAX: usize = usize::MAX >> 20;
+
 /// The bounds of a query, shared by all its operators.
 #[derive(Debug)]
 pub(crate) struct Budget {
@@ -54,12 +57,20 @@ impl Budget {
         Ok(charge)
     }
 
+    /// See [`Charge::grow_working`].
+    pub(crate) fn working(self: &Arc<Self>, bytes: usize) -> Result<Charge, QueryError> {
+        let mut charge = self.nothing();
+        charge.grow_working(bytes)?;
+        Ok(charge)
+    }
+
     /// A charge that can grow.
     pub(crate) fn nothing(self: &Arc<Self>) -> Charge {
         Charge {
             budget: Some(self.clone()),
             samples: 0,
             bytes: 0,
+            working: 0,
         }
     }
 
@@ -158,6 +169,8 @@ pub(crate) struct Charge {
     budget: Option<Arc<Budget>>,
     samples: usize,
     bytes: usize,
+    /// Charged to the lease only.
+    working: usize,
 }
 
 impl Charge {
@@ -185,6 +198,14 @@ impl Charge {
         budget.hold_bytes(bytes)
     }
 
+    /// Holds `bytes` more of an operator's working memory. It counts against the memory quota, and not as samples.
+    pub(crate) fn grow_working(&mut self, bytes: usize) -> Result<(), QueryError> {
+        let Some(budget) = &self.budget else { return Ok(()) };
+        let bytes = bytes.min(WORKING_BYTES_MAX);
+        self.working += bytes;
+        budget.lease(bytes)
+    }
+
     /// Holds what `other` holds as well.
     pub(crate) fn join(&mut self, mut other: Charge) {
         if self.budget.is_none() {
@@ -193,6 +214,7 @@ impl Charge {
         }
         self.samples += std::mem::take(&mut other.samples);
         self.bytes += std::mem::take(&mut other.bytes);
+        self.working += std::mem::take(&mut other.working);
     }
 }
 
@@ -202,6 +224,9 @@ impl Drop for Charge {
         budget.samples.release(self.samples);
         budget.bytes.release(self.bytes);
         budget.release_shared(self.samples * SAMPLE_BYTES + self.bytes);
+        if let Some(lease) = budget.lease.as_ref().filter(|_| self.working > 0) {
+            lease.release(self.working);
+        }
     }
 }
 

@@ -131,10 +131,11 @@ impl Evaluator<'_> {
         change: impl Fn(usize, f64) -> f64,
     ) -> Result<Matrix, QueryError> {
         let mut columns = matrix.columns;
-        drop(matrix.charge);
+
         for column in &mut columns {
             column.cells.map_floats(&change);
         }
+        drop(matrix.charge);
         columns.retain(|column| !column.cells.is_empty());
         self.without_names(columns)
     }
@@ -146,7 +147,7 @@ impl Evaluator<'_> {
         change: impl Fn(usize, Cell<'_>) -> Option<Point>,
     ) -> Result<Matrix, QueryError> {
         let mut columns = matrix.columns;
-        drop(matrix.charge);
+
         for column in &mut columns {
             let mut cells = Cells::default();
             for (step, cell) in column.cells.iter() {
@@ -156,6 +157,7 @@ impl Evaluator<'_> {
             }
             column.cells = cells;
         }
+        drop(matrix.charge);
         columns.retain(|column| !column.cells.is_empty());
         self.without_names(columns)
     }

@@ -10,6 +10,7 @@ use hashbrown::{HashMap, hash_map::Entry};
 use model::{
     histogram::Histogram,
     label::{Labels, METRIC_NAME},
+    quota::Hold,
     sample::STALE_NAN_BITS,
 };
 use std::sync::Arc;
@@ -247,6 +248,11 @@ impl Cells {
         cells
     }
 
+    /// The memory of the cells, without the histograms that they share.
+    pub(crate) fn bytes(&self) -> usize {
+        (self.values.capacity() + self.histograms.capacity()) * size_of::<f64>()
+    }
+
     /// How many samples the cells count as while they are made: memory that is taken for absent cells counts, too.
     pub(crate) fn weight(&self) -> usize {
         // A sample stands for 16 bytes, a cell takes 8.
@@ -290,6 +296,13 @@ pub(crate) struct Column {
     pub(crate) drop_name: bool,
     /// Its cells; at least one is present.
     pub(crate) cells: Cells,
+}
+
+impl Column {
+    /// Its memory, without shared histograms.
+    pub(crate) fn bytes(&self) -> usize {
+        size_of::<Self>() + self.labels.text_len() + self.cells.bytes()
+    }
 }
 
 /// A vector over all steps. Where the order of series matters, it is that of the columns.
@@ -349,6 +362,8 @@ pub(crate) fn join_same_labels(columns: Vec<Column>) -> Result<Vec<Column>, Quer
     let mut places: HashMap<Labels, usize, foldhash::fast::RandomState> =
         HashMap::with_capacity_and_hasher(columns.len(), Default::default());
     let mut joined: Vec<Column> = Vec::with_capacity(columns.len());
+    // Short columns that are far apart make a long one.
+    let mut padding = Hold::current();
     for column in columns {
         match places.entry(column.labels.clone()) {
             Entry::Vacant(vacant) => {
@@ -358,7 +373,9 @@ pub(crate) fn join_same_labels(columns: Vec<Column>) -> Result<Vec<Column>, Quer
             Entry::Occupied(place) => {
                 let known = &mut joined[*place.get()];
                 known.drop_name |= column.drop_name;
+                let before = known.cells.bytes() + column.cells.bytes();
                 known.cells = joined_cells(&known.cells, &column.cells).ok_or_else(same_labelset)?;
+                padding.grow(known.cells.bytes().saturating_sub(before))?;
             }
         }
     }

@@ -32,7 +32,9 @@ impl Evaluator<'_> {
         let mut counts: HashMap<Labels, Counts, foldhash::fast::RandomState> = HashMap::default();
         // A group for each value: label text is what there may be too much of.
         let mut charge = self.shared.budget.nothing();
+        let mut working = self.shared.budget.nothing();
         for column in &matrix.columns {
+            let mut entries = 0;
             self.shared.cancel.check()?;
             for (step, cell) in column.cells.iter() {
                 let value = match cell {
@@ -46,13 +48,16 @@ impl Evaluator<'_> {
                     order,
                     steps: BTreeMap::new(),
                 });
-                *counts.steps.entry(step).or_default() += 1.0;
+                let count = counts.steps.entry(step).or_default();
+                entries += usize::from(*count == 0.0);
+                *count += 1.0;
                 // Its first count makes a group new.
                 if counts.order == order {
                     charge.grow_bytes(GROUP_BYTES + text)?;
                 }
             }
             self.shared.budget.check(counts.len())?;
+            working.grow_working(entries * ENTRY_BYTES)?;
         }
         let mut counted: Vec<_> = counts.into_iter().collect();
         counted.sort_unstable_by_key(|(_, counts)| counts.order);
@@ -63,13 +68,16 @@ impl Evaluator<'_> {
                 .steps
                 .into_iter()
                 .for_each(|(step, count)| cells.push_float(step, count));
-            Column {
+            working.grow_working(cells.bytes())?;
+            Ok(Column {
                 labels,
                 drop_name: false,
                 cells,
-            }
+            })
         };
-        let mut matrix = self.matrix(counted.into_iter().map(column).collect())?;
+        let columns = counted.into_iter().map(column).collect::<Result<_, QueryError>>()?;
+        drop(working);
+        let mut matrix = self.matrix(columns)?;
         matrix.charge.join(charge);
         Ok(matrix)
     }
@@ -77,6 +85,9 @@ impl Evaluator<'_> {
 
 /// What a group takes besides its labels.
 const GROUP_BYTES: usize = 256;
+
+/// What the count of one step takes in its tree.
+const ENTRY_BYTES: usize = 32;
 
 /// How many series of a group had a value, by step.
 struct Counts {

@@ -129,6 +129,9 @@ fn range(matrix: Matrix, grid: Grid) -> Result<Value, QueryError> {
                 labels: column.labels,
                 ..MatrixSeries::default()
             };
+            if !column.cells.has_histograms() {
+                series.floats.reserve_exact(column.cells.samples());
+            }
             for (step, cell) in column.cells.iter() {
                 match cell {
                     Cell::Float(value) => series.floats.push((grid.at(step), value)),

@@ -10,6 +10,7 @@ use crate::{
     lex::parse_float,
     operator::{
         Evaluator, Scratch,
+        budget::Charge,
         call::label_name,
         column::{Cell, Cells, Column, Matrix, join_same_labels},
         metric_name,
@@ -91,14 +92,14 @@ impl Evaluator<'_> {
             .iter()
             .map(|classic| Subject::Classic(classic, natives.get(&classic.labels).copied()));
         let subjects: Vec<Subject<'_>> = native_subjects.chain(classic_subjects).collect();
-        let mut columns = Vec::new();
+        let (mut columns, mut working) = (Vec::new(), self.shared.budget.nothing());
         for question in &questions {
-            self.ask(question, &subjects, span, grid, &mut columns)?;
+            self.ask(question, &subjects, span, grid, (&mut columns, &mut working))?;
         }
         drop(subjects);
         drop((natives, by_labels));
         drop(classics);
-        drop(matrix);
+        drop((matrix, working));
         self.matrix(join_same_labels(columns)?)
     }
 
@@ -109,7 +110,7 @@ impl Evaluator<'_> {
         subjects: &[Subject<'_>],
         span: Span,
         grid: Grid,
-        columns: &mut Vec<Column>,
+        (columns, working): (&mut Vec<Column>, &mut Charge),
     ) -> Result<(), QueryError> {
         let answers = self.each(subjects, |shared, subject, scratch: &mut Scratch| {
             // Where names are dropped at once, notes do not know them any more.
@@ -120,12 +121,14 @@ impl Evaluator<'_> {
                 metric,
                 span,
             };
-            Ok(match subject {
+            let answers = match subject {
                 Subject::Native(column, rival) => native_answers(question, column, *rival, &mut notes),
                 Subject::Classic(classic, rival) => classic_answers(question, classic, *rival, grid, &mut notes),
-            })
+            };
+            let charge = shared.budget.working(size_of_val(&*answers.steps))?;
+            Ok((answers, charge))
         })?;
-        for (subject, answers) in subjects.iter().zip(answers) {
+        for (subject, (answers, _charge)) in subjects.iter().zip(answers) {
             for (value, cells) in answers.into_columns(question) {
                 let labels = match (question, value) {
                     (Question::Quantile(_, Some(name)), Some(value)) => subject.labels().with(name, &value),
@@ -137,6 +140,7 @@ impl Evaluator<'_> {
                     cells,
                 };
                 self.drop_name(&mut column);
+                working.grow_working(column.bytes())?;
                 columns.push(column);
             }
         }

@@ -3,6 +3,7 @@
 use crate::{
     operator::{
         Evaluator, Scratch,
+        budget::Charge,
         column::{Cells, Column, Matrix, join_same_labels},
         metric_name,
         windowed::Reach,
@@ -27,6 +28,8 @@ const IDENTIFYING: [&str; 2] = ["instance", "job"];
 struct InfoSeries {
     labels: Labels,
     times: Vec<Option<Timestamp>>,
+    /// Covers `times`, and the series in [`Current`].
+    _charge: Charge,
 }
 
 /// Info series by their name and identifying labels.
@@ -44,15 +47,18 @@ impl Evaluator<'_> {
         }
         let current = Current::new(&register, grid)?;
         let mut columns = Vec::with_capacity(base.columns.len());
+        let mut working = self.shared.budget.nothing();
         for column in &base.columns {
             self.shared.cancel.check()?;
             if is_info(&column.labels) {
                 columns.push(column.clone());
                 continue;
             }
+            let before = columns.len();
             enrich(column, info, &current, &mut columns)?;
+            working.grow_working(columns[before..].iter().map(Column::bytes).sum())?;
         }
-        drop(base);
+        drop((base, working));
         self.matrix(join_same_labels(columns)?)
     }
 
@@ -88,6 +94,9 @@ impl Evaluator<'_> {
                 return Ok(None);
             }
             let lookback_ms = shared.settings.lookback_ms;
+            let charge = shared
+                .budget
+                .working(grid.count * (size_of::<Option<Timestamp>>() + size_of::<usize>()))?;
             let mut times = vec![None; grid.count];
             let mut evaluate = |first: usize, grid: Grid, scratch: &mut Scratch| {
                 times[first..][..grid.count].copy_from_slice(&valid_times(&scratch.buffer, shifts, grid, lookback_ms)?);
@@ -109,6 +118,7 @@ impl Evaluator<'_> {
             Ok(valid.then(|| InfoSeries {
                 labels: series.labels.clone(),
                 times,
+                _charge: charge,
             }))
         })?;
         Ok(found.into_iter().flatten().collect())

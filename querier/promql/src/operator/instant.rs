@@ -49,6 +49,11 @@ impl Evaluator<'_> {
     pub(super) fn repeated(&self, once: Matrix, grid: Grid) -> Result<Matrix, QueryError> {
         let mut columns = once.columns;
         drop(once.charge);
+        let samples: usize = columns.iter().map(|column| column.cells.samples()).sum();
+        let charge = self
+            .shared
+            .budget
+            .take(samples.saturating_mul(grid.count).min(u32::MAX as usize))?;
         for column in &mut columns {
             let Some(point) = column.cells.at(0).to_point() else {
                 continue;
@@ -62,6 +67,7 @@ impl Evaluator<'_> {
                 }
             };
         }
+        drop(charge);
         self.matrix(columns)
     }
 }

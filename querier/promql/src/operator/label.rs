@@ -12,7 +12,10 @@ use crate::{
     plan::{Grid, Node},
     query::QueryError,
 };
-use model::{label::METRIC_NAME, matcher::anchored};
+use model::{
+    label::METRIC_NAME,
+    matcher::{RegexError, anchored},
+};
 
 impl Evaluator<'_> {
     pub(super) fn label_replace(&mut self, args: &[Node], grid: Grid) -> Result<Matrix, QueryError> {
@@ -20,8 +23,12 @@ impl Evaluator<'_> {
             return Err(QueryError::Internal("label_replace() takes five arguments".into()));
         };
         let (replacement, source, pattern) = (text(replacement)?, text(source)?, text(pattern)?);
-        let regex = anchored(pattern)
-            .map_err(|_| QueryError::Execution(format!("invalid regular expression in label_replace(): {pattern}")))?;
+        let regex = anchored(pattern).map_err(|error| match error {
+            RegexError::Exhausted(_) => QueryError::PoolExhausted(error.to_string()),
+            RegexError::Invalid(_) => {
+                QueryError::Execution(format!("invalid regular expression in label_replace(): {pattern}"))
+            }
+        })?;
         let target = label_name(target, |name| invalid_target("label_replace", name))?;
         let names = group_names(&regex);
         let matrix = self.vector(vector, grid)?;

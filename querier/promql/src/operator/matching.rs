@@ -9,6 +9,7 @@ use crate::{
     operator::{
         Evaluator,
         binary::{drops_name, element},
+        budget::Charge,
         column::{Cell, Cells, Column, Matrix, join_same_labels, without_metadata},
         scalar::arithmetic,
     },
@@ -139,8 +140,8 @@ impl Evaluator<'_> {
         if let Some(ambiguity) = sides.ambiguous_matches() {
             return Err(QueryError::Execution(ambiguity.text));
         }
-        let notes = &mut self.notes;
-        let columns = sides.results(self.shared.cancel, &mut |note| notes.add(note, span))?;
+        let (notes, mut working) = (&mut self.notes, self.shared.budget.nothing());
+        let columns = sides.results((self.shared.cancel, &mut working), &mut |note| notes.add(note, span))?;
         let columns: Vec<Column> = columns
             .into_iter()
             .map(|mut column| {
@@ -149,7 +150,7 @@ impl Evaluator<'_> {
             })
             .collect();
         let columns = join_same_labels(columns)?;
-        drop((left, right));
+        drop((left, right, working));
         self.matrix(columns)
     }
 }
@@ -299,10 +300,19 @@ impl<'a> Sides<'a> {
     }
 
     /// The results of all pairs, in the order of the side "many"; those with a filled side "many" last.
-    fn results(&self, cancel: &Cancel, note: &mut dyn FnMut(Note<'_>)) -> Result<Vec<Column>, QueryError> {
-        let mut columns = Vec::new();
+    fn results(
+        &self,
+        (cancel, working): (&Cancel, &mut Charge),
+        note: &mut dyn FnMut(Note<'_>),
+    ) -> Result<Vec<Column>, QueryError> {
+        let (mut columns, mut charged) = (Vec::new(), 0);
+        let mut check = |columns: &[Column]| {
+            let new = &columns[std::mem::replace(&mut charged, columns.len())..];
+            working.grow_working(new.iter().map(Column::bytes).sum())?;
+            cancel.check()
+        };
         for (many, &group) in self.many.iter().zip(&self.many_groups) {
-            cancel.check()?;
+            check(&columns)?;
             let partners = &self.groups[group as usize].one;
             for &partner in partners {
                 let one = &self.one[partner];
@@ -341,7 +351,7 @@ impl<'a> Sides<'a> {
         }
         let Some(fill) = self.fill_many else { return Ok(columns) };
         for (one, &group) in self.one.iter().zip(&self.one_groups) {
-            cancel.check()?;
+            check(&columns)?;
             let partners = &self.groups[group as usize].many;
             // A partner that the operator cannot combine it with counts as missing.
             let is_paired = |step| {

@@ -18,6 +18,10 @@ use model::label::Labels;
 use std::cmp::Ordering;
 use xxhash_rust::xxh64::xxh64;
 
+/// Working memory for each chosen cell, and for the list of the best at each step.
+const CHOICE_BYTES: usize = 16;
+const STEP_BYTES: usize = 64;
+
 impl Evaluator<'_> {
     pub(super) fn choose(&mut self, aggregate: &Aggregate, span: Span, grid: Grid) -> Result<Matrix, QueryError> {
         let Some(param) = &aggregate.param else {
@@ -30,6 +34,18 @@ impl Evaluator<'_> {
             return Ok(Matrix::default());
         }
         let groups = groups(&matrix.columns, &aggregate.grouping, aggregate.without);
+        let cells: usize = matrix.columns.iter().map(|column| column.cells.steps().len()).sum();
+        let chosen_max = match aggregate.op {
+            AggregateOp::LimitRatio => cells,
+            _ => {
+                let most = params.values().iter().copied().fold(0.0, f64::max) as usize;
+                cells.min(most.saturating_mul(groups.len()).saturating_mul(grid.count))
+            }
+        };
+        let _working = self
+            .shared
+            .budget
+            .working(chosen_max * CHOICE_BYTES + grid.count * STEP_BYTES)?;
         let chosen = match aggregate.op {
             AggregateOp::LimitRatio => by_ratio(&matrix, &params),
             AggregateOp::LimitK => first_of_groups(&matrix, &groups, &params, grid),

@@ -16,6 +16,17 @@ impl Evaluator<'_> {
         let left = self.vector(&binary.left, grid)?;
         let right = self.vector(&binary.right, grid)?;
         let signatures = signatures(&binary.matching, &left, &right);
+        let (marked, sides): (_, &[&Matrix]) = match binary.op {
+            BinaryOp::Or => (left.columns.len(), &[&left, &right]),
+            _ => (right.columns.len(), &[&left]),
+        };
+        let copies: usize = sides
+            .iter()
+            .flat_map(|side| &side.columns)
+            .map(|column| column.cells.bytes())
+            .sum();
+        let marks = marked.min(signatures.count).saturating_mul(grid.count / 8);
+        let working = self.shared.budget.working(marks.saturating_add(copies))?;
         let columns = match binary.op {
             BinaryOp::Or => {
                 let taken = Marks::of(&left.columns, &signatures.left, signatures.count, grid.count);
@@ -27,7 +38,7 @@ impl Evaluator<'_> {
                 filtered(&left.columns, &signatures.left, &met, binary.op == BinaryOp::And).collect()
             }
         };
-        drop((left, right));
+        drop((left, right, working));
         // Both sides of `or` may hold parts of the same series, at different steps.
         self.matrix(if binary.op == BinaryOp::Or {
             join_same_labels(columns)?
