@@ -54,8 +54,9 @@ const READERS_TIME_MAX: Duration = Duration::from_secs(600);
 /// A round waits this long for the bucket, and then continues without it.
 const BUCKET_PATIENCE: Duration = Duration::from_secs(1);
 
-/// The least time between two rounds when memory is short.
+/// The least time between two rounds when memory is short, and when it stayed short after a round.
 const PRESSED_PAUSE: Duration = Duration::from_millis(250);
+const STILL_PRESSED_PAUSE: Duration = Duration::from_secs(2);
 
 /// Pause after an image that failed: each try begins a segment.
 const IMAGE_PAUSE: Duration = Duration::from_secs(60);
@@ -211,9 +212,13 @@ impl Maintenance {
     /// between two rounds, and a start would have to read them all.
     async fn pause(&self) {
         let clock = &self.core.env.clock;
+        let least = match self.core.late_memory.is_short(&self.core.head) {
+            true => STILL_PRESSED_PAUSE,
+            false => PRESSED_PAUSE,
+        };
         let pressed = async {
             self.core.late_memory.pressure.notified().await;
-            clock.sleep(PRESSED_PAUSE).await;
+            clock.sleep(least).await;
         };
         let pause = future::select(clock.sleep(self.core.settings.maintenance_interval), Box::pin(pressed));
         let mut pause = future::select(pause, Box::pin(self.core.closed()));

@@ -98,6 +98,8 @@ pub(crate) struct ReplayState {
     /// Whether series of the WAL were left out of the head. Replay would skip their new samples that are not newer than
     /// the old ones, so no write is accepted until a checkpoint has replaced that WAL.
     pub(crate) needs_checkpoint: AtomicBool,
+    /// What replay waits for before its next attempt.
+    pub(crate) obstacle: Mutex<Option<String>>,
     /// Why replay could not be finished.
     pub(crate) failure: Mutex<Option<String>>,
 }
@@ -464,6 +466,9 @@ impl Core {
     pub(crate) fn not_ready(&self) -> String {
         if let Some(failure) = &*self.replay.failure.lock() {
             return format!("the write-ahead log could not be replayed: {failure}");
+        }
+        if let Some(obstacle) = &*self.replay.obstacle.lock() {
+            return format!("starting: the write-ahead log cannot be replayed yet: {obstacle}");
         }
         let (done, total) = (&self.replay.bytes_done, &self.replay.bytes_total);
         let (done, total) = (done.load(Ordering::Relaxed), total.load(Ordering::Relaxed));

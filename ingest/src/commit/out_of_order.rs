@@ -26,7 +26,10 @@ use model::{
     time::{TimeRange, Timestamp},
     verdict::{Reason, Verdict},
 };
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// Backfill waits while it would take a tenant beyond this many uncut windows and local blocks.
 const BACKFILL_WINDOWS_MAX: usize = 8760;
@@ -251,6 +254,12 @@ pub(crate) fn restore(
 /// After a replay: lets go of late samples that are in local blocks. The log does not tell which of them were cut, but the blocks do.
 /// Only the blocks that were added up to `added` can have them.
 pub(crate) fn forget_cut(core: &Core, added: u32) {
+    let mut open = BTreeMap::<Tenant, Vec<_>>::new();
+    for local in core.blocks.all() {
+        if local.added <= u64::from(added) && !local.state().absorbed {
+            open.entry(local.tenant.clone()).or_default().push(local);
+        }
+    }
     for (number, shard) in core.head.shards().iter().enumerate() {
         let places = shard.lock().late_places();
         for place in places {
@@ -264,9 +273,9 @@ pub(crate) fn forget_cut(core: &Core, added: u32) {
             let Some(reach) = shard.lock().late_span(place) else {
                 continue;
             };
-            let mut blocks = core.blocks.of(&tenant, reach);
-            blocks.retain(|local| local.added <= u64::from(added) && !local.state().absorbed);
-            if blocks.is_empty() && reach.max < shard.lock().hot[place].last_at {
+            let blocks = open.get(&tenant).map_or(&[][..], Vec::as_slice);
+            if !blocks.iter().any(|local| local.range().overlaps(reach)) && reach.max < shard.lock().hot[place].last_at
+            {
                 continue;
             }
             let read = shard.lock().read_late(place);
@@ -278,7 +287,7 @@ pub(crate) fn forget_cut(core: &Core, added: u32) {
                 }
             };
             let Some(span) = span(&late) else { continue };
-            let known = block_on(read_series(&blocks, &labels, span)).unwrap_or_else(|error| {
+            let known = block_on(read_series(blocks, &labels, span)).unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot read a local block; its out-of-order samples may be cut again");
                 SampleBuffer::default()
             });

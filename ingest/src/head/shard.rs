@@ -432,6 +432,11 @@ impl Shard {
         Some((chunks + late_chunks, Some((min.min(late.min), max.max(late.max)))))
     }
 
+    /// The number of series with an open chunk of histograms.
+    pub(crate) fn open_histograms(&self) -> usize {
+        self.histograms.len()
+    }
+
     /// Bytes of memory.
     pub(crate) fn memory(&self) -> usize {
         let lists: usize = self
@@ -439,7 +444,9 @@ impl Shard {
             .iter()
             .map(|cold| cold.sealed.capacity() * size_of::<Sealed>())
             .sum();
+        let open = |chunk: &HistogramChunk| size_of_val(chunk) + chunk.data().len();
         self.hot.capacity() * size_of::<Hot>()
+            + self.histograms.values().map(open).sum::<usize>()
             + self.cold.capacity() * size_of::<Cold>()
             + self.hashed.capacity() * size_of::<Hashed>()
             + lists

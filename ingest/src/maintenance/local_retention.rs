@@ -31,8 +31,9 @@ pub(crate) fn expired(core: &Core) -> Vec<Arc<LocalBlock>> {
         let is_behind = local.range().max < now.saturating_sub(window);
         let is_old = is_behind && state.shipped.is_some_and(|at| now.saturating_sub(at) >= retention);
         // A full disk has no room for a checkpoint. Without one, a restart cuts the samples again, which loses nothing.
+        // An unfinished replay would do so at once.
         let makes_room = is_full
-            && state.forgotten
+            && (state.absorbed || (state.forgotten && core.wal().is_some()))
             && state
                 .shipped
                 .is_some_and(|at| now.saturating_sub(at) >= retention_when_full);

@@ -63,10 +63,7 @@ impl Maintenance {
             };
             self.core.env.spawn.blocking("replay", Box::new(work)).await;
             let reason = match told.await.map_err(|_| "the WAL replay was interrupted")? {
-                Ok(recovered) => {
-                    *self.core.replay.failure.lock() = None;
-                    return Ok(recovered);
-                }
+                Ok(recovered) => return Ok(recovered),
                 Err(Failure::Log(error)) => return Err(error.to_string()),
                 Err(Failure::Blocks(reason)) => reason,
             };
@@ -74,7 +71,7 @@ impl Maintenance {
                 "it does not fit in memory and blocks cannot be written ({reason}); free disk space or raise --memory.limit"
             );
             tracing::error!(reason, "cannot replay the write-ahead log yet; retrying");
-            *self.core.replay.failure.lock() = Some(reason.clone());
+            *self.core.replay.obstacle.lock() = Some(reason.clone());
             let turn = self.turn.lock().await;
             self.tend_bucket().await;
             self.remove_confirmed().await;

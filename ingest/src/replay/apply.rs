@@ -17,7 +17,7 @@ use crate::{
     commit::{delete, out_of_order},
     head::{
         chunk::NEVER,
-        extras::StoredExemplar,
+        extras::{StoredExemplar, exemplar_bytes, metadata_bytes},
         shard::{FETCHED, SHARD_SLOTS, place, shard_of},
     },
     state::{
@@ -55,6 +55,9 @@ const CUTS_MAX: usize = 4_000_000;
 const SERIES_BYTES: usize = 256;
 const UNCOUNTED_SERIES_BYTES: usize = 48;
 const UNCOUNTED_SYMBOL_BYTES: usize = 32;
+
+/// About what the encoder of an open chunk of histograms takes.
+const HISTOGRAM_ENCODER_BYTES: usize = 3 << 10;
 
 /// What it takes to know that blocks have a series, besides its cuts.
 const CUTS_ENTRY_BYTES: usize = 128;
@@ -257,12 +260,21 @@ impl<'a> Rebuild<'a> {
             return Some(usize::MAX);
         }
         let head = self.core.head.memory();
+        let shards = self.committer.shards.iter();
+        let encoders = shards.map(|shard| shard.lock().open_histograms()).sum::<usize>() * HISTOGRAM_ENCODER_BYTES;
+        let ledger = self.core.series_admission.ledger.lock();
         let index = self.core.head.index.read();
         let uncounted = index.len() * UNCOUNTED_SERIES_BYTES + index.symbol_bound() as usize * UNCOUNTED_SYMBOL_BYTES;
-        let used = head.index + head.samples + uncounted + self.core.head.late_bytes();
+        let used = head.index + head.samples + uncounted + encoders + self.core.head.late_bytes();
+        // Series that stay are charged for the samples that they will get, and that must leave room for writes.
+        let charged = match self.selection.is_final() {
+            true => (ledger.footprint.bytes(&index) + encoders) / 10 * 9,
+            false => 0,
+        };
         // Selecting fewer series does not shrink the decoder.
         let room = self.room.saturating_sub(decoder_bytes).max(self.room / 3);
-        room.checked_sub(used + self.slots.memory() + self.side_bytes)
+        let left = room.checked_sub(used + self.slots.memory() + self.side_bytes)?;
+        Some(left.min(self.room.checked_sub(charged)?))
     }
 
     /// Takes steps in order; gives back the memory that floats came in.
@@ -300,7 +312,12 @@ impl<'a> Rebuild<'a> {
                 let max = self.core.settings.tenant_metadata_max;
                 let mut extras = self.core.extras.lock();
                 for metadata in &all {
-                    extras.put_metadata(id, metadata, max);
+                    let admission = &self.core.series_admission;
+                    if admission.admit_extras(extras.bytes_of(id), metadata_bytes(metadata)) {
+                        extras.put_metadata(id, metadata, max);
+                    } else if !extras.has_metadata(id, metadata) {
+                        admission.count_dropped_metadata(1);
+                    }
                 }
             }
             Step::Exemplars(all) => all
@@ -464,6 +481,15 @@ impl<'a> Rebuild<'a> {
         // Stored under the number that the series has now.
         let number = self.core.head.index.read().number(slot);
         if extras.judge(tenant, number, &exemplar) == Verdict::Written {
+            // Without room, it replaces the oldest.
+            let max = match self
+                .core
+                .series_admission
+                .admit_extras(extras.bytes_of(tenant), exemplar_bytes(&exemplar))
+            {
+                true => max,
+                false => max.min(extras.exemplar_count(tenant)),
+            };
             extras.put_exemplar(tenant, StoredExemplar { slot, number, exemplar }, max);
         }
     }

@@ -77,14 +77,14 @@ async fn a_flood_of_backfill_stays_in_its_share_and_leaves_room_for_others() {
     while refusal(&ingester, "noisy", &flood).await.is_some() {
         retries += 1;
         assert!(retries < 20);
-        sleep(Duration::from_secs(1)).await;
+        sleep(Duration::from_secs(3)).await;
     }
     assert_eq!(
         content(&ingester, "noisy").await[&series(0).to_string()].len(),
         flood.len() + 1
     );
 
-    sleep(Duration::from_secs(1)).await;
+    sleep(Duration::from_secs(3)).await;
     let others = budget.charge(Consumer::Reads);
     others.grow(budget.threshold(Demand::Backfill));
     let reason = refusal(&ingester, "quiet", &minutes(NOW - 90 * DAY, NOW - 80 * DAY)).await;
@@ -128,12 +128,12 @@ async fn sparse_history_shares_blocks_that_compactors_can_merge() {
 #[tokio::test(start_paused = true)]
 async fn a_cut_that_does_not_fit_in_memory_writes_several_blocks() {
     let mut world = World::in_memory(&MemoryFs::new());
-    let budget = limit_memory(&mut world, 4 * MIB);
+    let budget = limit_memory(&mut world, 8 * MIB);
     let ingester = world.open().await;
     let all = users(3000, &[(NOW - 1000, 2.0), (NOW, 1.0)]);
     assert_eq!(push(&ingester, &batch(&all)).await.exceptions, []);
     let others = budget.charge(Consumer::Reads);
-    others.grow(3 * MIB);
+    others.grow(6 * MIB);
     let blocks = ingester.cut_now().await.unwrap();
     assert!((2..10).contains(&blocks.len()), "{blocks:?}");
     assert_eq!(stored_samples(&ingester, TENANT), 6000);
