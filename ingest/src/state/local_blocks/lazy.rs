@@ -180,23 +180,23 @@ impl LazyBlock {
     /// Like [`Self::open`], within the limits that queries have together.
     fn open_for_query(&self) -> Result<Block, SelectError> {
         let blocks = &self.shared.blocks;
-        let unavailable = |reason: &dyn std::fmt::Display| {
-            SelectError::Unavailable(format!("open local block {}: {reason}", self.meta().ulid))
-        };
         let is_closed = self.shared.open.lock().is_none();
         if is_closed {
             blocks.trim(4);
             let open = blocks.queue.lock().len();
             if open >= MAPPED_MAX && self.meta().bytes > UNMAPPED_BYTES_MAX {
-                let reason = format!("the limit of {MAPPED_MAX} open blocks is reached; query a shorter time range");
-                return Err(unavailable(&reason));
+                let reason =
+                    format!("the limit of {MAPPED_MAX} open local blocks is reached; query a shorter time range");
+                return Err(SelectError::Limit(reason));
             }
             if open > 2 * blocks.capacity() {
                 let room = blocks.budget.check(Demand::LargeRead, OPEN_BYTES);
-                room.map_err(|error| unavailable(&error))?;
+                room.map_err(|error| SelectError::Limit(error.to_string()))?;
             }
         }
-        let block = self.open().map_err(|error| unavailable(&error))?;
+        let block = self
+            .open()
+            .map_err(|error| SelectError::Unavailable(format!("open local block {}: {error}", self.meta().ulid)))?;
         Ok(match self.bears_damage {
             true => block.bearing_damage(),
             false => block,
