@@ -37,6 +37,9 @@ pub trait LimitSource: Send + Sync {
         0.0
     }
 
+    /// Is told of the samples that this node accepts from a tenant with a rate limit.
+    fn count_accepted(&self, _tenant: &Tenant, _samples: u64) {}
+
     /// What this process takes from all tenants together; only rates are asked for.
     fn of_process(&self) -> Limits {
         Limits::default()
@@ -96,6 +99,7 @@ impl TenantLimits {
         let limits = source.as_ref().map(|source| source.limits(tenant)).unwrap_or_default();
         let of_process = source.as_ref().map(|source| source.of_process()).unwrap_or_default();
         let nodes = source.as_ref().map_or(1, |source| source.nodes().max(1));
+        let source = source.filter(|_| set(limits.samples_per_second_max).is_some());
         let elsewhere = source.map_or(0.0, |source| source.taken_elsewhere(tenant));
         let tighter = |own: usize, limit: Option<u64>| {
             set(limit).map_or(own, |limit| own.min(usize::try_from(limit).unwrap_or(usize::MAX)))
@@ -137,6 +141,11 @@ impl TenantLimits {
             && let Some(bucket) = self.buckets.lock().get_mut(tenant)
         {
             bucket.sent(samples);
+        }
+        if allowance.rate.is_some()
+            && let Some(source) = &*self.source.read()
+        {
+            source.count_accepted(tenant, samples);
         }
         if allowance.process_rate.is_some()
             && let Some(bucket) = self.process.lock().as_mut()

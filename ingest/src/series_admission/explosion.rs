@@ -197,9 +197,10 @@ impl<'a> Sample<'a> {
         let recent = self.series(|row| row.number >= self.search.recent_from && is_member(row));
         let others = self.rows.iter().filter(|row| !is_member(row));
         let largest_other = most_frequent(others.map(|row| row.metric)).map_or(0, |(_, rows)| rows);
-        let leads =
-            recent * 2.0 > self.recent as f64 * self.weight || series >= 1.5 * largest_other as f64 * self.weight;
-        self.search.is_urgent || (leads && series * 10.0 >= self.search.capacity as f64)
+        let capacity = self.search.capacity as f64;
+        self.search.is_urgent
+            || (recent * 2.0 > self.recent as f64 * self.weight && series >= capacity / 20.0)
+            || (series >= 1.5 * largest_other as f64 * self.weight && series >= capacity / 10.0)
     }
 
     /// Whether a label names scrape targets. New targets are what the reserve is for.
@@ -262,7 +263,8 @@ impl<'a> Sample<'a> {
     fn by_metric(&self) -> Option<Pattern> {
         let (metric, rows) = most_frequent(self.newest().map(|row| row.metric))?;
         let is_alone = self.search.needs_others && self.postings.value_count(self.name) == 1;
-        if !self.fills_window(rows, 60) || is_alone || !self.stands_out(|row| row.metric == metric) {
+        let are_targets = self.index.text(metric) == "up" && !self.search.is_urgent;
+        if !self.fills_window(rows, 60) || is_alone || are_targets || !self.stands_out(|row| row.metric == metric) {
             return None;
         }
         let pairs = self

@@ -21,6 +21,7 @@ mod overload;
 mod refusals;
 mod retention;
 mod scattered;
+mod series_limits;
 #[path = "../support/mod.rs"]
 mod support;
 mod weaker;

@@ -181,6 +181,12 @@ impl LimitSource for LimitBook {
         self.ring.get().map_or(0.0, |ring| ring.rate_elsewhere(tenant))
     }
 
+    fn count_accepted(&self, tenant: &Tenant, samples: u64) {
+        if let Some(ring) = self.ring.get() {
+            ring.count_accepted(tenant, samples as usize);
+        }
+    }
+
     fn of_process(&self) -> Limits {
         self.file.read().process
     }

@@ -135,8 +135,11 @@ impl Current {
 }
 
 impl Membership {
-    /// Exchanges the ring's query and selector limits with the other members until `stop` is cancelled.
-    pub fn share_limits(&self, peers: Arc<dyn Peers>, stop: CancellationToken) {
+    /// Exchanges the ring's query and selector limits, and the tenants' rates, with the other members until `stop` is cancelled.
+    pub fn share_limits(self: &Arc<Self>, peers: Arc<dyn Peers>, stop: CancellationToken) {
+        if self.has_ring() {
+            self.share_rates(Arc::clone(&peers), stop.clone());
+        }
         let Some(current) = self.current.clone() else { return };
         let peers = Arc::clone(current.peers.get_or_init(|| peers));
         let served = Arc::clone(&current);

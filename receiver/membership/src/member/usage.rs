@@ -1,18 +1,36 @@
 //! Estimates the sample rate that other nodes accept for each tenant.
 //!
 //! The owners of a series receive its samples whichever node they were sent to, so the replicated traffic that arrives
-//! here is a sample of the ring's. Cluster-wide rate limits need no further coordination.
+//! here is a sample of the ring's. A node that owns none of a tenant's series, because it is a router or outside the
+//! tenant's shard, asks an owner for that estimate.
 
 use super::Membership;
+use bytes::Bytes;
+use cluster::peers::{Destination, Peers};
+use futures::future::join_all;
 use model::tenant::Tenant;
 use parking_lot::Mutex;
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+use tokio_util::sync::CancellationToken;
 
 /// Rates are counted over spans of this length; the one before and the present one make the figure.
 const SPAN: Duration = Duration::from_secs(2);
 
 /// Tenants that are counted at the same time.
 const TENANTS_MAX: usize = 10_000;
+
+/// Marks requests for rates on the ring's gRPC method. Older versions refuse them.
+const PREFIX: &[u8] = b"rates:";
+
+/// How often an owner is asked, and how long it may take.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A tenant that has not written here for this long is no longer asked about.
+const POLLED_FOR: Duration = Duration::from_secs(60);
 
 /// Samples of one tenant in two spans.
 #[derive(Debug, Clone, Copy, Default)]
@@ -34,13 +52,35 @@ impl Counted {
     }
 }
 
-/// Counts what others hand on to this node, by tenant.
+/// What this node knows of the tenants' sample rates.
 #[derive(Debug, Default)]
-pub(super) struct Usage(Mutex<HashMap<Tenant, Counted>>);
+pub(super) struct Usage {
+    /// What other nodes replicate to this one.
+    replicated: Rates,
+    /// What this node accepts from senders with a rate limit.
+    accepted: Rates,
+    /// For tenants without series here: when they last wrote, and the rate of other nodes as an owner reports it.
+    polled: Mutex<BTreeMap<Tenant, (Duration, f64)>>,
+}
 
 impl Usage {
     /// Another node handed on so many samples at `now`, by a clock that never goes back.
     pub(super) fn count(&self, tenant: &Tenant, samples: usize, now: Duration) {
+        self.replicated.count(tenant, samples, now);
+    }
+
+    /// Samples per second of `tenant` that were handed on to this node lately.
+    pub(super) fn per_second(&self, tenant: &Tenant, now: Duration) -> f64 {
+        self.replicated.per_second(tenant, now)
+    }
+}
+
+/// Counts samples by tenant.
+#[derive(Debug, Default)]
+struct Rates(Mutex<HashMap<Tenant, Counted>>);
+
+impl Rates {
+    fn count(&self, tenant: &Tenant, samples: usize, now: Duration) {
         let span = span_of(now);
         let mut tenants = self.0.lock();
         if !tenants.contains_key(tenant) {
@@ -57,8 +97,7 @@ impl Usage {
         counted.present += samples as u64;
     }
 
-    /// Samples per second of `tenant` that were handed on to this node lately.
-    pub(super) fn per_second(&self, tenant: &Tenant, now: Duration) -> f64 {
+    fn per_second(&self, tenant: &Tenant, now: Duration) -> f64 {
         let Some(mut counted) = self.0.lock().get(tenant).copied() else {
             return 0.0;
         };
@@ -69,15 +108,95 @@ impl Usage {
 }
 
 impl Membership {
-    /// The samples per second of a tenant that other nodes accept, scaled by this node's real share of its series.
+    /// Counts samples that this node accepted from a tenant with a rate limit.
+    pub(crate) fn count_accepted(&self, tenant: &Tenant, samples: usize) {
+        self.usage.accepted.count(tenant, samples, self.monotonic());
+    }
+
+    /// The samples per second of a tenant that other nodes accept.
     pub(crate) fn rate_elsewhere(&self, tenant: &Tenant) -> f64 {
-        let received = self.usage.per_second(tenant, self.monotonic());
-        if received == 0.0 {
+        let (share, now) = (self.replicator.share_of(tenant), self.monotonic());
+        if share > 0.0 {
+            return self.usage.per_second(tenant, now) / share;
+        }
+        let mut polled = self.usage.polled.lock();
+        if polled.len() >= TENANTS_MAX && !polled.contains_key(tenant) {
             return 0.0;
         }
-        match self.replicator.share_of(tenant) {
-            share if share > 0.0 => received / share,
-            _ => self.taken_elsewhere(tenant),
+        let (written_at, rate) = polled.entry(tenant.clone()).or_default();
+        *written_at = now;
+        *rate
+    }
+
+    /// Reports rates to other nodes and polls them, until `stop` is cancelled.
+    pub(super) fn share_rates(self: &Arc<Self>, peers: Arc<dyn Peers>, stop: CancellationToken) {
+        let weak = Arc::downgrade(self);
+        self.serve(PREFIX, move |request| {
+            weak.upgrade()
+                .map(|this| this.report_rates(request))
+                .unwrap_or_default()
+        });
+        let this = Arc::clone(self);
+        let poll = stop.run_until_cancelled_owned(async move {
+            loop {
+                this.env.clock.sleep(POLL_INTERVAL).await;
+                let polls = this.polled_by_owner().into_iter();
+                join_all(polls.map(|(address, tenants)| this.poll_rates(&*peers, address, tenants))).await;
+            }
+        });
+        self.env.spawn.task("ring-rates", Box::pin(async { _ = poll.await }));
+    }
+
+    /// The cluster-wide rate of each tenant in the request.
+    fn report_rates(&self, request: &[u8]) -> Bytes {
+        let now = self.monotonic();
+        let rate = |id: &str| {
+            let tenant = Tenant::new(id).ok()?;
+            let share = Some(self.replicator.share_of(&tenant)).filter(|share| *share > 0.0)?;
+            Some(self.usage.per_second(&tenant, now) / share + self.usage.accepted.per_second(&tenant, now))
+        };
+        let ids = str::from_utf8(request).unwrap_or_default().split(' ').take(TENANTS_MAX);
+        let rates: Vec<f64> = ids.map(|id| rate(id).unwrap_or(0.0)).collect();
+        serde_json::to_vec(&rates).unwrap_or_default().into()
+    }
+
+    /// The tenants to ask about, by the address of a reachable owner.
+    fn polled_by_owner(&self) -> BTreeMap<String, Vec<Tenant>> {
+        let (now, mut by_owner) = (self.monotonic(), BTreeMap::<_, Vec<_>>::new());
+        let mut polled = self.usage.polled.lock();
+        polled.retain(|_, (written_at, _)| now < *written_at + POLLED_FOR);
+        let Some(placement) = self.replicator.placement().filter(|_| !polled.is_empty()) else {
+            return by_owner;
+        };
+        let is_up: HashMap<String, bool> = self.replicator.peers().into_iter().collect();
+        let address = |node| &placement.nodes()[usize::from(node)].address;
+        for tenant in polled.keys() {
+            let Ok(view) = placement.tenant(tenant) else { continue };
+            let hash = xxhash_rust::xxh3::xxh3_64(tenant.as_str().as_bytes());
+            let owners = view.owners_among(hash, |node| is_up.get(address(node)) == Some(&true));
+            by_owner
+                .entry(address(owners[0]).clone())
+                .or_default()
+                .push(tenant.clone());
+        }
+        by_owner
+    }
+
+    async fn poll_rates(&self, peers: &dyn Peers, address: String, tenants: Vec<Tenant>) {
+        let ids: Vec<&str> = tenants.iter().map(Tenant::as_str).collect();
+        let request = [PREFIX, ids.join(" ").as_bytes()].concat().into();
+        let response = tokio::select! {
+            biased;
+            response = peers.send(Destination { id: None, address }, request) => response.unwrap_or_default(),
+            () = self.env.clock.sleep(POLL_INTERVAL) => Bytes::new(),
+        };
+        let totals: Vec<f64> = serde_json::from_slice(&response).unwrap_or_default();
+        let (now, mut polled) = (self.monotonic(), self.usage.polled.lock());
+        for (position, tenant) in tenants.iter().enumerate() {
+            if let Some((_, rate)) = polled.get_mut(tenant) {
+                let total = totals.get(position).copied().unwrap_or(0.0);
+                *rate = (total - self.usage.accepted.per_second(tenant, now)).max(0.0);
+            }
         }
     }
 }
@@ -92,7 +211,7 @@ mod tests {
 
     #[test]
     fn a_steady_stream_is_told_at_any_moment_and_forgotten_in_two_spans() {
-        let usage = Usage::default();
+        let usage = Rates::default();
         let [acme, other] = ["acme", "other"].map(|id| Tenant::new(id).unwrap());
         let at = Duration::from_millis;
         for step in 0..400 {
@@ -108,7 +227,7 @@ mod tests {
 
     #[test]
     fn there_is_room_for_those_that_send() {
-        let usage = Usage::default();
+        let usage = Rates::default();
         let tenant = |number: usize| Tenant::new(&format!("t{number}")).unwrap();
         for number in 0..TENANTS_MAX + 5 {
             usage.count(&tenant(number), 1, Duration::ZERO);

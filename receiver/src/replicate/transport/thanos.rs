@@ -13,6 +13,7 @@ use futures::future::{BoxFuture, Either, join_all, select};
 use model::{
     env::{Clock, Env},
     label::Labels,
+    memory::{Charge, Consumer},
     push::{Exception, Push, PushError, SampleKind, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
     tenant::Tenant,
     time::Timestamp,
@@ -36,8 +37,12 @@ use std::{
     time::Duration,
 };
 
-/// Series whose labels are kept for one peer; beyond, all are forgotten and come with their labels again.
-const SERIES_MAX: usize = 4 << 20;
+/// The labels kept for one peer take at most this part of the series' share of the budget; beyond, all are forgotten
+/// and come with their labels again.
+const SHARE_DIVISOR: usize = 8;
+
+/// A series without the text of its labels.
+const SERIES_BYTES: usize = 128;
 
 /// Messages for one batch: halving stops there, and what is still in doubt counts as refused.
 const MESSAGES_MAX: usize = 64;
@@ -128,6 +133,8 @@ pub(super) struct ThanosPeer {
     lives: Arc<Lives>,
     placement: Arc<RwLock<Option<Arc<Placement>>>>,
     labels: Mutex<Known>,
+    /// The memory of `labels`.
+    charge: Charge,
     /// Milliseconds of the monotonic clock until which nobody asks.
     paused_until: AtomicU64,
 }
@@ -161,6 +168,7 @@ impl ThanosPeer {
             lives: Arc::clone(lives),
             placement: Arc::clone(placement),
             labels: Mutex::new(labels),
+            charge: env.memory().charge(Consumer::Series),
             paused_until: AtomicU64::new(0),
         })
     }
@@ -196,7 +204,9 @@ impl ThanosPeer {
     /// The labels of each series; numbers for those that are new, a note of those that are not known any more.
     fn labels_of(&self, batch: &WriteBatch, outcome: &mut WriteOutcome) -> Vec<Option<Labels>> {
         let mut known = self.labels.lock();
-        if known.series.len() + batch.series.len() > SERIES_MAX {
+        let is_full = self.charge.bytes() > self.charge.budget().share(Consumer::Series) / SHARE_DIVISOR;
+        if is_full || known.series.len() + batch.series.len() > u32::MAX as usize {
+            self.charge.set(0);
             known.series = Vec::new();
             known.life = self.lives.next().unwrap_or_default();
         }
@@ -205,6 +215,7 @@ impl ThanosPeer {
             found.push(match &series.id {
                 SeriesId::New(labels) => {
                     let number = u64::from(known.life) << 32 | known.series.len() as u64;
+                    self.charge.grow(SERIES_BYTES + labels.text_len());
                     known.series.push((batch.tenant.clone(), Labels::clone(labels)));
                     outcome.refs.push((index, SeriesRef(number)));
                     Some(Labels::clone(labels))
