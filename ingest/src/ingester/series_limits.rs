@@ -2,7 +2,7 @@
 
 use crate::{
     head::{
-        chunk::{FLAG_FREE, FLAG_HISTOGRAM},
+        chunk::{FLAG_FREE, FLAG_OPEN_HISTOGRAMS},
         shard::SHARD_SLOTS,
     },
     state::Core,
@@ -69,7 +69,7 @@ fn add_replayed_histograms(core: &Core) {
     for (number, shard) in core.head.shards().iter().enumerate() {
         let mut ledger = core.series_admission.ledger.lock_behind();
         for (place, hot) in shard.lock().hot.iter().enumerate() {
-            if hot.flags & (FLAG_HISTOGRAM | FLAG_FREE) == FLAG_HISTOGRAM {
+            if hot.flags & (FLAG_OPEN_HISTOGRAMS | FLAG_FREE) == FLAG_OPEN_HISTOGRAMS {
                 let slot = (number * SHARD_SLOTS + place) as u32;
                 ledger.footprint.add_replayed_histogram(slot, hot.number);
             }

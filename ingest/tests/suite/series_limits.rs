@@ -3,7 +3,6 @@
 use crate::support::*;
 use ingest::{Ingester, SelectorLimit, SeriesLimits};
 use model::{
-    admin::Administer,
     env::memory::MemoryFs,
     histogram::{Histogram, Span},
     label::Labels,
@@ -13,7 +12,6 @@ use model::{
     push::{Push, SeriesId},
     sample::HistogramSample,
     tenant::Tenant,
-    time::TimeRange,
     verdict::{Reason, Verdict},
 };
 use std::{ops::Range, sync::Arc, time::Duration};
@@ -243,15 +241,14 @@ async fn a_selector_limits_the_series_that_match_it() {
     node.ingester = node.world.open().await;
     assert_eq!(node.send("a", 200..202, users).await, 1);
 
-    let tenant = Tenant::new("a").unwrap();
-    node.ingester
-        .delete_series(&tenant, vec![selector()], TimeRange::ALL)
-        .await
-        .unwrap();
-    node.world.clock.advance(Duration::from_secs(9 * 3600));
-    wait_until("the series are dropped", || node.ingester.series_by_tenant()[0].1 == 0).await;
-    let (fresh, sample) = (Vec::from_iter((300..400).map(users)), [(NOW + 9 * 3_600_000, 1.0)]);
-    let fresh: Vec<_> = fresh.into_iter().map(|labels| (labels, &sample[..])).collect();
+    // The series have ended, and leave the head with their block.
+    node.world.clock.set(NOW + 3 * 3_600_000);
+    let later = [(NOW + 3 * 3_600_000, 1.0)];
+    push(&node.ingester, &batch_of("a", &[(pods(0), &later)])).await;
+    node.ingester.cut_now().await.unwrap();
+    assert_eq!(node.ingester.stats(&Tenant::new("a").unwrap(), 0).series, 1);
+    node.world.clock.advance(Duration::from_secs(10));
+    let fresh: Vec<_> = (300..400).map(|number| (users(number), &later[..])).collect();
     assert_eq!(push(&node.ingester, &batch_of("a", &fresh)).await.refs.len(), 80);
 }
 

@@ -5,6 +5,8 @@
     reason = "a test that starts processes and waits for them"
 )]
 
+mod limits;
+
 use model::sample::FloatSample;
 use proto::{
     compression::snappy,

@@ -1,0 +1,120 @@
+//! Limits that are stored in the ring, and their enforcement by another node than the one that receives the request.
+
+use super::*;
+use serde_json::json;
+
+impl Node {
+    async fn post(&self, path: &str, headers: [(&str, &str); 2], body: Vec<u8>) -> (u16, String) {
+        let request = client().post(format!("http://{}{path}", self.http)).body(body);
+        let request = headers
+            .iter()
+            .fold(request, |request, (name, value)| request.header(*name, *value));
+        let response = request.send().await.unwrap();
+        (response.status().as_u16(), response.text().await.unwrap())
+    }
+
+    async fn set_limits(&self, body: Value) -> (u16, String) {
+        let headers = [("content-type", "application/json"), ("accept", "*/*")];
+        self.post("/api/v1/cluster/ring/limits", headers, body.to_string().into())
+            .await
+    }
+
+    async fn limits(&self) -> Value {
+        let ring = self.get("/api/v1/cluster/ring").await.unwrap_or_default();
+        serde_json::from_str::<Value>(&ring).unwrap_or_default()["tenants"]["acme"].clone()
+    }
+
+    async fn write_series(&self, metric: &str, label: &str, values: std::ops::Range<u32>) -> (u16, String) {
+        let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as i64;
+        let (floats, mut encoder) = (
+            [FloatSample {
+                at,
+                value: 1.0,
+                start: 0,
+            }],
+            V1Encoder::default(),
+        );
+        for value in values {
+            let points = Points {
+                floats: &floats,
+                ..Points::default()
+            };
+            encoder.series([("__name__", metric), (label, &value.to_string())], points);
+        }
+        let headers = [("content-encoding", "snappy"), ("x-scope-orgid", "acme")];
+        self.post("/api/v1/write", headers, snappy(&encoder.finish())).await
+    }
+}
+
+#[tokio::test]
+async fn limits_reach_every_member_and_each_names_an_explosion() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let first = Node::start(dir, "first", None, &[]);
+    let join = format!("--cluster.join={}", first.grpc);
+    let second = Node::start(dir, "second", None, &[&join]);
+    eventually("the ring has two members", || async {
+        first.reached().await == 2 && second.reached().await == 2
+    })
+    .await;
+
+    let (status, text) = first
+        .set_limits(json!({"limits": {"blocked_queries": [{"pattern": "("}]}}))
+        .await;
+    assert!(status == 422 && text.contains("invalid pattern"), "{status} {text}");
+    let limits = json!({
+        "shard_size": 1, "active_series_max": 1000, "query_series_max": 7,
+        "series_limits": [{"selector": "small", "active_series_max": 2}],
+    });
+    let (status, text) = second.set_limits(json!({"tenant": "acme", "limits": limits})).await;
+    assert_eq!(status, 200, "{text}");
+    eventually("the other member has the limits", || async {
+        first.limits().await == limits
+    })
+    .await;
+    // This waits until the first member places series by the new limits.
+    assert_eq!(
+        first.set_limits(json!({"tenant": "acme", "limits": limits})).await.0,
+        200
+    );
+
+    // One of the two is outside the shard.
+    assert_eq!(first.write_series("up", "pod", 0..20).await.0, 204);
+    for node in [&first, &second] {
+        let (status, text) = node.write_series("requests", "user", 0..2000).await;
+        assert!(
+            status == 400 && text.starts_with("rejected 1220 of 2000"),
+            "{status} {text}"
+        );
+        assert!(
+            text.contains(r#"metric "requests" grows fastest, by label "user""#),
+            "{text}"
+        );
+    }
+    let senders = first.get("/t/acme/api/v1/senders").await.unwrap();
+    assert!(senders.contains(r#"by label \"user\""#), "{senders}");
+    let metrics = first.get("/metrics").await.unwrap() + &second.get("/metrics").await.unwrap();
+    assert!(metrics.contains(r#"explosion_refusals{tenant="acme",metric="requests",label="user"} 2440"#));
+    assert_eq!(second.write_series("up", "pod", 20..100).await.0, 204);
+    let (status, text) = first.write_series("small", "n", 0..3).await;
+    assert!(status == 400 && text.contains("series_limits: 2"), "{status} {text}");
+
+    // The limits are on each member's disk.
+    let mut second = second;
+    second.child.kill().unwrap();
+    second.child.wait().unwrap();
+    let first = Node::start(dir, "first", Some(first), &[]);
+    eventually("the limits survive a restart", || async {
+        first.limits().await == limits
+    })
+    .await;
+    let second = Node::start(dir, "second", Some(second), &[&join]);
+    eventually("the limits are cleared", || async {
+        first.reached().await == 2 && first.set_limits(json!({"tenant": "acme"})).await.0 == 200
+    })
+    .await;
+    eventually("on both members", || async {
+        second.reached().await == 2 && second.limits().await.is_null()
+    })
+    .await;
+}
