@@ -2,13 +2,16 @@
 
 use crate::{
     head::{
-        index::Index,
+        Head,
         shard::{place, shard_of},
     },
     state::Core,
 };
 use model::{label::METRIC_NAME, tenant::Tenant, time::Timestamp};
 use std::{cmp::Reverse, collections::BinaryHeap};
+
+/// Values that are counted under one lock of the index.
+const STEP: usize = 4096;
 
 /// Something that series have, and how many.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,14 +80,12 @@ impl Top {
 /// Numbers of a tenant, with lists of at most `limit`.
 pub(crate) fn stats(core: &Core, tenant: &Tenant, limit: usize) -> HeadStats {
     let mut stats = HeadStats::default();
-    let slots = {
-        let index = core.head.index.read();
-        let Some(id) = index.tenant_id(tenant) else {
-            return stats;
-        };
-        count_labels(&index, id, limit, &mut stats);
-        index.tenants()[id as usize].postings.all().clone()
+    let Some(id) = core.head.index.read().tenant_id(tenant) else {
+        return stats;
     };
+    count_labels(&core.head, id as usize, limit, &mut stats);
+    let slots = core.head.index.read().tenants()[id as usize].postings.all().clone();
+    stats.series = slots.len();
     let shards = core.head.shards();
     let mut slots = slots.iter().peekable();
     while let Some(&first) = slots.peek() {
@@ -105,27 +106,38 @@ pub(crate) fn stats(core: &Core, tenant: &Tenant, limit: usize) -> HeadStats {
     stats
 }
 
-fn count_labels(index: &Index, tenant: u32, limit: usize, stats: &mut HeadStats) {
-    let postings = &index.tenants()[tenant as usize].postings;
+fn count_labels(head: &Head, tenant: usize, limit: usize, stats: &mut HeadStats) {
+    let names = Vec::from_iter(head.index.read().tenants()[tenant].postings.names());
     let (mut metrics, mut values) = (Top::new(limit), Top::new(limit));
     let (mut bytes, mut pairs) = (Top::new(limit), Top::new(limit));
-    for (name, count) in postings.names() {
-        let text = index.text(name);
+    for (name, count) in names {
+        let (text, all) = {
+            let index = head.index.read();
+            let all = Vec::from_iter(index.tenants()[tenant].postings.values(name));
+            (index.text(name).to_owned(), all)
+        };
+        // The name has left the tenant since it was listed.
+        if all.is_empty() {
+            continue;
+        }
         let mut size = 0;
-        for (value, series) in postings.values(name) {
-            let value = index.text(value);
-            // As Prometheus reckons: name, value and two bytes in each series.
-            size += series * (text.len() + value.len() + 2) as u64;
-            pairs.offer(series, || format!("{text}={value}"));
-            if text == METRIC_NAME {
-                metrics.offer(series, || value.to_owned());
+        for step in all.chunks(STEP) {
+            let index = head.index.read();
+            let postings = &index.tenants()[tenant].postings;
+            for &(value, series) in step.iter().filter(|(value, _)| postings.occurs((name, *value), None)) {
+                let value = index.text(value);
+                // As Prometheus reckons: name, value and two bytes in each series.
+                size += series * (text.len() + value.len() + 2) as u64;
+                pairs.offer(series, || format!("{text}={value}"));
+                if text == METRIC_NAME {
+                    metrics.offer(series, || value.to_owned());
+                }
             }
         }
-        values.offer(count as u64, || text.to_owned());
-        bytes.offer(size, || text.to_owned());
+        values.offer(count as u64, || text.clone());
+        bytes.offer(size, || text.clone());
         stats.label_pairs += count as u64;
     }
-    stats.series = postings.len();
     stats.series_by_metric = metrics.finish();
     stats.values_by_label = values.finish();
     stats.bytes_by_label = bytes.finish();

@@ -242,4 +242,20 @@ mod tests {
         assert_eq!(health.check(at), Ok(()));
         assert!(!health.take_look(at + PAUSE_MAX));
     }
+
+    #[test]
+    fn timeouts_of_a_few_tenants_open_the_breaker_only_for_them() {
+        let (mut health, [a, b, c, quiet]) = (
+            Health::default(),
+            ["a", "b", "c", "quiet"].map(|id| Tenant::new(id).unwrap()),
+        );
+        for tenant in [&a, &b, &a] {
+            health.failed(&SelectError::Unavailable("timeout".to_owned()), Duration::ZERO);
+            health.was_slow_for(tenant);
+        }
+        assert!(health.check(Duration::ZERO).is_err());
+        assert_eq!([&a, &quiet].map(|tenant| health.exempts(tenant)), [false, true]);
+        health.was_slow_for(&c);
+        assert!(!health.exempts(&quiet));
+    }
 }

@@ -63,13 +63,15 @@ pub(super) async fn admit(
                 .ok_or_else(timed_out)?,
             None => next.run(request).await,
         };
-        if response.body().size_hint().exact() <= Some(UNCHARGED_BYTES_MAX) {
+        let length = response.body().size_hint().exact().unwrap_or(0);
+        if length <= UNCHARGED_BYTES_MAX {
             return Ok(response);
         }
+        quota::hold(length as usize)?;
         let (parts, body) = response.into_parts();
         let failed = |error: axum::Error| ApiError::new(ErrorKind::Unavailable, error.to_string());
         let bytes = to_bytes(body, usize::MAX).await.map_err(failed)?;
-        quota::hold(bytes.len())?;
+
         let body: Body = stream::body_within(env, *send_timeout, async move |pieces| {
             for piece in bytes.chunks(PIECE_BYTES) {
                 pieces.send(piece.to_vec()).await?;

@@ -339,6 +339,7 @@ async fn operators_are_refused_before_they_multiply_series_by_steps() {
         pods.shared(),
         QuerierSettings {
             samples_max: usize::MAX / 64,
+            samples_together_max: usize::MAX,
             ..QuerierSettings::default()
         },
     );

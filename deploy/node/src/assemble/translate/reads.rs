@@ -7,8 +7,12 @@ use querier::{Dedup, QuerierSettings, SAMPLE_BYTES};
 use std::sync::Arc;
 use storage::gateway::GatewaySettings;
 
-pub(in crate::assemble) fn gateway(settings: &Settings, env: &Env) -> anyhow::Result<GatewaySettings> {
+pub(in crate::assemble) fn gateway(settings: &ServerSettings, env: &Env) -> anyhow::Result<GatewaySettings> {
     let store = &settings.store;
+    let cache_max = match settings.given.iter().any(|flag| flag == "store.cache-memory-bytes") {
+        true => u64::MAX,
+        false => env.memory().share(Consumer::Caches) as u64 / 2,
+    };
     Ok(GatewaySettings {
         default_tenant: settings.tenancy.default_tenant()?,
         min_time: store.store_min_time,
@@ -17,7 +21,7 @@ pub(in crate::assemble) fn gateway(settings: &Settings, env: &Env) -> anyhow::Re
         selector: bucket::selector(store, env)?,
         consistency_delay: store.store_consistency_delay,
         deletion_marks_delay: store.store_ignore_deletion_marks_delay,
-        cache_memory_bytes: store.store_cache_memory_bytes,
+        cache_memory_bytes: store.store_cache_memory_bytes.min(cache_max),
         query_memory_bytes: store.store_query_memory_bytes,
         cache_disk_bytes: store.store_cache_disk_bytes,
         query_series_max: store.store_series_max,
