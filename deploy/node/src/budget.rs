@@ -79,14 +79,19 @@ fn monitor(budget: &Weak<Budget>) {
         }
     };
     let (mut purged, mut warnings) = (Instant::now(), Warnings::default());
+    // The most that reads have held since the last purge.
+    let mut reads_peak = 0;
     while let Some(budget) = budget.upgrade() {
-        measure(&budget);
-        if budget.available(Demand::Cache) == 0 && purged.elapsed() >= PURGE_INTERVAL {
+        let reads = budget.charged(Consumer::Reads);
+        reads_peak = reads.max(reads_peak);
+        // What a large read has freed must not get the next one refused.
+        let is_due = purged.elapsed() >= PURGE_INTERVAL || reads_peak - reads > budget.small_bytes();
+        if is_due && budget.available(Demand::Cache) <= reads_peak - reads {
             memory::purge();
-            measure(&budget);
-            budget.shrink_caches();
-            purged = Instant::now();
+            (purged, reads_peak) = (Instant::now(), reads);
         }
+        measure(&budget);
+        budget.shrink_caches();
         warnings.log_refusals(&budget);
         let interval = budget.available(Demand::LargeRead) / GROWTH_BYTES_PER_MS;
         drop(budget);

@@ -323,7 +323,7 @@ fn flood(target: &Server, processes: &[&Server], route: &str) {
         let send = || client(target, "noisy").send(request.method, &path, request.headers, &request.body);
         let watch = || {
             let mut peak = 0;
-            while !is_over.load(Relaxed) {
+            while peak == 0 || !is_over.load(Relaxed) {
                 let memory = processes
                     .iter()
                     .map(|process| anonymous_memory(process.pid()).unwrap_or(u64::MAX));
@@ -364,7 +364,8 @@ fn no_route_takes_a_process_beyond_its_memory_limit() {
         let launch = launch.with(&format!("--memory.limit={LIMIT}"));
         launch.with("--enable-feature=search-api").with("--query.timeout=20s")
     };
-    let node = launch(0).with("--web.enable-admin-api").with("--rule.enable-api");
+    let mut node = launch(0).with("--web.enable-admin-api").with("--rule.enable-api");
+    node.arguments.insert(0, "receive".to_owned());
     let node = node.start().unwrap();
     let mut querier = launch(1).with(&format!("--endpoint={}", node.launch().grpc_address()));
     querier.arguments.insert(0, "query".to_owned());
