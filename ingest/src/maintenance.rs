@@ -7,6 +7,7 @@
 mod symbol_order;
 pub(crate) mod cut;
 mod series_gc;
+mod early_cut;
 mod rewrite;
 pub(crate) mod snapshot;
 mod ship;
@@ -180,11 +181,13 @@ impl Maintenance {
         let step = (self.core.env.memory().limit() / 64) as u64;
         while self.unless_closed(wal.grown_by(step)).await.is_some() {
             let core = Arc::clone(&self.core);
-            self.core
-                .env
-                .spawn
-                .blocking("spill", Box::new(move || spill::spill(&core)))
-                .await;
+            let relieve = move || {
+                spill::spill(&core);
+                if early_cut::is_due(&core) {
+                    core.late_memory.pressure.notify_one();
+                }
+            };
+            self.core.env.spawn.blocking("spill", Box::new(relieve)).await;
         }
     }
 
@@ -443,7 +446,11 @@ impl Maintenance {
     async fn cut(&self, everything: bool, wal: &Wal) -> Vec<String> {
         let core = Arc::clone(&self.core);
         let due = self.background("cut", move || {
-            let jobs = cut::due(&core, everything);
+            let is_early = !everything && early_cut::is_due(&core);
+            if is_early {
+                tracing::warn!("cutting the head early: its chunks do not fit into --memory.limit");
+            }
+            let jobs = cut::due(&core, everything || is_early);
             let workspace = (!jobs.is_empty()).then(|| Workspace::new(&core.head, core.env.memory()));
             Some((jobs, Arc::new(Mutex::new(workspace?))))
         });

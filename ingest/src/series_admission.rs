@@ -13,7 +13,7 @@ mod ledger;
 mod metrics;
 mod gate;
 
-pub(crate) use footprint::{histogram_bytes, series_bytes_max};
+pub(crate) use footprint::{CHUNK_BYTES, histogram_bytes, posting_bytes, series_bytes_max};
 pub(crate) use gate::{Candidate, Decision, Gate, HistogramGate, NewBatch};
 
 use crate::{head::Head, lock::Mutex};

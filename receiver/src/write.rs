@@ -601,7 +601,10 @@ impl Receiver {
     #[cold]
     fn out_of_memory(&self, overload: Overload) -> Stop {
         self.metrics.overloads.inc();
-        Stop::Unavailable(format!("overloaded: {overload}; retry later"), OVERLOAD_RETRY_AFTER)
+        match overload {
+            Overload::TooLarge { .. } => Stop::Refused(StatusCode::BAD_REQUEST, overload.to_string()),
+            _ => Stop::Unavailable(format!("overloaded: {overload}; retry later"), OVERLOAD_RETRY_AFTER),
+        }
     }
 
     fn answer(&self, result: Result<(), Stop>, tally: &Tally) -> WriteAnswer {

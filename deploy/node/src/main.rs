@@ -22,7 +22,11 @@ const GIVE_BACK: Duration = Duration::from_secs(1);
 /// For how long it is kept there if nobody gives it back: a day.
 const OTHERS_KEEP_MS: std::ffi::c_long = 86_400_000;
 
+/// The number of mimalloc 3's option `arena_reserve`, in KiB: how much address space it takes at a time.
+const ARENA_RESERVE: libmimalloc_sys::mi_option_t = 23;
+
 fn main() -> ExitCode {
+    save_address_space();
     match std::env::args_os().nth(1).is_some_and(|role| role == "store") {
         true => keep_freed_memory(STORE_KEEPS_MS),
         false => give_back_aside(),
@@ -34,6 +38,32 @@ fn main() -> ExitCode {
             let _ = writeln!(std::io::stderr(), "narthex: {error:#}");
             ExitCode::FAILURE
         }
+    }
+}
+
+/// Under `ulimit -v` or `ulimit -d`, keeps the allocators from reserving what the memory budget counts on: mimalloc
+/// takes 1 GiB at a time, and glibc 64 MiB for each thread. It must run before the first allocation.
+#[expect(unsafe_code, reason = "the allocators have only C interfaces")]
+fn save_address_space() {
+    use rustix::process::{Resource, getrlimit};
+    if getrlimit(Resource::As)
+        .current
+        .or(getrlimit(Resource::Data).current)
+        .is_none()
+    {
+        return;
+    }
+    // SAFETY: options may be set while no other thread runs.
+    unsafe { libmimalloc_sys::mi_option_set_default(ARENA_RESERVE, 32 << 10) };
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    {
+        use std::ffi::c_int;
+        const M_ARENA_MAX: c_int = -8;
+        // SAFETY: this is the declaration in mallopt(3), and the function checks its arguments.
+        unsafe extern "C" {
+            safe fn mallopt(parameter: c_int, value: c_int) -> c_int;
+        }
+        mallopt(M_ARENA_MAX, 1);
     }
 }
 

@@ -47,9 +47,6 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 use tower_http::timeout::TimeoutBody;
 
-/// The read buffer of a connection when there are many. It must hold the headers of a request.
-const SMALL_BUFFER_BYTES: usize = 96 << 10;
-
 /// A client that has said nothing by then, or a sender that has not finished its headers, is cut off.
 const HEADER_TIME_MAX: Duration = Duration::from_secs(10);
 
@@ -208,9 +205,6 @@ where
         connection,
     } = session;
     let mut builder = Builder::new(TokioExecutor::new());
-    if connection.is_one_of_many() {
-        builder.http1().max_buf_size(SMALL_BUFFER_BYTES);
-    }
     builder
         .http1()
         .timer(TokioTimer::new())
@@ -410,6 +404,28 @@ mod tests {
                 "{sender}: {response}"
             );
         }
+    }
+
+    #[tokio::test]
+    async fn large_bodies_grow_read_buffers_only_within_the_budget() {
+        use model::memory::{Budget, Consumer};
+        let budget = Budget::new(4 << 20);
+        let env = crate::env::real(tokio::runtime::Handle::current()).with_memory(budget.clone());
+        let (address, _) = limited_server(16, env).await;
+        let request = format!(
+            "POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 900000\r\n\r\n{}",
+            "x".repeat(900_000)
+        );
+        let mut senders = Vec::new();
+        for sender in 0..8 {
+            senders.push(send(address, &request).await);
+            assert!(receive(&mut senders[sender]).await.ends_with("900000"));
+        }
+        let charged = budget.charged(Consumer::Connections);
+        assert!(
+            charged > 8 * (32 << 10) && charged < budget.share(Consumer::Connections),
+            "{charged}"
+        );
     }
 
     #[tokio::test]

@@ -23,6 +23,9 @@ use model::{
 /// other. Queries wait some 0.3 ms for the lock of the index meanwhile. The more, the less often is a label that they share looked up.
 const AT_ONCE: usize = 256;
 
+/// Posting lists are charged when they are made, so no more labels than this wait for theirs.
+const UNPOSTED_LABELS_MAX: usize = 8192;
+
 /// A series that came by labels: its position in the batch and its hash.
 type Missing<'a> = (usize, u64, &'a Labels);
 
@@ -207,11 +210,12 @@ impl Step<'_> {
                 committed.outcome.refs.push((position as u32, series_ref));
             }
             pending.series = rest;
-        }
-        if in_bulk {
-            gate.record(&index, created.len() as u64);
+            if created.label_count() > UNPOSTED_LABELS_MAX {
+                break;
+            }
         }
         index.post(self.tenant, created);
+        gate.record(&index, if in_bulk { created.len() as u64 } else { 0 });
     }
 
     /// Gives series that were taken in their places in the shards, and writes them down.

@@ -5,7 +5,7 @@
 
 use super::{
     pages::Pages,
-    postings::{NewSeries, Postings},
+    postings::{NewSeries, PostingCounts, Postings},
     symbols::Symbols,
 };
 use crate::codec::{Cursor, put_uvarint};
@@ -75,6 +75,8 @@ pub(crate) struct Index {
     pairs: Vec<(u32, u32)>,
     /// Whether posting lists wait for [`Self::list`].
     unlisted: bool,
+    /// Of all tenants together.
+    posting_counts: PostingCounts,
 }
 
 impl Index {
@@ -96,6 +98,7 @@ impl Index {
             previous: Vec::new(),
             pairs: Vec::new(),
             unlisted: false,
+            posting_counts: PostingCounts::default(),
         }
     }
 
@@ -123,6 +126,33 @@ impl Index {
                 records[slot as usize].append_pairs(pairs);
             });
         });
+        for counts in self.tenants.iter().map(|tenant| tenant.postings.counts()) {
+            self.posting_counts.names += counts.names;
+            self.posting_counts.values += counts.values;
+        }
+    }
+
+    /// The most posting lists that [`Self::list`] could make now.
+    pub(crate) fn deferred_postings_max(&self) -> PostingCounts {
+        let (symbols, uses, _) = self.symbols.counts();
+        let values = if self.unlisted { uses / 2 } else { 0 };
+        let names = values.min(symbols * self.tenants.len());
+        PostingCounts { names, values }
+    }
+
+    /// The posting lists of all tenants; deferred ones do not count.
+    pub(crate) fn posting_counts(&self) -> PostingCounts {
+        self.posting_counts
+    }
+
+    /// Changes a tenant's posting lists, and keeps them counted. `change` also gets the symbols of the last new series.
+    fn change_postings(&mut self, tenant: u32, change: impl FnOnce(&mut Postings, &[(u32, u32)])) {
+        let (postings, total) = (&mut self.tenants[tenant as usize].postings, &mut self.posting_counts);
+        let before = postings.counts();
+        change(postings, &self.previous);
+        let after = postings.counts();
+        total.names = total.names + after.names - before.names;
+        total.values = total.values + after.values - before.values;
     }
 
     /// The tenants, in the order in which they came.
@@ -214,8 +244,7 @@ impl Index {
     pub(crate) fn create_hashed(&mut self, hash: u64, tenant: u32, number: u64, labels: &Labels) -> u32 {
         let slot = self.identify(hash, tenant, number, labels);
         if !self.unlisted {
-            let postings = &mut self.tenants[tenant as usize].postings;
-            postings.insert(slot, self.previous.iter().copied());
+            self.change_postings(tenant, |postings, pairs| postings.insert(slot, pairs.iter().copied()));
         }
         slot
     }
@@ -236,7 +265,7 @@ impl Index {
 
     /// Lets queries find the series of a tenant that were created.
     pub(crate) fn post(&mut self, tenant: u32, created: &NewSeries) {
-        self.tenants[tenant as usize].postings.insert_many(created);
+        self.change_postings(tenant, |postings, _| postings.insert_many(created));
     }
 
     /// Gives a series a slot and a record, by which it is found from now on. Its symbols are the `previous` ones afterwards.
@@ -295,7 +324,7 @@ impl Index {
         let hash = self.hash(tenant, &labels);
         self.identities[stripe(hash)].remove(hash as u32, slot);
         let record = std::mem::take(&mut self.records[slot as usize]);
-        self.tenants[tenant as usize].postings.remove(slot, record.pairs());
+        self.change_postings(tenant, |postings, _| postings.remove(slot, record.pairs()));
         self.before = Labels::empty();
         for (name, value) in record.pairs() {
             self.symbols.release(name);

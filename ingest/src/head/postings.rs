@@ -136,20 +136,35 @@ pub(super) struct NameIndex {
     pub(super) all: RoaringBitmap,
 }
 
+/// How many label names and label pairs have a posting list.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct PostingCounts {
+    pub(crate) names: usize,
+    pub(crate) values: usize,
+}
+
 /// The posting lists of one tenant.
 #[derive(Debug, Default)]
 pub(crate) struct Postings {
     names: HashMap<u32, NameIndex, foldhash::fast::FixedState>,
     all: RoaringBitmap,
+    /// The values of all names together.
+    values: usize,
 }
 
 impl Postings {
+    pub(super) fn counts(&self) -> PostingCounts {
+        PostingCounts {
+            names: self.names.len(),
+            values: self.values,
+        }
+    }
+
     /// The lists of label names that were made elsewhere, and all series.
     pub(super) fn new(names: impl Iterator<Item = (u32, NameIndex)>, all: RoaringBitmap) -> Self {
-        Self {
-            names: names.collect(),
-            all,
-        }
+        let names: HashMap<_, _, _> = names.collect();
+        let values = names.values().map(|index: &NameIndex| index.values.len()).sum();
+        Self { names, all, values }
     }
 
     /// Adds a series with its label pairs.
@@ -159,7 +174,11 @@ impl Postings {
         for (name, value) in pairs {
             let index = self.names.entry(name).or_default();
             index.all.insert(id);
-            index.values.entry(value).or_insert_with(Posting::empty).insert(id);
+            let new = || {
+                self.values += 1;
+                Posting::empty()
+            };
+            index.values.entry(value).or_insert_with(new).insert(id);
         }
     }
 
@@ -175,6 +194,7 @@ impl Postings {
                 posting.remove(id);
                 if posting.len() == 0 {
                     index.values.remove(&value);
+                    self.values -= 1;
                 }
             }
             if index.values.is_empty() {

@@ -432,6 +432,12 @@ impl Shard {
         Some((chunks + late_chunks, Some((min.min(late.min), max.max(late.max)))))
     }
 
+    /// The memory that a cut would free: open float chunks, and the list entries of complete chunks in no block.
+    pub(crate) fn uncut_bytes(&self) -> usize {
+        let sealed = self.cold.iter().flat_map(|cold| &cold.sealed);
+        self.blocks.used_bytes() + sealed.filter(|sealed| sealed.block == 0).count() * size_of::<Sealed>()
+    }
+
     /// The number of series with an open chunk of histograms.
     pub(crate) fn open_histograms(&self) -> usize {
         self.histograms.len()

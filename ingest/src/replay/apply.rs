@@ -20,6 +20,7 @@ use crate::{
         extras::{StoredExemplar, exemplar_bytes, metadata_bytes},
         shard::{FETCHED, SHARD_SLOTS, place, shard_of},
     },
+    series_admission::posting_bytes,
     state::{
         Committer, Core, TenantState,
         ended_series::identity,
@@ -259,12 +260,18 @@ impl<'a> Rebuild<'a> {
         if self.room == usize::MAX {
             return Some(usize::MAX);
         }
+        // Deferred posting lists cannot be counted, so they are made before they could matter.
+        let deferred = self.core.head.index.read().deferred_postings_max();
+        if posting_bytes(deferred) > self.room / 4 {
+            self.core.head.index.write().list();
+        }
         let head = self.core.head.memory();
         let shards = self.committer.shards.iter();
         let encoders = shards.map(|shard| shard.lock().open_histograms()).sum::<usize>() * HISTOGRAM_ENCODER_BYTES;
         let ledger = self.core.series_admission.ledger.lock();
         let index = self.core.head.index.read();
         let uncounted = index.len() * UNCOUNTED_SERIES_BYTES + index.symbol_bound() as usize * UNCOUNTED_SYMBOL_BYTES;
+        let uncounted = uncounted.max(posting_bytes(index.posting_counts()));
         let used = head.index + head.samples + uncounted + encoders + self.core.head.late_bytes();
         // Series that stay are charged for the samples that they will get, and that must leave room for writes.
         let charged = match self.selection.is_final() {

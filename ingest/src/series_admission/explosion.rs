@@ -18,6 +18,16 @@ const VALUES_MIN: usize = 16;
 const SERIES_PER_VALUE_MAX: f64 = 64.0;
 const SERIES_PER_NAME_MAX: f64 = 8.0;
 
+/// The labels that name a scrape target, the most specific first.
+const TARGET_LABELS: [&str; 2] = ["pod", "instance"];
+
+/// A label with at most so many values per target describes the target, as the id of a container does.
+const VALUES_PER_TARGET_MAX: usize = 16;
+
+/// How many targets are checked for that, and how many series of each.
+const TARGETS_CHECKED: usize = 9;
+const TARGET_SERIES_CHECKED: usize = 4096;
+
 /// How much of a name appears in messages and metrics.
 const SHOWN_BYTES_MAX: usize = 100;
 
@@ -207,7 +217,28 @@ impl<'a> Sample<'a> {
     fn is_target_label(&self, label: u32) -> bool {
         let name = self.index.text(label);
         let of_up = [Matcher::equal(NAME, "up"), Matcher::not_equal(name, "")];
-        matches!(name, "instance" | "pod") || self.has_series(&of_up)
+        TARGET_LABELS.contains(&name) || self.has_series(&of_up) || self.describes_targets(label)
+    }
+
+    /// Whether a label has few values in most of the targets of the newest series, so that it grows only with them.
+    fn describes_targets(&self, label: u32) -> bool {
+        let has_few_values = |row: &Row| {
+            let mut names = TARGET_LABELS.iter().filter_map(|name| self.index.symbol(name));
+            names
+                .find_map(|name| Some((name, row.value(name)?)))
+                .is_some_and(|(name, target)| {
+                    let slots = self.postings.having(name, &[target]);
+                    let pairs = slots
+                        .iter()
+                        .rev()
+                        .take(TARGET_SERIES_CHECKED)
+                        .flat_map(|slot| self.index.pairs(slot));
+                    counts(pairs.filter(|pair| pair.0 == label)).len() <= VALUES_PER_TARGET_MAX
+                })
+        };
+        let rows: Vec<&Row> = self.newest().filter(|row| row.value(label).is_some()).collect();
+        let checked = rows.iter().step_by(rows.len().div_ceil(TARGETS_CHECKED).max(1));
+        2 * checked.clone().filter(|row| has_few_values(row)).count() > checked.count()
     }
 
     fn has_series(&self, matchers: &[Matcher]) -> bool {

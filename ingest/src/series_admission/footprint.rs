@@ -2,13 +2,15 @@
 //!
 //! A series is charged from its first sample for what it needs later, so that admitted series can always continue.
 
-use crate::head::index::Index;
+use crate::head::{index::Index, postings::PostingCounts};
 use hashbrown::HashMap;
 use model::{histogram::Histogram, label::Labels};
 
-/// Its record, identity and shard entries (144), its list of complete chunks (112) and an open chunk (192). Chunks end
-/// at different times, so on average one is half full.
-const SERIES_BYTES: usize = 448;
+/// A series' list of complete chunks (112) and its open chunk (192), for values that compress as usual.
+pub(crate) const CHUNK_BYTES: usize = 304;
+
+/// With its record, identity and shard entries.
+const SERIES_BYTES: usize = CHUNK_BYTES + 144;
 
 /// A name or a value in a series' record, and its part of a posting list.
 const SYMBOL_USE_BYTES: usize = 3;
@@ -20,7 +22,7 @@ const SYMBOL_BYTES: usize = 48;
 const POSTING_BYTES: usize = 48;
 
 /// The posting lists of a label name of one tenant, when they are empty.
-const NAME_BYTES: usize = 256;
+const NAME_BYTES: usize = 416;
 
 /// What the commit, the index and the admission keep of a tenant.
 pub(super) const TENANT_BYTES: usize = 2048;
@@ -30,6 +32,11 @@ const HISTOGRAM_BYTES: usize = 1536;
 
 /// The encoder's state of a bucket (48) and its values in the shortest chunk.
 const BUCKET_BYTES: usize = 96;
+
+/// What the posting lists of so many label names and values take.
+pub(crate) fn posting_bytes(counts: PostingCounts) -> usize {
+    counts.names * NAME_BYTES + counts.values * POSTING_BYTES
+}
 
 /// The most that a new series of floats adds: none of its labels is known.
 pub(crate) fn series_bytes_max(labels: &Labels) -> usize {
@@ -72,9 +79,13 @@ pub(crate) struct Footprint {
 impl Footprint {
     pub(crate) fn bytes(&self, index: &Index) -> usize {
         let (symbols, uses, text_bytes) = index.symbols().counts();
+        let mut counts = index.posting_counts();
+        // New symbols are in no list before they are posted.
+        counts.values = counts.values.max(symbols);
         index.len() * SERIES_BYTES
             + uses * SYMBOL_USE_BYTES
-            + symbols * (SYMBOL_BYTES + POSTING_BYTES)
+            + symbols * SYMBOL_BYTES
+            + posting_bytes(counts)
             + text_bytes
             + index.tenants().len() * TENANT_BYTES
             + self.histogram_bytes
@@ -102,13 +113,9 @@ impl Footprint {
         }
     }
 
-    /// Counts posting lists and forgets dropped series. `other_bytes` are held outside the head.
+    /// Forgets dropped series. `other_bytes` are held outside the head.
     pub(crate) fn measure(&mut self, index: &Index, other_bytes: usize) {
-        let names = index.tenants().iter().flat_map(|tenant| tenant.postings.names());
-        let (names, postings) = names.fold((0, 0), |(names, postings), (_, values)| (names + 1, postings + values));
-        // Each symbol is charged for one list already. A value has more under several names or tenants.
-        let postings = usize::saturating_sub(postings, index.symbols().counts().0);
-        self.measured_bytes = other_bytes + names * NAME_BYTES + postings * POSTING_BYTES;
+        self.measured_bytes = other_bytes;
         if std::mem::replace(&mut self.dropped, index.dropped()) != index.dropped() {
             self.histograms
                 .retain(|slot, charge| index.number(*slot) == charge.number);

@@ -298,3 +298,23 @@ async fn a_start_with_a_full_disk_uploads_blocks_and_frees_their_space() {
     let current = batch(&[(series(0), &[(NOW + DAY, 1.0)])]);
     assert_eq!(push(&ingester, &current).await.exceptions, []);
 }
+
+#[tokio::test(start_paused = true)]
+async fn chunks_that_outgrow_their_charge_are_cut_early() {
+    let mut world = World::in_memory(&MemoryFs::new());
+    let budget = limit_memory(&mut world, 8 * MIB);
+    let ingester = world.open().await;
+    let incompressible = |step: i64| (NOW - 100_000 + step * 1000, (step as f64).sin());
+    let samples: Vec<_> = (0..100).map(incompressible).collect();
+    let all = users(2000, &samples);
+    for part in all.chunks(100) {
+        assert_eq!(push(&ingester, &batch(part)).await.exceptions, []);
+    }
+    let round = 2 * world.settings.maintenance_interval;
+    sleep(round).await;
+    assert_eq!(stored_samples(&ingester, TENANT), 0, "memory is not short yet");
+    budget.record_resident(6 * MIB);
+    sleep(round).await;
+    assert_eq!(stored_samples(&ingester, TENANT), 200_000);
+    assert_eq!(content(&ingester, TENANT).await, expected(&all));
+}

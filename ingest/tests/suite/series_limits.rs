@@ -292,3 +292,42 @@ async fn histograms_metadata_and_tenants_are_charged_and_bounded() {
     assert_eq!((tenants, node.ingester.series_by_tenant().len()), (512, 512));
     assert_eq!(node.send("t0", 0..5, pods).await, 5);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_rollout_with_container_ids_is_no_explosion() {
+    let container =
+        |n: usize| labelled(&format!("container_{}", n % 50), "id", n / 50).with("pod", &(n / 150).to_string());
+    let node = Node::with_limit(10_000).await;
+    assert_eq!(node.send("a", 0..100, pods).await, 100);
+    assert_eq!(node.send("a", 0..9_900, container).await, 9_900);
+
+    // The same label explodes if it grows within its pods.
+    let session = |n: usize| container(n).with("pod", &(n / 50 % 3).to_string());
+    assert_eq!(node.send("b", 0..100, pods).await, 100);
+    assert_eq!(node.send("b", 0..9_900, session).await, 7_900);
+}
+
+#[tokio::test(start_paused = true)]
+async fn posting_lists_are_charged_as_they_are_made_and_in_replay() {
+    let one_id = |n: usize| (0..30).fold(pods(0), |labels, name| labels.with(&format!("l{name}"), &n.to_string()));
+    let new_names = |n: usize| (0..20).fold(pods(0), |labels, name| labels.with(&format!("l{n}_{name}"), "1"));
+    for (labels, series_bytes) in [(one_id as fn(usize) -> Labels, 30 * 48), (new_names, 20 * 416)] {
+        let node = Node::start(16 * MIB, |_| {}).await;
+        let accepted = node.send("a", 0..8_000, labels).await;
+        assert!(accepted * series_bytes < 9 * MIB, "{accepted}");
+        assert!(node.charged() > accepted * series_bytes);
+
+        // A quarter of the memory cannot hold them, so they go to blocks.
+        let Node {
+            mut world, ingester, ..
+        } = node;
+        ingester.shutdown().await;
+        drop(ingester);
+        world.env = world.env.with_memory(Budget::new(4 * MIB));
+        let blocks = world.open().await.blocks(&Tenant::new("a").unwrap());
+        assert_eq!(
+            blocks.iter().map(|meta| meta.stats.num_samples).sum::<u64>(),
+            accepted as u64
+        );
+    }
+}

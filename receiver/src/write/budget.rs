@@ -31,6 +31,10 @@ pub(crate) enum Overload {
     Requests { used: usize, max: usize, wanted: usize },
     #[error("the tenant's requests in progress hold {used} bytes, its share of the {max} that --memory.limit allows")]
     Tenant { used: usize, max: usize },
+    #[error(
+        "the request needs {wanted} bytes of memory, too many for a --memory.limit of {limit}; send smaller requests"
+    )]
+    TooLarge { wanted: usize, limit: usize },
     #[error(transparent)]
     Process(#[from] Exhausted),
 }
@@ -123,10 +127,10 @@ impl Reservation<'_> {
     fn check_share(&self, more: usize) -> Result<(), Overload> {
         let (used, max) = (self.budget.pool.used(), self.budget.max());
         let (own, wanted) = (self.of_tenant.load(Relaxed), self.bytes.saturating_add(more));
-        let (ceiling, own_per_free) = match wanted > SMALL_BYTES {
-            true => (max - max / 8, 2),
-            false => (max, 7),
-        };
+        let own_per_free = if wanted > SMALL_BYTES { 2 } else { 4 };
+        // The last eighth is for small requests, and for tenants that hold little.
+        let is_modest = wanted <= SMALL_BYTES || own.saturating_add(more) <= max / 8;
+        let ceiling = if is_modest { max } else { max - max / 8 };
         if self.is_oversized || used.saturating_add(more) > ceiling {
             return Err(Overload::Requests { used, max, wanted });
         }
@@ -141,8 +145,12 @@ impl Reservation<'_> {
     #[cold]
     fn oversize(&mut self, more: usize, overload: Overload) -> Result<(), Overload> {
         let (budget, process) = (self.budget, self.budget.charge.budget());
+        let (wanted, limit) = (self.bytes.saturating_add(more), process.limit());
+        if limit < usize::MAX && wanted > process.threshold(Demand::Cache) {
+            return Err(Overload::TooLarge { wanted, limit });
+        }
         let has_room = process.limit() < usize::MAX && more <= process.available(Demand::GrowingSeries);
-        if !has_room || self.bytes.saturating_add(more) <= budget.max() / 4 {
+        if !has_room || wanted <= budget.max() / 4 {
             return Err(overload);
         }
         if !self.is_oversized {
@@ -216,10 +224,8 @@ mod tests {
             small.grow(MIB).ok().map(|()| small)
         });
         let small: Vec<_> = small.collect();
-        assert_eq!(small.len(), 20);
-        budget.reserve(Some(&quiet)).grow(MIB).unwrap();
-        drop(small);
-        budget.reserve(Some(&quiet)).grow(16 * MIB).unwrap();
+        assert_eq!(small.len(), 12);
+        budget.reserve(Some(&quiet)).grow(12 * MIB).unwrap();
     }
 
     #[test]
@@ -232,8 +238,11 @@ mod tests {
             "one such request at a time"
         );
         budget.reserve(None).grow(MIB).unwrap();
-        let error = decoded.grow(30 * MIB).unwrap_err();
-        assert!(error.to_string().contains("--memory.limit"), "{error}");
+        assert!(matches!(decoded.grow(27 * MIB), Err(Overload::Requests { .. })));
+        assert!(
+            matches!(decoded.grow(30 * MIB), Err(Overload::TooLarge { .. })),
+            "it would never fit"
+        );
         drop((body, decoded));
         assert_eq!((budget.used(), budget.pool.used()), (0, 0));
         budget.reserve(None).grow(16 * MIB).unwrap();

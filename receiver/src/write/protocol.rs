@@ -74,8 +74,7 @@ impl Protocol<'_> {
     /// An estimate of the memory that [`Self::open`] needs for a body of `len` bytes.
     pub(super) fn opening_bytes(self, len: usize) -> usize {
         match self {
-            Self::Otlp => len,
-            Self::OtlpJson => 2 * len,
+            Self::Otlp | Self::OtlpJson => len / 2,
             Self::RemoteWrite | Self::Text { .. } | Self::Influx { .. } => 0,
         }
     }

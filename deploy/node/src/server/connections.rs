@@ -28,6 +28,9 @@ use tokio_util::sync::CancellationToken;
 /// The buffers and the task of an ordinary connection.
 const CONNECTION_BYTES: usize = 32 << 10;
 
+/// Reads up to this size are part of [`CONNECTION_BYTES`].
+const READ_BYTES: usize = 8 << 10;
+
 /// Request headers up to this size are part of [`CONNECTION_BYTES`].
 const HEADER_BYTES: usize = 16 << 10;
 
@@ -37,7 +40,7 @@ const WAIT_MIN: Duration = Duration::from_millis(500);
 /// Connections over the limit, of which the oldest are closed in turn.
 const OVER_LIMIT_MAX: usize = 64;
 
-/// With more connections than this, they get smaller buffers and are closed under memory pressure.
+/// With more connections than this, they are closed under memory pressure.
 const MANY: usize = 256;
 
 /// The kernel's default ceiling, for a hard limit that is higher or unlimited.
@@ -219,8 +222,20 @@ impl Connection {
         })
     }
 
-    pub(super) fn is_one_of_many(&self) -> bool {
-        self.all.open.load(Relaxed) > MANY
+    /// How many bytes may be read at once into a buffer with room for `wanted`. The HTTP library enlarges its buffer
+    /// whenever a read fills it, and keeps it, so large reads are charged, and allowed only while memory is plentiful.
+    pub(super) fn read_limit(&self, wanted: usize) -> usize {
+        let paid = self.charge.bytes() - CONNECTION_BYTES + READ_BYTES;
+        let (more, budget) = (wanted.saturating_sub(paid), self.charge.budget());
+        if more == 0 {
+            return wanted;
+        }
+        let has_share = budget.charged(Consumer::Connections) + more <= budget.share(Consumer::Connections) / 2;
+        if !has_share || more > budget.available(Demand::Cache) {
+            return paid;
+        }
+        self.charge.grow(more);
+        wanted
     }
 
     /// Whether it should end with its response. A client that is told so loses no request, as one may whose idle

@@ -16,7 +16,7 @@ pub(super) struct TrackedStream<S> {
     stream: S,
     connection: Arc<Connection>,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
-    on_read: fn(&Connection, usize) -> Result<()>,
+    is_http: bool,
 }
 
 impl<S: Unpin> TrackedStream<S> {
@@ -26,18 +26,14 @@ impl<S: Unpin> TrackedStream<S> {
             stream,
             closed: Box::pin(connection.close().clone().cancelled_owned()),
             connection,
-            on_read: Connection::charge_headers,
+            is_http: true,
         }
     }
 
     /// For a server that does not: every read counts as activity. Ring members send a ping every few seconds.
     pub(super) fn grpc(stream: S, connection: Arc<Connection>) -> Self {
-        let on_read = |connection: &Connection, _| {
-            connection.note_activity();
-            Ok(())
-        };
         Self {
-            on_read,
+            is_http: false,
             ..Self::http(stream, connection)
         }
     }
@@ -61,9 +57,21 @@ impl<S: Unpin> TrackedStream<S> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
-        let before = buffer.filled().len();
-        ready!(self.poll(context, |stream, context| stream.poll_read(context, buffer)))?;
-        Poll::Ready((self.on_read)(&self.connection, buffer.filled().len() - before))
+        if !self.is_http {
+            let read = ready!(self.poll(context, |stream, context| stream.poll_read(context, buffer)));
+            self.connection.note_activity();
+            return Poll::Ready(read);
+        }
+        let (before, limit) = (buffer.filled().len(), self.connection.read_limit(buffer.remaining()));
+        if limit < buffer.remaining() {
+            let mut part = ReadBuf::new(buffer.initialize_unfilled_to(limit));
+            ready!(self.poll(context, |stream, context| stream.poll_read(context, &mut part)))?;
+            let read = part.filled().len();
+            buffer.advance(read);
+        } else {
+            ready!(self.poll(context, |stream, context| stream.poll_read(context, buffer)))?;
+        }
+        Poll::Ready(self.connection.charge_headers(buffer.filled().len() - before))
     }
 }
 

@@ -8,6 +8,9 @@ const MIB: u64 = 1 << 20;
 /// An idle process with a few requests in progress needs this much.
 const LIMIT_MIN: u64 = 64 * MIB;
 
+/// The address space of the executable and the thread stacks.
+const FIXED_ADDRESS_SPACE: u64 = 128 * MIB;
+
 /// A memory limit and where it comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct MemoryLimit {
@@ -26,8 +29,8 @@ pub(super) fn parse_limit(text: &str) -> Result<u64, String> {
     }
 }
 
-/// The smallest of the machine's memory, the limits of the process's control groups and half of its address-space
-/// limit. The other half is for thread stacks, mapped files and the allocator's reserve.
+/// The smallest of the machine's memory, the limits of the process's control groups and half of its free address space.
+/// The other half is for mapped files and the allocator's reserve.
 pub(crate) fn system_limit(fs: &dyn Fs) -> Option<MemoryLimit> {
     let text = |path: &Path| fs.read(path).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let limit = |source| move |bytes| MemoryLimit { bytes, source };
@@ -39,7 +42,11 @@ pub(crate) fn system_limit(fs: &dyn Fs) -> Option<MemoryLimit> {
     of_groups
         .map(limit("cgroup"))
         .chain(machine.map(limit("machine")))
-        .chain(address_space.map(|bytes| bytes / 2).map(limit("address-space limit")))
+        .chain(
+            address_space
+                .map(|bytes| bytes.saturating_sub(FIXED_ADDRESS_SPACE) / 2)
+                .map(limit("address-space limit")),
+        )
         .min()
 }
 
@@ -119,7 +126,7 @@ mod tests {
     #[test]
     fn half_of_the_address_space_is_usable() {
         let limits = "Max data size             unlimited            unlimited            bytes\n\
-                      Max address space         3000000              unlimited            bytes\n";
+                      Max address space         137217728            unlimited            bytes\n";
         let found = limit(&[MACHINE, ("/proc/self/limits", limits)]);
         assert_eq!(found, Some((1_500_000, "address-space limit")));
     }

@@ -45,7 +45,7 @@ pub struct ServerSettings {
     pub import_thanos_dir: Option<std::path::PathBuf>,
 
     /// Memory that the process may use, such as 4GiB; it refuses work before it gets there. 0 = automatic: the limit of
-    /// its container or service, half of its address-space limit, or the machine's memory, whichever is smallest
+    /// its container or service, about half of its address-space limit, or the machine's memory, whichever is smallest
     #[arg(long = "memory.limit", env = "NARTHEX_MEMORY_LIMIT", value_name = "BYTES", value_parser = super::memory::parse_limit, default_value_t = 0, help_heading = "General")]
     pub memory_limit: u64,
 

@@ -413,3 +413,31 @@ fn no_route_takes_a_process_beyond_its_memory_limit() {
     let response = send_until_accepted(&querier, "quiet", "/api/v1/query", &get(&[("query", "count(up)")]));
     assert!(response.contains(r#","2"]"#), "{response}");
 }
+
+#[test]
+fn under_an_address_space_limit_an_explosion_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut launch = Launch::narthex(dir.path()).unwrap().with("--web.enable-admin-api");
+    // The stacks of one thread per core would not fit on a large machine.
+    launch.environment = ["TOKIO_WORKER_THREADS", "RAYON_NUM_THREADS"]
+        .map(|name| (name.into(), "2".into()))
+        .into();
+    let shell = [
+        "-c".to_owned(),
+        r#"ulimit -v 524288 && exec "$0" "$@""#.to_owned(),
+        launch.binary.display().to_string(),
+    ];
+    launch.arguments.splice(..0, shell);
+    launch.binary = "/bin/sh".into();
+    let node = launch.start().unwrap();
+    let template = series("exploding", [now_ms()].into_iter());
+    let mut responses = (0..100).map(|part| {
+        let request = remote_write(&numbered(&template, part * 10_000, 10_000));
+        client(&node, "noisy")
+            .post("/api/v1/write", request.headers, &request.body)
+            .unwrap()
+    });
+    let refusal = responses.find(|response| response.status != 204).unwrap().text();
+    assert!(refusal.contains("--memory.limit is 192 MiB"), "{refusal}");
+    send_until_accepted(&node, "noisy", "/api/v1/admin/cut", &post("", ""));
+}

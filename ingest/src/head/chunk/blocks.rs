@@ -95,6 +95,11 @@ impl Blocks {
         self.pages.len() * size_of::<[Block; BLOCKS_PER_PAGE]>() + self.next.capacity() * 4
     }
 
+    /// The bytes of the blocks that chunks use.
+    pub(crate) fn used_bytes(&self) -> usize {
+        (self.next.len() - self.free_count as usize) * size_of::<Block>()
+    }
+
     /// Gives memory back when nothing is in use any more.
     pub(crate) fn shrink(&mut self) {
         if self.free_count as usize == self.next.len() {

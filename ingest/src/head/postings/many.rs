@@ -40,6 +40,11 @@ impl NewSeries {
         self.slots.len()
     }
 
+    /// How many labels they have together.
+    pub(crate) fn label_count(&self) -> usize {
+        self.pairs.len()
+    }
+
     /// Slot and number of each.
     pub(crate) fn placed(&self) -> impl Iterator<Item = (u32, u64)> {
         self.slots.iter().copied().zip(self.numbers.iter().copied())
@@ -154,7 +159,10 @@ impl Postings {
             let Some(value) = value else {
                 return series.ranges(run, |first, last| add_range(&mut index.all, first, last));
             };
-            let posting = index.values.entry(value).or_insert_with(Posting::empty);
+            let posting = index.values.entry(value).or_insert_with(|| {
+                self.values += 1;
+                Posting::empty()
+            });
             series.ranges(run, |first, last| posting.insert_range(first, last));
         });
     }

@@ -1,0 +1,18 @@
+//! Decides whether the head must be cut before its window ends.
+//!
+//! A series is charged for typical chunks. Values that do not compress take several times as much, and only a cut
+//! frees that memory while current samples go on.
+
+use crate::{series_admission::CHUNK_BYTES, state::Core};
+use model::memory::{Consumer, Demand};
+
+/// Whether memory is short for a lasting reason, and a cut would free much of it.
+pub(super) fn is_due(core: &Core) -> bool {
+    let budget = core.env.memory();
+    let passing = [Consumer::Reads, Consumer::Writes, Consumer::Caches].map(|consumer| budget.charged(consumer));
+    if budget.used().saturating_sub(passing.iter().sum()) <= budget.threshold(Demand::LargeRead) {
+        return false;
+    }
+    let uncut: usize = core.head.shards().iter().map(|shard| shard.lock().uncut_bytes()).sum();
+    uncut > (core.head.index.read().len() * CHUNK_BYTES).max(budget.limit() / 10)
+}
