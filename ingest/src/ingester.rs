@@ -177,6 +177,7 @@ impl Ingester {
             metrics,
             late_memory: LateMemory::new(env.memory(), settings.out_of_order_bytes_max),
             spilling: Mutex::default(),
+            ended_history: Default::default(),
             blocks,
             replica,
             is_replica,
@@ -353,6 +354,13 @@ impl Ingester {
         // samples of now were refused as samples of the future, and senders give those up.
         let received = received.max(self.core.env.clock.now());
         let mut committed = commit(&self.core, batch, received);
+        let mut verdicts = committed.outcome.exceptions.iter().map(|exception| exception.verdict);
+        if verdicts.any(|verdict| verdict == Verdict::Rejected(Reason::SeriesLimit))
+            && self.core.ended_history.must_wait(&self.core, batch)
+        {
+            let reason = "the new series of these old samples fit into --memory.limit only after the next block cut";
+            return Err(self.unavailable(reason));
+        }
         // Also a batch of nothing but duplicates waits: the samples that it repeats may not be durable yet.
         let durable = wal.wait(committed.sequence).await;
         durable.map_err(|reason| self.unavailable(&reason))?;

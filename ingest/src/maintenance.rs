@@ -574,6 +574,7 @@ impl Maintenance {
             core.late_memory.recount(&core.head);
             core.blocks.close_unused();
             series_gc::drop_idle_series(&core, is_first || !safe.is_empty());
+            core.ended_history.settle(&core);
             spill::spill(&core);
         })
         .await;

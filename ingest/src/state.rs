@@ -5,6 +5,7 @@ pub(crate) mod ended_series;
 pub(crate) mod late_memory;
 pub(crate) mod replica_label;
 pub(crate) mod spill;
+pub(crate) mod ended_history;
 mod changes;
 
 use crate::{
@@ -69,6 +70,7 @@ pub(crate) struct Core {
     pub(crate) retention: Mutex<Option<Arc<TenantWindow>>>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) head: Head,
+    pub(crate) ended_history: ended_history::EndedHistory,
     pub(crate) series_admission: SeriesAdmission,
     pub(crate) late_memory: LateMemory,
     pub(crate) extras: Mutex<Extras>,

@@ -38,6 +38,9 @@ const INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// Under pressure, freed memory returns to the system this often, so that it does not count as used.
 const PURGE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// After a large read, it returns at this many measurements in a row.
+const PURGES_AFTER_READ: u32 = 3;
+
 /// The least time between two warnings about the same kind of refusal.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -79,17 +82,23 @@ fn monitor(budget: &Weak<Budget>) {
         }
     };
     let (mut purged, mut warnings) = (Instant::now(), Warnings::default());
-    // The most that reads have held since the last purge.
-    let mut reads_peak = 0;
+    // The most that reads have held since they last freed much, and the purges that are still to follow that.
+    let (mut reads_peak, mut follow_ups) = (0, 0);
     while let Some(budget) = budget.upgrade() {
         let reads = budget.charged(Consumer::Reads);
         reads_peak = reads.max(reads_peak);
-        // What a large read has freed must not get the next one refused.
-        let is_due = purged.elapsed() >= PURGE_INTERVAL || reads_peak - reads > budget.small_bytes();
-        if is_due && budget.available(Demand::Cache) <= reads_peak - reads {
-            memory::purge();
-            (purged, reads_peak) = (Instant::now(), reads);
+        // What a large read has freed must not get the next one refused. Its threads need a moment to give it up.
+        if reads_peak - reads > budget.small_bytes() {
+            (reads_peak, follow_ups) = (reads, PURGES_AFTER_READ);
         }
+        let is_short = budget.available(Demand::Cache) < budget.share(Consumer::Reads) / 2;
+        memory::set_short(is_short && (follow_ups > 0 || reads > budget.small_bytes()));
+        if is_short && (follow_ups > 0 || purged.elapsed() >= PURGE_INTERVAL) {
+            memory::collect_on_compute_threads();
+            memory::purge();
+            purged = Instant::now();
+        }
+        follow_ups = follow_ups.saturating_sub(1);
         measure(&budget);
         budget.shrink_caches();
         warnings.log_refusals(&budget);

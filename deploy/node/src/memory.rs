@@ -9,11 +9,17 @@
 
 use std::{
     cell::Cell,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
 /// The least time between two collections by a runtime's thread.
 const RUNTIME_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The same while memory is short.
+const SHORT_INTERVAL: Duration = Duration::from_millis(2);
+
+static IS_SHORT: AtomicBool = AtomicBool::new(false);
 
 /// Compute threads have to be woken for a collection.
 const COMPUTE_INTERVAL: Duration = Duration::from_secs(10);
@@ -29,6 +35,16 @@ pub(crate) fn collect(purge: bool) {
     unsafe { libmimalloc_sys::mi_collect(purge) }
 }
 
+/// While memory is short, threads collect more often.
+pub(crate) fn set_short(is_short: bool) {
+    IS_SHORT.store(is_short, Relaxed);
+}
+
+/// Makes the compute threads collect, without waiting for them.
+pub(crate) fn collect_on_compute_threads() {
+    rayon::spawn_broadcast(|_| collect(false));
+}
+
 /// Returns the memory that all threads have collected to the system. For a thread that does not allocate.
 #[expect(unsafe_code, reason = "the allocator has only a C interface")]
 pub(crate) fn purge() {
@@ -40,7 +56,12 @@ pub(crate) fn purge() {
 /// For a runtime's thread that is about to become idle.
 pub(crate) fn collect_if_due() {
     thread_local!(static LAST: Cell<Instant> = Cell::new(Instant::now()));
-    if LAST.get().elapsed() >= RUNTIME_INTERVAL {
+    let interval = if IS_SHORT.load(Relaxed) {
+        SHORT_INTERVAL
+    } else {
+        RUNTIME_INTERVAL
+    };
+    if LAST.get().elapsed() >= interval {
         collect(false);
         LAST.set(Instant::now());
     }
@@ -50,6 +71,6 @@ pub(crate) fn collect_if_due() {
 pub(crate) async fn collect_compute_threads() {
     loop {
         tokio::time::sleep(COMPUTE_INTERVAL).await;
-        rayon::spawn_broadcast(|_| collect(false));
+        collect_on_compute_threads();
     }
 }

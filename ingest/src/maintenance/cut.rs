@@ -114,7 +114,10 @@ impl Job {
 pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
     let (now, since) = (core.env.clock.now(), core.env.clock.monotonic());
     let delay = millis(core.settings.cut_delay);
-    let urgent = core.late_memory.urgent(&core.head);
+    let mut urgent = core.late_memory.urgent(&core.head);
+    for tenant in core.ended_history.tenants() {
+        urgent.entry(tenant).or_insert(Urgency::Early);
+    }
     let mut jobs: Vec<Job> = Vec::new();
     for (tenant_id, tenant) in (0u32..).zip(&mut core.committer.lock().tenants) {
         if tenant.windows.is_empty() {

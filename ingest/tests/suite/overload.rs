@@ -318,3 +318,35 @@ async fn chunks_that_outgrow_their_charge_are_cut_early() {
     assert_eq!(stored_samples(&ingester, TENANT), 200_000);
     assert_eq!(content(&ingester, TENANT).await, expected(&all));
 }
+
+#[tokio::test(start_paused = true)]
+async fn history_with_churn_waits_for_a_cut_and_loses_nothing() {
+    let mut world = with_backfill(World::in_memory(&MemoryFs::new()));
+    limit_memory(&mut world, 8 * MIB);
+    let ingester = world.open().await;
+    let mut retries = 0;
+    for day in 0..20 {
+        let samples = [0, DAY / 2].map(|offset| (NOW - (25 - day) * DAY + offset, 1.0));
+        let pod = |number| Labels::new([("__name__", &*format!("m{number}")), ("pod", &day.to_string())]).unwrap();
+        let pods: Vec<_> = (0..1000).map(|number| (pod(number), &samples[..])).collect();
+        let outcome = loop {
+            match ingester.push(&batch(&pods), NOW).await {
+                Ok(outcome) => break outcome,
+                Err(error) => assert!(retries < 100, "{error}"),
+            }
+            retries += 1;
+            sleep(Duration::from_secs(1)).await;
+        };
+        let is_rejected = |verdict| matches!(verdict, model::verdict::Verdict::Rejected(_));
+        assert!(
+            !outcome
+                .exceptions
+                .iter()
+                .any(|exception| is_rejected(exception.verdict)),
+            "day {day}"
+        );
+    }
+    assert!(retries > 0);
+    ingester.cut_now().await.unwrap();
+    assert_eq!(bucket_content(&world).await.len(), 20_000);
+}

@@ -114,6 +114,15 @@ impl Reservation<'_> {
             process.count_refusal(Demand::Write);
             return Err(overload);
         }
+        // The last of the process's memory is for tenants that hold little.
+        let own = self.of_tenant.load(Relaxed).saturating_add(more);
+        if own > SMALL_BYTES.max(self.budget.max() / 8) && more > process.available(Demand::GrowingSeries) {
+            process.count_refusal(Demand::Write);
+            return Err(Overload::Tenant {
+                used: own - more,
+                max: self.budget.max(),
+            });
+        }
         self.budget.charge.try_grow(Demand::Write, more)?;
         self.bytes += more;
         if !self.is_oversized {
@@ -226,6 +235,16 @@ mod tests {
         let small: Vec<_> = small.collect();
         assert_eq!(small.len(), 12);
         budget.reserve(Some(&quiet)).grow(12 * MIB).unwrap();
+    }
+
+    #[test]
+    fn a_process_that_is_nearly_full_serves_tenants_that_hold_little() {
+        let budget = budget(80 * MIB, 500 * MIB);
+        budget.charge.budget().record_resident(400 * MIB);
+        let [noisy, quiet] = ["noisy", "quiet"].map(|id| Tenant::new(id).unwrap());
+        let mut large = budget.reserve(Some(&noisy));
+        assert!(large.grow(10 * MIB).is_ok() && large.grow(1).is_err());
+        budget.reserve(Some(&quiet)).grow(2 * MIB).unwrap();
     }
 
     #[test]

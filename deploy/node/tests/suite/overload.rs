@@ -190,7 +190,10 @@ fn requests(route: &str) -> Vec<Request> {
         "/api/v1/query_range" => vec![range(ALL), range(r#"count_values("value", rate(dense[5m]))"#)],
         "/api/v1/query_versions" => vec![range(ALL)],
         "/api/v1/query_exemplars" => vec![instant(ALL)],
-        "/api/v1/format_query" | "/api/v1/parse_query" => vec![long_query()],
+        "/api/v1/format_query" | "/api/v1/parse_query" => {
+            let sum = |term: &str| vec![term; 150].join("+");
+            vec![long_query(), instant(&sum(&format!("({})", sum("a"))))]
+        }
         "/api/v1/series" | "/api/v1/labels" | "/api/v1/label/{name}/values" | "/federate" => {
             vec![get(&[("match[]", ALL), ("match[]", r#"{path=~".*p"}"#)])]
         }

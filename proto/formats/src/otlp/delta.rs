@@ -29,9 +29,10 @@ pub struct Accumulator {
 
 #[derive(Default)]
 struct Streams {
-    /// The total of each stream, and when it was last used.
-    totals: HashMap<Key, (Point, Timestamp)>,
+    /// The total of each stream, when it was last used, and its tenant.
+    totals: HashMap<Key, (Point, Timestamp, u64)>,
     bytes: usize,
+    by_tenant: HashMap<u64, usize>,
     swept: Timestamp,
 }
 
@@ -44,14 +45,15 @@ impl Accumulator {
         }
     }
 
-    /// Accounts for the totals changing from `before` to `after` bytes.
-    fn resize(&self, before: usize, after: usize) -> Result<(), String> {
+    /// Accounts for the totals changing from `before` to `after` bytes, of which the tenant will hold `own`. It may hold
+    /// seven times what stays free.
+    fn resize(&self, before: usize, after: usize, own: usize) -> Result<(), String> {
         let budget = self.charge.as_ref().map(Charge::budget);
         let max = budget.map_or(BYTES_MAX, |budget| budget.share(Consumer::Series) / 2);
-        if after > before.max(max) {
+        if after > before && own / 7 > max.saturating_sub(after) {
             budget.inspect(|budget| budget.count_refusal(Demand::NewSeries));
             return Err(format!(
-                "the totals of delta streams have reached their limit of {max} bytes, which follows from --memory.limit"
+                "the tenant's delta totals have reached their part of the {max} bytes that --memory.limit allows"
             ));
         }
         if let Some(charge) = &self.charge {
@@ -64,16 +66,26 @@ impl Accumulator {
         Ok(())
     }
 
-    /// Adds a valid delta to `stream` and replaces `point` with the total.
-    pub(super) fn add(&self, stream: Key, kind: Kind, point: &mut Point, now: Timestamp) -> Result<(), String> {
+    /// Adds a valid delta to `stream` of the tenant with this hash, and replaces `point` with the total.
+    pub(super) fn add(
+        &self,
+        (tenant, stream): (u64, Key),
+        kind: Kind,
+        point: &mut Point,
+        now: Timestamp,
+    ) -> Result<(), String> {
         let streams = &mut *self.streams.lock();
         if (now - streams.swept).abs() >= SWEEP_MS {
-            streams.totals.retain(|_, (_, used)| now - *used < IDLE_MS);
-            streams.bytes = streams.totals.values().map(|(total, _)| bytes(total)).sum();
+            streams.totals.retain(|_, (_, used, _)| now - *used < IDLE_MS);
+            streams.by_tenant.clear();
+            for (total, _, tenant) in streams.totals.values() {
+                *streams.by_tenant.entry(*tenant).or_default() += bytes(total);
+            }
+            streams.bytes = streams.by_tenant.values().sum();
             streams.swept = now;
         }
         let mut old_bytes = 0;
-        if let Some((total, _)) = streams.totals.get(&stream) {
+        if let Some((total, ..)) = streams.totals.get(&stream) {
             if point.time_nanos < total.time_nanos {
                 return Err("the delta is older than one that was already added to its total".to_owned());
             }
@@ -87,9 +99,11 @@ impl Accumulator {
             old_bytes = bytes(total);
         }
         let all_bytes = streams.bytes - old_bytes + bytes(point);
-        self.resize(streams.bytes, all_bytes)?;
+        let own = streams.by_tenant.get(&tenant).unwrap_or(&0) - old_bytes + bytes(point);
+        self.resize(streams.bytes, all_bytes, own)?;
         streams.bytes = all_bytes;
-        streams.totals.insert(stream, (point.clone(), now));
+        streams.by_tenant.insert(tenant, own);
+        streams.totals.insert(stream, (point.clone(), now, tenant));
         Ok(())
     }
 }
@@ -97,7 +111,8 @@ impl Accumulator {
 fn bytes(point: &Point) -> usize {
     let numbers = point.bounds.len() + point.bucket_counts.len();
     // A hash table is between half and seven eighths full.
-    2 * size_of::<(Key, Point, Timestamp)>() + 8 * (numbers + point.positive.counts.len() + point.negative.counts.len())
+    2 * size_of::<(Key, Point, Timestamp, u64)>()
+        + 8 * (numbers + point.positive.counts.len() + point.negative.counts.len())
 }
 
 /// Adds `total` to `point`. If their bounds differ, the point starts a new total.

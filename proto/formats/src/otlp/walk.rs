@@ -263,7 +263,8 @@ impl<'a> Document<'a> {
         }
         self.native(metric.kind, point)?;
         sink.count_labels(0)?;
-        let first = sink.combine(sink.hash(self.tenant.as_str().as_bytes()), metric.kind as Key);
+        let tenant = sink.hash(self.tenant.as_str().as_bytes());
+        let first = sink.combine(tenant, metric.kind as Key);
         let stream = |series: Series<'_>| {
             let texts = series.labels.iter().flat_map(|(name, value)| [name, value]);
             let key = texts.fold(first, |key, text| sink.combine(key, sink.hash(text)));
@@ -275,7 +276,8 @@ impl<'a> Document<'a> {
             .lock()
             .series((self.body, self.options), metric, series, stream)?;
         sink.count_labels(bytes)?;
-        self.accumulator.add(stream, metric.kind, point, self.now)
+        self.accumulator
+            .add((tenant as u64, stream), metric.kind, point, self.now)
     }
 
     /// Adds `target_info` for the points of a resource that were read so far.

@@ -308,7 +308,7 @@ fn target_info_stays_near_the_points_of_its_resource() {
 
 #[test]
 fn totals_of_deltas_are_charged_to_the_budget() {
-    let budget = model::memory::Budget::new(20_000);
+    let budget = model::memory::Budget::new(100_000);
     let deltas = Accumulator::within(&budget);
     let mut options = Options::default();
     options.delta = Delta::Cumulative;
@@ -320,5 +320,9 @@ fn totals_of_deltas_are_charged_to_the_budget() {
         !lines[0].contains("error") && lines[99].contains("--memory.limit"),
         "{lines:?}"
     );
-    assert!((4_000..=5_000).contains(&budget.used()), "{budget:?}");
+    assert!((20_000..=22_000).contains(&budget.used()), "{budget:?}");
+    let body = encode(&[], &metrics[..2]);
+    let quiet = otlp::Document::new(&body, &options, &deltas, Tenant::new("quiet").unwrap(), NOW).unwrap();
+    let lines = decode(&Document::Otlp(Box::new(quiet))).unwrap();
+    assert!(lines.iter().all(|line| !line.contains("error")), "{lines:?}");
 }
