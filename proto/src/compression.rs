@@ -151,8 +151,8 @@ impl Decompressor {
         mut reserve: impl FnMut(usize) -> Result<(), E>,
     ) -> Result<&'a [u8], E> {
         let mut room = expected.min(limit);
+        reserve(room)?;
         loop {
-            reserve(room)?;
             let decoded = match encoding {
                 Encoding::Gzip => self.gzip(body, room),
                 Encoding::Zstd => self.zstd(body, room),
@@ -160,7 +160,11 @@ impl Decompressor {
             };
             match decoded {
                 Err(CompressionError::TooLarge { .. }) if room < limit => {
-                    room = room.max(256).saturating_mul(4).min(limit)
+                    room = room.max(256).saturating_mul(4).min(limit);
+                    // Growing it would copy it, and hold both copies meanwhile.
+                    self.buffer = Vec::new();
+                    reserve(room)?;
+                    self.buffer = vec![0; room + 1];
                 }
                 decoded => return Ok(&self.buffer[..decoded?]),
             }

@@ -21,6 +21,7 @@ use crate::{
 };
 use futures::executor::block_on;
 use model::{
+    memory::{Consumer, Demand},
     sample::SampleBuffer,
     tenant::Tenant,
     time::{TimeRange, Timestamp},
@@ -147,7 +148,11 @@ impl<'a> LateStep<'a> {
                 storable: true,
             };
         }
-        if !self.has_room(at) {
+        let decoded_bytes = match value {
+            LateValue::Float(_) => 0,
+            LateValue::Histogram(_) => shard.decoded_late_bytes(place, &value),
+        };
+        if !self.has_room(at, decoded_bytes) {
             self.refused = true;
             return Judged::Verdict(Verdict::Rejected(Reason::OutOfOrder));
         }
@@ -169,8 +174,9 @@ impl<'a> LateStep<'a> {
         self.acceptable.backfill_from.max(expired_before)
     }
 
-    /// Whether a sample fits now.
-    fn has_room(&mut self, at: Timestamp) -> bool {
+    /// Whether a sample fits now. A cut or a replay decodes the out-of-order samples of its series together, into
+    /// `decoded_bytes`, which for histograms can be 64 times what they hold.
+    fn has_room(&mut self, at: Timestamp, decoded_bytes: usize) -> bool {
         let (core, tenant, now) = (self.core, self.tenant, self.acceptable.now);
         let room = self.room.get_or_insert_with(|| {
             Box::new(Room {
@@ -192,6 +198,10 @@ impl<'a> LateStep<'a> {
         let (reason, is_memory) = if is_backfill && room.blocks + room.new_blocks.len() > BACKFILL_WINDOWS_MAX {
             let reason = format!("the tenant has reached the limit of {BACKFILL_WINDOWS_MAX} blocks on this node");
             (reason, false)
+        } else if decoded_bytes > core.env.memory().share(Consumer::Backfill) {
+            core.env.memory().count_refusal(Demand::Backfill);
+            let reason = "the histograms of one series would take a tenth of --memory.limit when they are cut";
+            (reason.to_owned(), true)
         } else if let Err(reason) = core.late_memory.admit(room.bytes, core.head.late_bytes(), is_backfill) {
             (reason, true)
         } else {

@@ -50,17 +50,23 @@ struct LateSample {
 }
 
 impl LateSample {
-    /// About how much memory it takes.
     fn bytes(&self) -> usize {
-        let beside = match &self.value {
-            LateValue::Float(_) => 0,
-            LateValue::Histogram(histogram) => {
+        self.value.bytes()
+    }
+}
+
+impl LateValue {
+    /// About how much memory a sample with this value takes.
+    fn bytes(&self) -> usize {
+        let beside = match self {
+            Self::Float(_) => 0,
+            Self::Histogram(histogram) => {
                 let buckets = histogram.positive_buckets.len() + histogram.negative_buckets.len();
                 let spans = histogram.positive_spans.len() + histogram.negative_spans.len();
                 size_of::<Histogram>() + 8 * (buckets + spans + histogram.custom_values.len())
             }
         };
-        size_of::<Self>() + beside
+        size_of::<LateSample>() + beside
     }
 }
 
@@ -129,6 +135,12 @@ impl LateSamples {
     /// The places of the series that have late samples, and the bytes of those.
     pub(crate) fn sizes(&self) -> impl Iterator<Item = (usize, usize)> {
         self.series.iter().map(|(place, series)| (*place, series.bytes()))
+    }
+
+    /// The most memory that the samples of a series take when they are decoded, if they are like `value`.
+    pub(crate) fn decoded_bytes(&self, place: usize, value: &LateValue) -> usize {
+        let samples = |series: &LateSeries| series.sealed.len() * OPEN_SAMPLES_MAX + series.open.len();
+        self.series.get(&place).map_or(0, samples) * value.bytes()
     }
 
     /// Adds a sample at a time at which the series has none.

@@ -329,6 +329,11 @@ impl Shard {
         self.late.insert(place, at, value, &mut self.sealed);
     }
 
+    /// See [`LateSamples::decoded_bytes`].
+    pub(crate) fn decoded_late_bytes(&self, place: usize, value: &LateValue) -> usize {
+        self.late.decoded_bytes(place, value)
+    }
+
     /// Adds late samples that were packed before.
     pub(crate) fn add_late(&mut self, place: usize, info: ChunkInfo, data: &[u8]) {
         self.late.add_packed(place, info, data, &mut self.sealed);

@@ -5,7 +5,11 @@
 
 use crate::head::{index::Index, postings::Postings};
 use model::{label::Labels, matcher::Matcher};
-use std::{cmp::Reverse, collections::BTreeMap, fmt};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 const NAME: &str = "__name__";
 
@@ -223,18 +227,15 @@ impl<'a> Sample<'a> {
     /// Whether a label has few values in most of the targets of the newest series, so that it grows only with them.
     fn describes_targets(&self, label: u32) -> bool {
         let has_few_values = |row: &Row| {
-            let mut names = TARGET_LABELS.iter().filter_map(|name| self.index.symbol(name));
-            names
-                .find_map(|name| Some((name, row.value(name)?)))
-                .is_some_and(|(name, target)| {
-                    let slots = self.postings.having(name, &[target]);
-                    let pairs = slots
-                        .iter()
-                        .rev()
-                        .take(TARGET_SERIES_CHECKED)
-                        .flat_map(|slot| self.index.pairs(slot));
-                    counts(pairs.filter(|pair| pair.0 == label)).len() <= VALUES_PER_TARGET_MAX
-                })
+            self.target(row).is_some_and(|(name, target)| {
+                let slots = self.postings.having(name, &[target]);
+                let pairs = slots
+                    .iter()
+                    .rev()
+                    .take(TARGET_SERIES_CHECKED)
+                    .flat_map(|slot| self.index.pairs(slot));
+                counts(pairs.filter(|pair| pair.0 == label)).len() <= VALUES_PER_TARGET_MAX
+            })
         };
         let rows: Vec<&Row> = self.newest().filter(|row| row.value(label).is_some()).collect();
         let checked = rows.iter().step_by(rows.len().div_ceil(TARGETS_CHECKED).max(1));
@@ -263,10 +264,10 @@ impl<'a> Sample<'a> {
         let common = labels
             .into_iter()
             .filter(|(label, rows)| *label != self.name && self.fills_window(*rows, 40));
-        let label = common
-            .map(|(label, _)| label)
-            .max_by_key(|label| self.variety(*label, None))
-            .filter(explodes)?;
+        let mut common: Vec<u32> = common.map(|(label, _)| label).collect();
+        common.sort_by_cached_key(|label| Reverse(self.variety(*label, None)));
+        let most_varied = common.first().copied().filter(explodes);
+        let label = most_varied.or_else(|| common.into_iter().find(|label| self.grows_in_old_targets(*label)))?;
         let members = || self.newest().filter(|row| row.value(label).is_some());
         let (metric, rows) = most_frequent(members().map(|row| row.metric))?;
         let is_spread = self.fills_window(members().count() - rows, 5);
@@ -279,6 +280,29 @@ impl<'a> Sample<'a> {
             true => Pattern::Label { metric, label },
             false => Pattern::Metric { metric, label },
         })
+    }
+
+    /// Whether the newest series bring new values of a label to targets that were there before, however many series
+    /// each value has. A rollout does the opposite.
+    fn grows_in_old_targets(&self, label: u32) -> bool {
+        let older = self.rows.get(2 * self.newest..).unwrap_or_default();
+        let old_pairs: BTreeSet<(u32, u32)> = older.iter().flat_map(|row| &row.pairs).copied().collect();
+        let has_label = |row: &Row| row.value(label).is_some();
+        let is_new_in_old = |row: &&Row| {
+            row.value(label)
+                .is_some_and(|value| !old_pairs.contains(&(label, value)))
+                && self.target(row).is_some_and(|target| old_pairs.contains(&target))
+        };
+        self.fills_window(self.newest().filter(is_new_in_old).count(), 40)
+            && !matches!(self.index.text(label), "le" | "quantile")
+            && !self.is_target_label(label)
+            && self.stands_out(has_label)
+    }
+
+    /// The label that names the target of a series.
+    fn target(&self, row: &Row) -> Option<(u32, u32)> {
+        let mut names = TARGET_LABELS.iter().filter_map(|name| self.index.symbol(name));
+        names.find_map(|name| Some((name, row.value(name)?)))
     }
 
     /// The values of a label among the newest series of a metric or of all, and in the whole tenant.

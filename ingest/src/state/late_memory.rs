@@ -115,7 +115,7 @@ impl LateMemory {
         head.late_bytes() >= self.limit / 2 || self.tenants.lock().values().any(|held| held.is_starved)
     }
 
-    /// The tenants to cut early. Those that hold little keep waiting, or they would get many tiny blocks.
+    /// The tenants to cut early. Those that hold little and were not refused keep waiting, or they would get many tiny blocks.
     pub(crate) fn urgent(&self, head: &Head) -> BTreeMap<Tenant, Urgency> {
         if !self.is_short(head) {
             return BTreeMap::new();
@@ -126,7 +126,9 @@ impl LateMemory {
             true => Urgency::Now,
             false => Urgency::Early,
         };
-        let large = tenants.iter().filter(|(_, held)| held.bytes >= least);
+        let large = tenants
+            .iter()
+            .filter(|(_, held)| held.bytes >= least || (held.is_starved && held.bytes > 0));
         large.map(|(tenant, held)| (tenant.clone(), urgency(held))).collect()
     }
 

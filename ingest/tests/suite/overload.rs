@@ -350,3 +350,41 @@ async fn history_with_churn_waits_for_a_cut_and_loses_nothing() {
     ingester.cut_now().await.unwrap();
     assert_eq!(bucket_content(&world).await.len(), 20_000);
 }
+
+#[tokio::test(start_paused = true)]
+async fn late_histograms_are_bounded_by_their_decoded_size() {
+    use model::{
+        histogram::{Histogram, Span},
+        push::SeriesId,
+        sample::HistogramSample,
+    };
+    let mut world = with_backfill(World::in_memory(&MemoryFs::new()));
+    limit_memory(&mut world, 64 * MIB);
+    let ingester = world.open().await;
+    push(&ingester, &batch(&[(series(1), &[(NOW, 1.0)])])).await;
+    let histogram = Arc::new(Histogram {
+        count: 1000.0,
+        positive_spans: vec![Span {
+            offset: 0,
+            length: 1000,
+        }],
+        positive_buckets: vec![1.0; 1000],
+        ..Histogram::default()
+    });
+    let mut history = batch(&[]);
+    for step in 0..1000 {
+        let (at, start, histogram) = (NOW - 5 * DAY - step, 0, Arc::clone(&histogram));
+        history.histograms.push(HistogramSample { at, start, histogram });
+    }
+    history.finish_series(SeriesId::New(series(0)));
+    let error = ingester.push(&history, NOW).await.unwrap_err().to_string();
+    assert!(error.contains("histograms of one series"), "{error}");
+    let mut retries = 0;
+    while let Err(error) = ingester.push(&history, NOW).await {
+        assert!(retries < 60, "{error}: {:?}", ingester.blocks(&tenant(TENANT)));
+        retries += 1;
+        sleep(Duration::from_secs(1)).await;
+    }
+    ingester.cut_now().await.unwrap();
+    assert_eq!(stored_samples(&ingester, TENANT), 1001);
+}

@@ -331,3 +331,18 @@ async fn posting_lists_are_charged_as_they_are_made_and_in_replay() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn ids_in_a_label_of_several_histograms_are_contained() {
+    let path = |n: usize| {
+        let series = labelled(["duration_bucket", "size_bucket"][n % 2], "le", n / 2 % 15);
+        series
+            .with("pod", &(n / 30 % 5).to_string())
+            .with("path", &(n / 150).to_string())
+    };
+    let node = Node::with_limit(10_000).await;
+    assert_eq!(node.send("a", 0..1000, pods).await, 1000);
+    assert!(node.send("a", 0..10_000, path).await < 7500);
+    node.assert_says("a", &["by label \"path\""]);
+    assert_eq!(node.send("a", 1000..2000, pods).await, 1000);
+}
