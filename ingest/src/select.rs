@@ -125,11 +125,7 @@ impl TenantSelect {
         let mut items = FirstTexts::new(limit);
         if self.head_reaches(range) {
             let emptied = self.core.head.emptied_series(&self.tenant);
-            let selection = self
-                .core
-                .head
-                .search(&self.tenant, &matchers, &mut Pace::default())
-                .await;
+            let selection = self.core.head.search_bounded(&self.tenant, &matchers).await?;
             let (mut slots, index) = selection.exact(&self.core.head);
             slots -= &emptied;
             let postings = index.postings(&self.tenant).into_iter();
@@ -160,7 +156,7 @@ impl TenantSelect {
         if self.head_reaches(range) {
             let emptied = self.core.head.emptied_series(&self.tenant);
             let head = &self.core.head;
-            let selection = head.search(&self.tenant, &matchers, &mut Pace::default()).await;
+            let selection = head.search_bounded(&self.tenant, &matchers).await?;
             let among = (matchers.is_empty(), &emptied);
             selection.values(head, &name, among, |value| items.add(value)).await?;
         }
@@ -201,7 +197,7 @@ impl TenantSelect {
                 index.labels(slot).filter(|_| index.number(slot) == number)
             };
             let Some(labels) = labels else { continue };
-            if matches_any(selectors, &labels, &mut pace).await {
+            if matches_any(selectors, &labels, &mut pace).await? {
                 let text: usize = exemplars.iter().map(|exemplar| exemplar.labels.text_len()).sum();
                 quota::hold(ITEM_BYTES * (1 + exemplars.len()) + labels.text_len() + text)?;
                 found.entry(labels).or_default().extend(exemplars);
@@ -225,20 +221,21 @@ impl TenantSelect {
     }
 }
 
-async fn matches_any(selectors: &[Vec<Matcher>], labels: &Labels, pace: &mut Pace) -> bool {
+async fn matches_any(selectors: &[Vec<Matcher>], labels: &Labels, pace: &mut Pace) -> Result<bool, SelectError> {
     'selectors: for matchers in selectors {
         for matcher in matchers {
             let value = labels.get(&matcher.name).unwrap_or("");
             if pace.spend(matcher, value) {
                 pace.pause().await;
             }
+            matcher.check_cost(value)?;
             if !matcher.matches(value) {
                 continue 'selectors;
             }
         }
-        return true;
+        return Ok(true);
     }
-    false
+    Ok(false)
 }
 
 impl Select for TenantSelect {

@@ -6,6 +6,7 @@ use counted::{Counted, Measure};
 use http::{HeaderMap, HeaderValue};
 use model::{
     limits::{QueryLimitSource, QueryLimits},
+    matcher::compiles_quickly,
     quota::Quota,
     select::Select,
     tenant::Tenant,
@@ -15,6 +16,7 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family},
     registry::Registry,
 };
+use promql::ast::ParserOptions;
 use std::{sync::Arc, time::Duration};
 
 /// Carries a frontend's limits downstream: `RANGE_MS,SERIES,BYTES`, with 0 for none. It can only lower limits.
@@ -82,7 +84,12 @@ impl ReadLimits {
             };
         }
         let refusals = Some(self.refusals.clone());
-        Limits { values, now, refusals }
+        Limits {
+            values,
+            now,
+            refusals,
+            counts_repeats: false,
+        }
     }
 }
 
@@ -101,6 +108,8 @@ pub(crate) struct Limits {
     pub(crate) values: QueryLimits,
     now: Timestamp,
     refusals: Option<Refusals>,
+    /// Whether a selection that comes again is another one, and no retry.
+    counts_repeats: bool,
 }
 
 impl Limits {
@@ -109,6 +118,14 @@ impl Limits {
             refusals.get_or_create(&[("limit", key)]).inc();
         }
         Exceeded(format!("tenant limit {key}: {what}"))
+    }
+
+    /// These limits for a read that may name a selection several times, and retries none.
+    pub(crate) fn counting_repeats(&self) -> Self {
+        Self {
+            counts_repeats: true,
+            ..self.clone()
+        }
     }
 
     /// The value of [`LIMITS_HEADER`], if it would set a limit.
@@ -120,9 +137,17 @@ impl Limits {
         numbers.join(",").try_into().ok()
     }
 
-    /// Fails if an expression or a selector is blocked.
+    /// Fails if an expression or a selector is blocked, as written or, if it parses quickly, as formatted.
     pub(crate) fn check_text(&self, text: &str) -> Result<(), Exceeded> {
-        let Some(blocked) = self.values.blocked.iter().find(|one| one.pattern.is_match(text)) else {
+        let matching = |text: &str| self.values.blocked.iter().find(|one| one.pattern.is_match(text));
+        if self.values.blocked.is_empty() {
+            return Ok(());
+        }
+        let formatted = || {
+            let expr = compiles_quickly(text).then(|| promql::parse::parse(text, ParserOptions::ALL));
+            matching(&expr?.ok()?.to_string())
+        };
+        let Some(blocked) = matching(text).or_else(formatted) else {
             return Ok(());
         };
         let (colon, reason) = (if blocked.reason.is_empty() { "" } else { ": " }, &blocked.reason);

@@ -8,7 +8,7 @@ use super::{Head, index::Index, projection::Projection, shard::FETCHED};
 use model::{
     identity::Identity,
     label::Labels,
-    matcher::{Matcher, Pace},
+    matcher::{Matcher, Pace, TooCostly},
     tenant::Tenant,
 };
 use parking_lot::RwLockReadGuard;
@@ -167,7 +167,7 @@ impl Selection {
                 }));
             }
             for (key, text) in step.iter().zip(texts.iter()) {
-                if matcher.matches(text) == keeps {
+                if pace.matches(matcher, text) == keeps {
                     hits.push(*key);
                 }
                 if pace.spend(matcher, text) {
@@ -220,8 +220,15 @@ impl Head {
         Pace::at_once(async |pace| self.search(tenant, matchers, pace).await)
     }
 
+    /// [`Self::search`] for a read, which fails if a match is too costly.
+    pub(crate) async fn search_bounded(&self, tenant: &Tenant, matchers: &[Matcher]) -> Result<Selection, TooCostly> {
+        let mut pace = Pace::bounded();
+        let selection = self.search(tenant, matchers, &mut pace).await;
+        pace.check().map(|()| selection)
+    }
+
     /// Like [`Self::find`], but it yields, and so stops when its future is dropped.
-    pub(crate) async fn search(&self, tenant: &Tenant, matchers: &[Matcher], pace: &mut Pace) -> Selection {
+    async fn search(&self, tenant: &Tenant, matchers: &[Matcher], pace: &mut Pace) -> Selection {
         let (mut selection, rest) = {
             let index = self.index.read();
             let Some(id) = index.tenant_id(tenant) else {
@@ -339,6 +346,22 @@ mod tests {
         slots.iter().for_each(|slot| head.index.write().drop_series(*slot));
         assert_eq!(head.index.write().create(id, 3, &labels("x")), slots[1]);
         assert_eq!(given(slots[1]), 0);
+    }
+
+    #[test]
+    fn a_read_fails_where_a_match_is_too_costly() {
+        let (head, tenant) = (Head::new(1), Tenant::default());
+        let id = head.index.write().ensure_tenant(&tenant);
+        let labels = Labels::new([("a", "x".repeat(60_000))]).unwrap();
+        head.index.write().create(id, 1, &labels);
+        let found = |op, pattern| {
+            let matchers = [Matcher::new(op, "a", pattern).unwrap()];
+            let selection = futures::executor::block_on(head.search_bounded(&tenant, &matchers));
+            selection.ok().map(|selection| selection.len())
+        };
+        assert_eq!(found(MatchOp::Regex, ".*x.x"), Some(1));
+        assert_eq!(found(MatchOp::Regex, ".*x.{1000}"), None);
+        assert_eq!(found(MatchOp::NotRegex, ".*x.{1000}"), None);
     }
 
     #[test]

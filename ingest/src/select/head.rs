@@ -21,7 +21,6 @@ use bytes::Bytes;
 use model::{
     cpu::give_way,
     identity::Identity,
-    matcher::Pace,
     quota::Hold,
     sample::SampleBuffer,
     select::{Chunk, Samples, SelectError, SelectRequest, Series},
@@ -173,7 +172,7 @@ impl HeadSeries {
     ) -> Result<Self, SelectError> {
         // What the head holds is in no block.
         let selection = match request.asks_block("") {
-            true => core.head.search(tenant, &request.matchers, &mut Pace::default()).await,
+            true => core.head.search_bounded(tenant, &request.matchers).await?,
             false => Selection::default(),
         };
         let hold = Hold::of(selection.len() * size_of::<u32>())?;

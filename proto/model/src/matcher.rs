@@ -4,8 +4,10 @@ mod expression;
 mod pace;
 mod re2;
 
+pub use expression::{Capturing, TooCostly};
 pub use pace::{Pace, compiles_quickly};
 
+use crate::quota;
 use expression::Expression;
 use std::{fmt, slice, sync::Arc};
 
@@ -48,17 +50,39 @@ pub struct Matcher {
 }
 
 /// Why a regular expression cannot be used.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RegexError {
     /// It is none, or one that is too large.
-    #[error("error parsing regexp: {0}")]
     Invalid(String),
     /// There is no room for it now, since others are in use; it may be asked again. Gives the bound in bytes.
-    #[error(
-        "the regular expressions in use would exceed {0} bytes of memory, or what --memory.limit leaves; try again later"
-    )]
     Exhausted(usize),
 }
+
+impl RegexError {
+    /// Whether the expression was refused for lack of memory, temporarily or not, and may well be valid.
+    pub fn is_refusal(&self) -> bool {
+        match self {
+            Self::Invalid(text) => quota::is_refusal(text),
+            Self::Exhausted(_) => true,
+        }
+    }
+}
+
+impl fmt::Display for RegexError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Invalid(text) if self.is_refusal() => f.write_str(text),
+            Self::Invalid(text) => write!(f, "error parsing regexp: {text}"),
+            Self::Exhausted(bytes) => write!(
+                f,
+                "memory limit reached: the regular expressions in use would exceed {bytes} bytes of memory, \
+                 or what --memory.limit leaves; try again later"
+            ),
+        }
+    }
+}
+
+impl std::error::Error for RegexError {}
 
 /// Compiled size in bytes that an expression of a relabelling rule or a `label_replace` may have.
 const REGEX_BYTES_MAX: usize = 4 << 20;
@@ -106,6 +130,15 @@ impl Matcher {
             (MatchOp::Regex, Some(expression)) => expression.is_match(value),
             (MatchOp::NotRegex, Some(expression)) => !expression.is_match(value),
             (MatchOp::Regex | MatchOp::NotRegex, None) => false,
+        }
+    }
+
+    /// Fails if [`Self::matches`] could take too long on `value` for a read, which cannot interrupt it.
+    #[inline]
+    pub fn check_cost(&self, value: &str) -> Result<(), TooCostly> {
+        match &self.expression {
+            Some(Expression::Automaton(automaton)) => automaton.check_cost(value),
+            _ => Ok(()),
         }
     }
 

@@ -5,7 +5,7 @@
 
 use crate::{
     env::Spawn,
-    memory::{Budget, Charge, Consumer},
+    memory::{Budget, Charge, Consumer, Demand},
     tenant::Tenant,
 };
 use parking_lot::Mutex;
@@ -20,6 +20,11 @@ use tokio::sync::oneshot;
 
 /// How the text of an error ends if repeating the request may succeed. StoreAPI carries only the text.
 pub const TRY_AGAIN: &str = "try again later";
+
+/// Whether `text` is that of a [`Refusal`], for errors that carry only a text.
+pub fn is_refusal(text: &str) -> bool {
+    text.starts_with("memory limit reached")
+}
 
 /// A lease keeps this much more than it needs, so that most charges take no lock.
 const SLACK_BYTES: usize = 4 << 10;
@@ -36,7 +41,8 @@ tokio::task_local! {
 /// The memory that all leases of one consumer may hold.
 ///
 /// Large leases share `bytes_max`. Those of one tenant get three quarters of it, unless there is only one. Small leases
-/// may use a quarter more, and half of that is kept for tenants that hold little.
+/// may use an eighth more, and those of one tenant get three quarters too. Another eighth is kept for tenants that hold
+/// little, whatever the size of their leases.
 #[derive(Debug)]
 pub struct Quota {
     budget: Arc<Budget>,
@@ -48,7 +54,14 @@ pub struct Quota {
 #[derive(Debug, Default)]
 struct Reserved {
     total: usize,
-    by_tenant: BTreeMap<Tenant, usize>,
+    by_tenant: BTreeMap<Tenant, OfTenant>,
+}
+
+#[derive(Debug, Default, Clone, Copy)]
+struct OfTenant {
+    total: usize,
+    /// The part in small leases.
+    small: usize,
 }
 
 /// There is no memory for a lease.
@@ -151,17 +164,25 @@ impl Lease {
         if used <= own {
             return Ok(());
         }
-        let demand = budget.read_demand(used);
-        let of_tenant = all.by_tenant.get(&self.tenant).map_or(0, |bytes| bytes - own);
-        let (extra, small) = (bytes_max / 8, budget.small_bytes());
-        let (total_max, tenant_max) = match used <= small {
-            true if of_tenant + used <= extra => (bytes_max.saturating_add(2 * extra), usize::MAX),
-            true => (bytes_max.saturating_add(extra), usize::MAX),
-            false if of_tenant <= small => (*bytes_max, usize::MAX),
-            false => (*bytes_max, bytes_max / 4 * 3),
+        let of_tenant = all.by_tenant.get(&self.tenant).copied().unwrap_or_default();
+        let (others, small_others) = (of_tenant.total - own, of_tenant.small - self.if_small(own));
+        let (extra, small, most) = (bytes_max / 8, budget.small_bytes(), bytes_max / 4 * 3);
+        // An explicit quota may be far larger than the share, and must not defeat the order of refusals.
+        let little = extra.min(budget.share(self.quota.consumer) / 8).saturating_sub(others);
+        let demand = match used <= little {
+            true => Demand::SmallRead,
+            false => budget.read_demand(used),
+        };
+        let (total_max, tenant_room) = match used <= small {
+            _ if others + used <= extra => (bytes_max.saturating_add(2 * extra), extra - others),
+            true => (
+                bytes_max.saturating_add(extra),
+                most.max(small).saturating_sub(small_others),
+            ),
+            false if others <= small => (*bytes_max, usize::MAX),
+            false => (*bytes_max, most.saturating_sub(others)),
         };
         let total_room = total_max.saturating_sub(all.total - own);
-        let tenant_room = tenant_max.saturating_sub(of_tenant);
         if used > total_room.min(tenant_room) {
             budget.count_refusal(demand);
             let (kind, mib) = (self.quota.consumer.id(), bytes_max >> 20);
@@ -187,6 +208,14 @@ impl Lease {
         Ok(())
     }
 
+    fn if_small(&self, bytes: usize) -> usize {
+        if bytes <= self.quota.budget.small_bytes() {
+            bytes
+        } else {
+            0
+        }
+    }
+
     fn set_reserved(&self, all: &mut Reserved, bytes: usize) {
         let before = self.reserved.bytes();
         match bytes.checked_sub(before) {
@@ -195,8 +224,9 @@ impl Lease {
         }
         all.total = all.total - before + bytes;
         let of_tenant = all.by_tenant.entry(self.tenant.clone()).or_default();
-        *of_tenant = *of_tenant - before + bytes;
-        if *of_tenant == 0 {
+        of_tenant.total = of_tenant.total - before + bytes;
+        of_tenant.small = of_tenant.small - self.if_small(before) + self.if_small(bytes);
+        if of_tenant.total == 0 {
             all.by_tenant.remove(&self.tenant);
         }
     }
@@ -336,7 +366,6 @@ impl Drop for Hold {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::Demand;
     use futures::executor::block_on;
 
     const MIB: usize = 1 << 20;
@@ -359,8 +388,9 @@ mod tests {
         }
         noisy.extend(std::iter::repeat_with(|| lease("a")).take_while(|lease| lease.hold(MIB).is_ok()));
         lease("quiet").hold(2 * MIB).unwrap();
+        lease("quiet").hold(5 * MIB).unwrap();
         assert_eq!(
-            lease("quiet").hold(3 * MIB).unwrap_err().to_string(),
+            lease("quiet").hold(9 * MIB).unwrap_err().to_string(),
             "memory limit reached: the 64 MiB of --memory.limit that reads may use are taken; try again later"
         );
         assert_eq!(budget.refusals(Demand::LargeRead), 1);
@@ -382,10 +412,24 @@ mod tests {
     }
 
     #[test]
+    fn small_reads_of_one_tenant_leave_a_quarter() {
+        let (_, lease) = reads();
+        let small = std::iter::repeat_with(|| lease("a"));
+        let noisy: Vec<_> = small.take_while(|lease| lease.hold(2 * MIB).is_ok()).collect();
+        assert_eq!(noisy.len(), 24);
+        let refusal = lease("a").hold(MIB).unwrap_err();
+        assert!(refusal.is_temporary() && refusal.to_string().contains("tenant a"));
+        lease("b").hold(16 * MIB).unwrap();
+    }
+
+    #[test]
     fn other_consumers_displace_large_reads_first() {
         let (budget, lease) = reads();
         let series = budget.charge(Consumer::Series);
         series.grow(200 * MIB);
+        assert!(lease("a").hold(9 * MIB).unwrap_err().is_temporary());
+        let first = lease("a");
+        first.hold(7 * MIB).unwrap();
         assert!(lease("a").hold(3 * MIB).unwrap_err().is_temporary());
         lease("a").hold(MIB).unwrap();
     }

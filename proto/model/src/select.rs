@@ -19,7 +19,7 @@ pub use window::{WindowReader, WindowUse, WindowedSamples};
 use crate::{
     identity::Identity,
     label::Labels,
-    matcher::Matcher,
+    matcher::{Matcher, RegexError, TooCostly},
     metadata::Metadata,
     quota::{Lease, Refusal, TRY_AGAIN},
     sample::{Exemplar, SampleBuffer},
@@ -292,6 +292,21 @@ impl SelectError {
     /// Whether this is a limit that concurrent requests share, so that repeating the request may succeed.
     pub fn is_overload(&self) -> bool {
         matches!(self, Self::Limit(text) if text.contains(TRY_AGAIN))
+    }
+}
+
+impl From<TooCostly> for SelectError {
+    fn from(error: TooCostly) -> Self {
+        Self::Limit(error.to_string())
+    }
+}
+
+impl From<RegexError> for SelectError {
+    fn from(error: RegexError) -> Self {
+        match error.is_refusal() {
+            true => Self::Limit(error.to_string()),
+            false => Self::Unavailable(error.to_string()),
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use super::message::{self as wire, MatcherType};
 use crate::grpc::said;
 use model::{
     label::{Labels, escape_invalid_utf8, is_legacy_name},
-    matcher::{MatchOp, Matcher, RegexError},
+    matcher::{MatchOp, Matcher},
     metadata::{Metadata, MetricType},
     sample::Exemplar,
     select::{ExemplarSeries, LabelList, SelectError},
@@ -43,9 +43,9 @@ pub(super) fn matchers_from_wire(matchers: &[wire::LabelMatcher]) -> Result<Vec<
                 return Err(Status::invalid_argument(text));
             }
         };
-        Matcher::new(op, &matcher.name, &matcher.value).map_err(|error| match error {
-            RegexError::Invalid(_) => Status::invalid_argument(error.to_string()),
-            RegexError::Exhausted(_) => Status::unavailable(error.to_string()),
+        Matcher::new(op, &matcher.name, &matcher.value).map_err(|error| match error.is_refusal() {
+            true => Status::resource_exhausted(error.to_string()),
+            false => Status::invalid_argument(error.to_string()),
         })
     };
     matchers.iter().map(read).collect()

@@ -307,9 +307,11 @@ async fn exemplars(
     let (caller, select) = service.resolve(&request)?;
     let request = request.into_inner();
     let (is_quick, parse, query) = (compiles_quickly(&request.query), service.selectors, request.query);
-    let selectors = service
-        .parse(is_quick, move || parse(&query).map_err(Status::invalid_argument))
-        .await?;
+    let status = |text: String| match quota::is_refusal(&text) {
+        true => Status::resource_exhausted(text),
+        false => Status::invalid_argument(text),
+    };
+    let selectors = service.parse(is_quick, move || parse(&query).map_err(status)).await?;
     let selectors = selectors
         .into_iter()
         .map(|matchers| caller.series_matchers(matchers))

@@ -138,7 +138,7 @@ impl Read {
     pub fn into_request(self) -> Result<(SelectRequest, Resolution), SelectError> {
         let matcher = |wire: &WireMatcher| {
             let op = *OPERATORS.get(wire.operator as usize).ok_or_else(malformed)?;
-            Matcher::new(op, &wire.name, &wire.value).map_err(|error| SelectError::Unavailable(error.to_string()))
+            Matcher::new(op, &wire.name, &wire.value).map_err(SelectError::from)
         };
         let matchers = |all: &[WireMatcher]| all.iter().map(matcher).collect::<Result<Vec<_>, _>>();
         let range = TimeRange::new(self.min_time, self.max_time);

@@ -78,6 +78,9 @@ impl Engine {
     pub fn parse(&self, text: &str) -> Result<Expr, QueryError> {
         parse(text, self.options.parser_options()).map_err(|error| match error.temporary {
             true => QueryError::PoolExhausted(error.message),
+            false if model::quota::is_refusal(&error.message) => {
+                model::select::SelectError::Limit(error.message).into()
+            }
             false => QueryError::Parse(error.to_string()),
         })
     }
@@ -134,11 +137,12 @@ impl Prepared {
         self
     }
 
-    /// The longest time span in milliseconds that the query or one of its selectors covers, without the lookback.
+    /// The longest time span in milliseconds that the query or one of its selectors covers, without the engine's
+    /// default lookback.
     pub fn span_ms(&self) -> i64 {
         let spans = self.plan.selections.iter().map(|selection| {
             let lookback = if selection.hints.range_ms == 0 {
-                self.settings.lookback_ms
+                self.settings.lookback_ms.min(self.options.lookback_ms)
             } else {
                 0
             };

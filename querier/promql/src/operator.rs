@@ -32,7 +32,7 @@ mod windowed;
 use crate::{
     annotation::Annotations,
     operator::{
-        budget::{Budget, Charge},
+        budget::{Budget, Charge, label_bytes},
         column::{Matrix, quieted},
         counts::Counts,
     },
@@ -255,8 +255,22 @@ impl Evaluator<'_> {
         Ok(all)
     }
 
-    /// A matrix of the columns, its samples held.
+    /// A matrix of the columns, its samples and labels held.
     pub(crate) fn matrix(&self, columns: Vec<column::Column>) -> Result<Matrix, QueryError> {
+        let labels = self.hold_labels(&columns)?;
+        let mut matrix = self.matrix_of_selected(columns)?;
+        matrix.charge.join(labels);
+        Ok(matrix)
+    }
+
+    /// Holds a copy of the labels of each column.
+    fn hold_labels(&self, columns: &[column::Column]) -> Result<Charge, QueryError> {
+        let bytes = columns.iter().map(|column| label_bytes(column.labels.text_len()));
+        self.shared.budget.working(bytes.sum())
+    }
+
+    /// Like [`Self::matrix`], for columns that share their labels with selected series, which are charged already.
+    fn matrix_of_selected(&self, columns: Vec<column::Column>) -> Result<Matrix, QueryError> {
         let samples = columns.iter().map(|column| column.cells.samples()).sum();
         let mut charge = self.shared.budget.take(samples)?;
         // Of vectors with a single step, the columns take more than their samples.
@@ -276,9 +290,11 @@ impl Evaluator<'_> {
         }
         // Series of one metric differ by something else.
         let one_metric = column::same_metadata(&columns);
+        let copies = self.hold_labels(&columns)?;
         columns
             .iter_mut()
             .for_each(|column| column.labels = column::without_metadata(&column.labels));
+        drop(copies);
         self.matrix(if one_metric {
             columns
         } else {

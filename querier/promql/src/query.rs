@@ -3,6 +3,7 @@
 use crate::{ast::ParserOptions, value::Value};
 use model::{
     cpu::give_way,
+    matcher::TooCostly,
     memory,
     quota::{self, Lease, Refusal},
     select::SelectError,
@@ -195,11 +196,25 @@ pub enum QueryError {
     #[error("query was canceled in {0}")]
     Canceled(String),
     /// Samples could not be read.
-    #[error("expanding series: {0}")]
+    #[error("{}", select_message(.0))]
     Select(#[from] SelectError),
     /// The engine is at fault.
     #[error("unexpected error: {0}")]
     Internal(String),
+}
+
+/// Refusals for memory start with the same words wherever they come from.
+fn select_message(error: &SelectError) -> String {
+    match error {
+        SelectError::Limit(text) if quota::is_refusal(text) => text.clone(),
+        _ => format!("expanding series: {error}"),
+    }
+}
+
+impl From<TooCostly> for QueryError {
+    fn from(error: TooCostly) -> Self {
+        Self::Execution(error.to_string())
+    }
 }
 
 impl From<Refusal> for QueryError {

@@ -54,6 +54,17 @@ pub trait Source: Send + Sync {
         at: Timestamp,
         partial: bool,
     ) -> BoxFuture<'a, Result<Value, Failure>>;
+
+    /// Like [`Self::query`], for the ruler's own queries, which the tenant's query limits should not refuse.
+    fn query_internal<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        expr: &'a str,
+        at: Timestamp,
+        partial: bool,
+    ) -> BoxFuture<'a, Result<Value, Failure>> {
+        self.query(tenant, expr, at, partial)
+    }
 }
 
 /// Stores the output of rules.
@@ -71,6 +82,16 @@ impl Source for Querier {
         partial: bool,
     ) -> BoxFuture<'a, Result<Value, Failure>> {
         Box::pin(async move { Ok(self.evaluate(tenant, instant(expr, at), partial).await?.value) })
+    }
+
+    fn query_internal<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        expr: &'a str,
+        at: Timestamp,
+        partial: bool,
+    ) -> BoxFuture<'a, Result<Value, Failure>> {
+        Box::pin(async move { Ok(self.evaluate_internal(tenant, instant(expr, at), partial).await?.value) })
     }
 }
 

@@ -280,6 +280,11 @@ impl Inputs {
         )
     }
 
+    async fn internal_vector(&self, expr: &str, at: Timestamp) -> Result<Vec<VectorSample>, Failure> {
+        let value = (self.context.source).query_internal(&self.tenant, expr, at, self.spec.partial_response);
+        backend::vector(value.await?)
+    }
+
     async fn write(&self, samples: &[VectorSample]) -> Result<(), Failure> {
         match samples.is_empty() {
             true => Ok(()),

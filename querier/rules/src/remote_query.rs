@@ -9,11 +9,16 @@ use model::{
     env::Env,
     histogram::{CUSTOM_BUCKETS_SCHEMA, Histogram, Span},
     label::Labels,
+    memory::Consumer,
+    quota::{Lease, Quota},
     tenant::Tenant,
     time::Timestamp,
 };
 use parking_lot::RwLock;
-use promql::value::{MatrixSeries, Point, Value, VectorSample};
+use promql::{
+    engine::QueryError,
+    value::{MatrixSeries, Point, Value, VectorSample},
+};
 use serde::Deserialize;
 use std::{
     collections::BTreeMap,
@@ -27,11 +32,18 @@ use tokio_util::sync::CancellationToken;
 const PATH: &str = "/api/v1/query";
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
+/// Memory for each byte of a response: the text and what it is decoded to.
+const DECODED_BYTES_PER_BYTE: usize = 4;
+
+/// Memory for each JSON object besides. A series has two.
+const DECODED_BYTES_PER_OBJECT: usize = 384;
+
 /// Queries one server, and moves on to the next when it fails.
 pub struct RemoteQuery {
     servers: RwLock<Vec<(String, Arc<Client>)>>,
     preferred: AtomicUsize,
     default_tenant: Tenant,
+    quota: Arc<Quota>,
 }
 
 #[derive(Deserialize)]
@@ -81,6 +93,7 @@ impl RemoteQuery {
             servers,
             preferred: AtomicUsize::new(env.rng.next_u64() as u16 as usize),
             default_tenant,
+            quota: Quota::new(env.memory(), Consumer::Reads, 0),
         });
         let (this, clock) = (source.clone(), env.clock.clone());
         client::spawn(env, "query-discovery", stop, async move {
@@ -106,6 +119,7 @@ impl RemoteQuery {
             ("time", &format!("{:.3}", at as f64 / 1000.0)),
             ("partial_response", &partial.to_string()),
         ];
+        let lease = self.quota.lease(tenant);
         let tenant = Some(tenant).filter(|tenant| **tenant != self.default_tenant);
         let temporary = |error| Failure::Temporary(format!("{url}: {error}"));
         let response = client
@@ -117,7 +131,7 @@ impl RemoteQuery {
             400 | 422 => return Err(Failure::Permanent(client::refusal(response).await)),
             _ => return Err(temporary(client::refusal(response).await)),
         }
-        let body = client::body(response, RESPONSE_BYTES_MAX).await.map_err(temporary)?;
+        let body = receive(response, url, &lease).await?;
         let response: Response = serde_json::from_slice(&body).map_err(|error| temporary(error.to_string()))?;
         // A server that does not know `partial_response` reports missing data as a warning.
         if let Some(warning) = response
@@ -152,6 +166,28 @@ impl Source for RemoteQuery {
             outcome
         })
     }
+}
+
+/// The body of a response, charged to `lease` as it arrives.
+async fn receive(mut response: reqwest::Response, url: &str, lease: &Lease) -> Result<Vec<u8>, Failure> {
+    let temporary = |error: String| Failure::Temporary(format!("{url}: {error}"));
+    let mut body = Vec::new();
+    while let Some(chunk) = response
+        .chunk()
+        .await
+        .map_err(|error| temporary(client::describe(error)))?
+    {
+        if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
+            return Err(temporary(format!(
+                "the response exceeds the limit of {RESPONSE_BYTES_MAX} bytes"
+            )));
+        }
+        let objects = chunk.iter().filter(|byte| **byte == b'{').count();
+        let held = lease.hold(chunk.len() * DECODED_BYTES_PER_BYTE + objects * DECODED_BYTES_PER_OBJECT);
+        held.map_err(QueryError::from)?;
+        body.extend_from_slice(&chunk);
+    }
+    Ok(body)
 }
 
 fn value(data: Data, at: Timestamp) -> Option<Value> {
@@ -272,6 +308,17 @@ fn spans(counts: BTreeMap<i32, f64>) -> (Vec<Span>, Vec<f64>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_response_is_charged_before_it_is_decoded() {
+        let quota = Quota::new(&model::memory::Budget::new(16 << 20), Consumer::Reads, 0);
+        let received = |bytes: usize| {
+            let response = axum::http::Response::new(vec![b' '; bytes]).into();
+            futures::executor::block_on(receive(response, "url", &quota.lease(&Tenant::default())))
+        };
+        assert_eq!(received(500_000).unwrap().len(), 500_000);
+        assert!(matches!(received(2 << 20), Err(Failure::Permanent(text)) if text.starts_with("memory limit reached")));
+    }
 
     #[test]
     fn histograms_are_rebuilt_from_json() {

@@ -50,6 +50,12 @@ impl Default for EndpointSettings {
 
 /// The selectors of an expression, which is how StoreAPI asks for exemplars.
 pub fn selectors_of(query: &str) -> Result<Vec<Vec<Matcher>>, String> {
-    let expr = promql::parse::parse(query, ParserOptions::default()).map_err(|error| error.to_string())?;
+    let expr =
+        promql::parse::parse(query, ParserOptions::default()).map_err(|error| {
+            match model::quota::is_refusal(&error.message) {
+                true => error.message,
+                false => error.to_string(),
+            }
+        })?;
     Ok(expr.selectors())
 }

@@ -435,6 +435,10 @@ impl RemoteSelect {
         let mut found = endpoint
             .call(endpoint.client.exemplars(&self.tenant, &asked, range))
             .await?;
+        for series in &found.items {
+            let check = |matcher: &Matcher| matcher.check_cost(series.labels.get(&matcher.name).unwrap_or(""));
+            asked.iter().flatten().try_for_each(check)?;
+        }
         // A Thanos querier drops matchers on external labels, including the one that keeps other tenants out.
         found.items.retain(|series| {
             let matches = |matcher: &Matcher| matcher.matches(series.labels.get(&matcher.name).unwrap_or(""));

@@ -51,7 +51,7 @@ impl Failures {
 
     /// Fails under the strict policy if a failure is uncovered. An overloaded source never gives a partial result.
     fn enforce(&self) -> Result<(), SelectError> {
-        let is_fatal = |error: &SelectError| self.rules.policy == Policy::Strict || error.is_overload();
+        let is_fatal = |error: &SelectError| self.rules.policy == Policy::Strict || is_shortage(error);
         match self.uncovered().rfind(|(_, error)| is_fatal(error)) {
             Some((index, error)) => Err(named(&self.sources[*index].name, error.clone())),
             None => Ok(()),
@@ -95,7 +95,7 @@ impl OnFailure for Failures {
             metrics.failed(&source.name);
         }
         // Asking for too much, or going away, is the asker's doing: other sources cannot make up for it.
-        if matches!(error, SelectError::Limit(_) | SelectError::Canceled(_)) && !error.is_overload() {
+        if matches!(error, SelectError::Limit(_) | SelectError::Canceled(_)) && !is_shortage(&error) {
             return Err(named(&source.name, error));
         }
         tracing::debug!(source = &*source.name, %error, "source failed");
@@ -136,6 +136,13 @@ impl OnFailure for Failures {
         let text = "it did not respond within the grace period";
         self.failed(index, SelectError::Unavailable(text.to_owned()))
     }
+}
+
+/// Whether a source is overloaded or too small for the read. Another one may have room.
+fn is_shortage(error: &SelectError) -> bool {
+    // Sources on the way put their names before the text.
+    let names_memory = |text: &str| text.split(": ").any(model::quota::is_refusal);
+    error.is_overload() || matches!(error, SelectError::Limit(text) if names_memory(text))
 }
 
 /// What an answer says that had to be made without sources: of a member before it has its ring, or of a querier without endpoints.

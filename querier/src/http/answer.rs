@@ -157,7 +157,8 @@ impl ApiError {
     /// A parameter that could not be parsed, which need not be the client's mistake.
     pub(crate) fn unparsed(name: &str, error: &ParseError) -> Self {
         match error.temporary {
-            true => Self::new(ErrorKind::Unavailable, error.to_string()),
+            true => Self::new(ErrorKind::Unavailable, error.message.clone()),
+            false if model::quota::is_refusal(&error.message) => Self::new(ErrorKind::Execution, error.message.clone()),
             false => Self::parameter(name, error),
         }
     }

@@ -17,12 +17,12 @@ use axum::{
     extract::{Path, State},
     response::Response,
 };
-use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture};
 use model::{
     matcher::{Matcher, compiles_quickly},
     metadata::Metadata,
     quota,
-    select::{Account, LabelList, Listed, Select, SelectError, SelectRequest, SeriesSet},
+    select::{Account, LabelList, Listed, ReadySet, Select, SelectError, SelectRequest, Series, SeriesSet},
     time::TimeRange,
 };
 use promql::{
@@ -40,6 +40,10 @@ const SELECTORS_MAX: usize = 1000;
 
 /// Selectors of one request that are looked up at the same time.
 const SELECTORS_AT_ONCE: usize = 8;
+
+/// Selectors of one request that are streamed. An unread stream keeps a slot of its source, so more could wait for
+/// each other.
+const STREAMS_MAX: usize = 4;
 
 /// The sets of matchers of `match[]`, each of which must exclude something.
 pub(super) async fn selectors(querier: &Querier, asked: &Asked) -> Result<Vec<Vec<Matcher>>, ApiError> {
@@ -319,7 +323,16 @@ pub(super) async fn select_any(
     select: &dyn Select,
     requests: impl Iterator<Item = SelectRequest>,
 ) -> Result<Box<dyn SeriesSet>, SelectError> {
-    let mut sets = in_turns(requests.map(|request| select.select(request)).collect()).await?;
+    let mut buffered: Vec<_> = requests.collect();
+    let streamed = buffered.split_off(buffered.len().saturating_sub(STREAMS_MAX));
+    let mut sets = in_turns(
+        buffered
+            .into_iter()
+            .map(|request| read_all(select, request).boxed())
+            .collect(),
+    )
+    .await?;
+    sets.extend(in_turns(streamed.into_iter().map(|request| select.select(request)).collect()).await?);
     match sets.pop() {
         Some(lone) if sets.is_empty() => Ok(lone),
         last => {
@@ -331,6 +344,19 @@ pub(super) async fn select_any(
             )))
         }
     }
+}
+
+/// The series of a request, in memory that is charged until the read ends.
+async fn read_all(select: &dyn Select, request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
+    let (mut set, mut all) = (select.select(request).await?, Vec::new());
+    while let Some(batch) = set.next().await {
+        let batch = batch?;
+        let bytes =
+            |series: &Series| 2 * (size_of::<Series>() + series.labels.text_len()) + series.samples.held_bytes();
+        quota::hold(batch.iter().map(bytes).sum())?;
+        all.extend(batch);
+    }
+    Ok(Box::new(ReadySet::remade(all, &*set)))
 }
 
 pub(super) async fn metadata(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {

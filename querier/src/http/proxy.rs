@@ -23,7 +23,7 @@ use crate::{
     metrics::Metrics,
     service::{
         Late, Origins,
-        evaluate::hold_syntax,
+        evaluate::{EvaluateError, hold_syntax},
         gate::{Gate, Permit},
         unless,
     },
@@ -48,7 +48,7 @@ use model::{
 };
 use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
-use promql::engine::{Engine, EngineOptions, Query, Times};
+use promql::engine::{Engine, EngineOptions, Query, QueryError, Times};
 use std::{sync::Arc, time::Duration};
 
 /// The downstream server and how it is called.
@@ -153,13 +153,19 @@ impl Proxy {
         let query = Query {
             text: asked.first("query").to_owned(),
             times,
-            lookback_ms: None,
+            lookback_ms: asked.lookback().ok().flatten(),
             samples_max: None,
             stats_by_step: false,
         };
         let _syntax = hold_syntax(&query.text)?;
-        let span = move || Some(Engine::new(EngineOptions::everything()).prepare(&query).ok()?.span_ms());
-        let span_ms = quota::offload(&*self.env.spawn, "parse", span).await.flatten();
+        let mut options = EngineOptions::everything();
+        options.lookback_ms = self.settings.lookback.as_millis() as i64;
+        let span = move || Engine::new(options).prepare(&query).map(|prepared| prepared.span_ms());
+        let span_ms = match quota::offload(&*self.env.spawn, "parse", span).await {
+            Some(Ok(span_ms)) => Some(span_ms),
+            Some(Err(error)) if is_too_large(&error) => return Err(EvaluateError::Query(error).into()),
+            _ => None,
+        };
         // The downstream may know more than PromQL.
         let of_steps = match times {
             Times::Range { start, end, .. } => end.saturating_sub(start),
@@ -224,4 +230,12 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> Result<Re
         send.await
     };
     proxy.admitted(&asked.tenant, timeout, checked).await
+}
+
+/// Whether a query may be valid PromQL that this process has no room to parse.
+fn is_too_large(error: &QueryError) -> bool {
+    match error {
+        QueryError::Parse(text) => text.contains("expression is nested deeper than"),
+        _ => matches!(error, QueryError::PoolExhausted(_) | QueryError::Select(_)),
+    }
 }

@@ -20,7 +20,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use model::{
-    matcher::{Matcher, RegexError},
+    matcher::Matcher,
     quota::{self, Hold},
     sample::SampleBuffer,
     select::{Account, Chunk, Select, SelectError, SelectRequest, Series, SeriesSet},
@@ -90,7 +90,7 @@ async fn answer(querier: &Arc<Querier>, request: Request) -> Result<Response, Ap
     let (requests, permit) = compiled.ok_or_else(too_late)?.ok_or_else(panicked)?;
     let requests = requests?;
     check_limits(&requests, &asked.limits)?;
-    let select = querier.select_for(&asked.tenants, &reading, &asked.limits);
+    let select = querier.select_for(&asked.tenants, &reading, &asked.limits.counting_repeats());
     match form {
         ResponseType::Samples => {
             let claim = querier.evaluator.claim(&asked.tenant);
@@ -152,12 +152,9 @@ fn unreadable(what: impl Display) -> ApiError {
 /// What a query asks of a source. Hints may narrow the time; the rest of them helps nobody who returns every sample.
 fn select_request(query: &Query, account: Arc<dyn Account>) -> Result<SelectRequest, ApiError> {
     let compile = |matcher: &proto::remote_read::LabelMatcher| {
-        Matcher::new(matcher.op, &matcher.name, &matcher.value).map_err(|error| {
-            let kind = match error {
-                RegexError::Invalid(_) => ErrorKind::BadData,
-                RegexError::Exhausted(_) => ErrorKind::Unavailable,
-            };
-            ApiError::new(kind, format!("matcher of {}: {error}", matcher.name))
+        Matcher::new(matcher.op, &matcher.name, &matcher.value).map_err(|error| match error.is_refusal() {
+            true => SelectError::from(error).into(),
+            false => ApiError::bad_data(format!("matcher of {}: {error}", matcher.name)),
         })
     };
     let matchers = query.matchers.iter().map(compile).collect::<Result<Vec<_>, _>>()?;

@@ -5,27 +5,46 @@ use super::{
     lookup::parsed,
     params::Asked,
 };
-use crate::service::Querier;
+use crate::service::{Querier, evaluate::syntax_bytes};
 use axum::extract::State;
+use model::quota::Hold;
 use promql::{ast::Expr, print};
 use std::sync::Arc;
 
+/// Memory for printing one token: a node of the JSON tree and its text, or a deeply indented line.
+const PRINTED_BYTES_PER_TOKEN: usize = 4 << 10;
+
 pub(super) async fn format_query(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+    let (text, _hold) = printed(&querier, &asked, print::pretty).await?;
     let mut answer = Answer::new();
-    answer.json.string(&print::pretty(&expr(&querier, &asked).await?));
+    answer.json.string(&text);
     Ok(answer)
 }
 
 pub(super) async fn parse_query(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+    let (text, _hold) = printed(&querier, &asked, |expr| print::json(expr).to_string()).await?;
     let mut answer = Answer::new();
-    answer
-        .json
-        .raw(&print::json(&expr(&querier, &asked).await?).to_string());
+    answer.json.raw(&text);
     Ok(answer)
 }
 
-async fn expr(querier: &Querier, asked: &Asked) -> Result<Expr, ApiError> {
-    parsed(querier, asked)
-        .await?
-        .map_err(|error| ApiError::unparsed("query", &error))
+/// The query of the request, printed on a thread that may block, and the charge for that.
+async fn printed(querier: &Querier, asked: &Asked, print: fn(&Expr) -> String) -> Result<(String, Hold), ApiError> {
+    let expr = parsed(querier, asked).await?;
+    let expr = expr.map_err(|error| ApiError::unparsed("query", &error))?;
+    let hold = Hold::of(count_tokens(asked.first("query")) * PRINTED_BYTES_PER_TOKEN)?;
+    Ok(querier
+        .lookup(&asked.tenant, async move { (print(&expr), hold) })
+        .await?)
+}
+
+/// About how many words and operators `text` has outside its strings and comments.
+fn count_tokens(text: &str) -> usize {
+    let (mut tokens, mut is_in_word) = (0, false);
+    for (byte, is_syntax) in syntax_bytes(text) {
+        let is_word = is_syntax && (byte.is_ascii_alphanumeric() || byte == b'_');
+        tokens += usize::from(is_syntax && !(is_word && is_in_word));
+        is_in_word = is_word;
+    }
+    tokens
 }

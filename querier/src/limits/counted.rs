@@ -11,7 +11,10 @@ use model::{
 };
 use parking_lot::Mutex;
 use promql::engine::SAMPLE_BYTES;
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
 use xxhash_rust::xxh3::xxh3_128;
 
 type Pending<'a, T> = BoxFuture<'a, Result<T, SelectError>>;
@@ -25,6 +28,7 @@ pub(super) enum Measure {
 pub(super) struct Counted {
     inner: Arc<dyn Select>,
     tally: Arc<Tally>,
+    selections: AtomicU64,
 }
 
 struct Tally {
@@ -69,14 +73,19 @@ impl Counted {
             limits,
             counts,
         });
-        Arc::new(Self { inner, tally })
+        Arc::new(Self {
+            inner,
+            tally,
+            selections: AtomicU64::new(0),
+        })
     }
 
     fn set(&self, inner: Box<dyn SeriesSet>, request: &SelectRequest) -> Box<dyn SeriesSet> {
+        let repeat = (self.tally.limits.counts_repeats).then(|| self.selections.fetch_add(1, Relaxed));
         Box::new(CountedSet {
             inner,
             tally: self.tally.clone(),
-            selection: key_of((&request.matchers, request.range)),
+            selection: key_of((&request.matchers, request.range, repeat)),
             count: 0,
             // A limit includes one series that only shows whether there are more.
             count_max: match self.tally.measure {

@@ -45,8 +45,17 @@ const STRING_BYTES_PER_BYTE: usize = 16;
 
 /// Charges the current read for the trees of an expression. Regular expressions are charged when they are compiled.
 pub(crate) fn hold_syntax(text: &str) -> Result<Hold, Refusal> {
-    let (mut quote, mut is_escaped, mut is_comment, mut bytes) = (None, false, false, 0);
-    for byte in text.bytes() {
+    let bytes = syntax_bytes(text).map(|(_, is_syntax)| match is_syntax {
+        true => SYNTAX_BYTES_PER_BYTE,
+        false => STRING_BYTES_PER_BYTE,
+    });
+    Hold::of(bytes.sum())
+}
+
+/// Each byte of an expression, and whether it is outside strings, comments and white space.
+pub(crate) fn syntax_bytes(text: &str) -> impl Iterator<Item = (u8, bool)> {
+    let (mut quote, mut is_escaped, mut is_comment) = (None, false, false);
+    text.bytes().map(move |byte| {
         match (quote, byte) {
             _ if is_comment => is_comment = byte != b'\n' && byte != b'\r',
             (Some(_), _) if is_escaped => is_escaped = false,
@@ -55,14 +64,8 @@ pub(crate) fn hold_syntax(text: &str) -> Result<Hold, Refusal> {
             (None, b'"' | b'\'' | b'`') => quote = Some(byte),
             (None, _) => is_comment = byte == b'#',
         }
-        let is_syntax = quote.is_none() && !is_comment && !byte.is_ascii_whitespace();
-        bytes += if is_syntax {
-            SYNTAX_BYTES_PER_BYTE
-        } else {
-            STRING_BYTES_PER_BYTE
-        };
-    }
-    Hold::of(bytes)
+        (byte, quote.is_none() && !is_comment && !byte.is_ascii_whitespace())
+    })
 }
 
 /// So often a query is tried again, each time for another place that was found damaged.
@@ -304,17 +307,37 @@ impl Querier {
     /// Evaluates a query for another component of this process, with the server's deduplication, limits and timeout.
     /// Unless `partial` is set, a possibly incomplete result is an error.
     pub async fn evaluate(&self, tenant: &Tenant, query: Query, partial: bool) -> Result<QueryResult, QueryError> {
-        let reading = Reading {
-            partial,
-            replica_labels: self.settings.replica_labels.clone().into(),
-            dedup: self.settings.dedup,
-        };
         let limits = (self.limits()).of(
             std::slice::from_ref(tenant),
             &http::HeaderMap::new(),
             self.env.clock.now(),
         );
         limits.check_text(&query.text).map_err(exceeded)?;
+        self.evaluate_within(tenant, query, partial, limits).await
+    }
+
+    /// Like [`Self::evaluate`], without the tenant's query limits, for a query that the tenant did not write.
+    pub async fn evaluate_internal(
+        &self,
+        tenant: &Tenant,
+        query: Query,
+        partial: bool,
+    ) -> Result<QueryResult, QueryError> {
+        self.evaluate_within(tenant, query, partial, Limits::default()).await
+    }
+
+    async fn evaluate_within(
+        &self,
+        tenant: &Tenant,
+        query: Query,
+        partial: bool,
+        limits: Limits,
+    ) -> Result<QueryResult, QueryError> {
+        let reading = Reading {
+            partial,
+            replica_labels: self.settings.replica_labels.clone().into(),
+            dedup: self.settings.dedup,
+        };
         let source = self.select_of(tenant, &reading, &limits);
         let run = self
             .evaluator

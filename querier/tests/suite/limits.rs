@@ -172,13 +172,16 @@ async fn the_range_limit_covers_the_whole_query_and_its_selectors() {
             range("up", 315),
             range("rate(up[2m])", 240),
             instant("up[6m]"),
+            instant("up") + "&lookback_delta=1h",
             instant("up[10m:1m]"),
             labels(301),
         ];
         for uri in too_long.iter().map(String::as_str).chain(["/api/v1/series?match[]=up"]) {
             process.refuses(uri, "query_range_max_ms").await;
         }
-        assert_eq!(process.refusals("query_range_max_ms"), "6");
+        assert_eq!(process.refusals("query_range_max_ms"), "7");
+        let matchers = format!("query=up{{{}}}[1y]", "a=~'b.*c',".repeat(400));
+        assert_eq!(process.api.post("/api/v1/query", &matchers).await.status, 422);
     }
 }
 
@@ -231,6 +234,8 @@ async fn blocked_queries_are_refused_with_their_reason() {
             .fails(422, "execution", text);
         process.api.get(&instant("up")).await.data();
         process.api.get("/api/v1/format_query?query=odd").await.data();
+        process.book.0.lock().blocked = [BlockedQuery::new("job=\"a\"", "").unwrap()].into();
+        process.refuses(&instant("up{job = 'a'}"), "blocked_queries").await;
     }
 }
 
@@ -309,8 +314,12 @@ async fn large_reads_are_refused_first_and_return_their_memory() {
 
 #[tokio::test]
 async fn an_overloaded_source_is_replaced_by_replicas_or_fails_the_read() {
-    for (spare, status) in [(1, 200), (0, 503)] {
-        let overloaded = Memory::failing(SelectError::Limit("memory limit reached; try again later".to_owned()));
+    let (busy, small) = (
+        "memory limit reached; try again later",
+        "memory limit reached: select less data",
+    );
+    for (text, spare, status) in [(busy, 1, 200), (busy, 0, 503), (small, 1, 200), (small, 0, 422)] {
+        let overloaded = Memory::failing(SelectError::Limit(text.to_owned()));
         let fanout = Fanout::new(Vec::new()).with_policy(Policy::Partial);
         let sources =
             [("a", ten_minutes()), ("b", overloaded)].map(|(name, memory)| Source::replica(name, memory.shared()));
@@ -325,6 +334,53 @@ async fn an_overloaded_source_is_replaced_by_replicas_or_fails_the_read() {
             );
         }
     }
+}
+
+#[tokio::test]
+async fn long_labels_and_regular_expressions_are_bounded() {
+    let long = "x".repeat(50_000);
+    let info = Memory::new().floats(&[("__name__", "info"), ("z", &long)], &[(NOW, 1.0)]);
+    let pods = (0..1000).fold(info, |memory, pod| {
+        memory.floats(&[("__name__", "busy"), ("pod", &pod.to_string())], &[(NOW, 1.0)])
+    });
+    let process = Process::querier(pods.shared(), QuerierSettings::default());
+    let refuses = async |path: &str, parameter: &str, text: &str, start: &str| {
+        let reply = process.api.post(path, &format!("{parameter}={}", encoded(text))).await;
+        let is_named = reply.text().contains(&format!("\"error\":\"{start}"));
+        assert_eq!((reply.status.as_u16(), is_named), (422, true), "{:.200}", reply.text());
+    };
+    let matchers = format!("busy{{{}}}", "a=~'b.*c',".repeat(400));
+    refuses("/api/v1/series", "match[]", &matchers, "memory limit reached").await;
+    for query in [
+        &matchers,
+        "count(busy * on() group_left(z) info)",
+        &format!("count(label_replace(busy, '{long}', 'a', '', ''))"),
+        &format!("label_replace(info, 'a', '', 'z', '{}')", "(.)".repeat(500)),
+    ] {
+        refuses("/api/v1/query", "query", query, "memory limit reached").await;
+    }
+    let wide = vec![format!("({})", ["a"; 100].join("+")); 50].join("+");
+    refuses("/api/v1/parse_query", "query", &wide, "memory limit reached").await;
+    let costly = "label_replace(info, 'a', '', 'z', '.*x.{1000}')";
+    refuses("/api/v1/query", "query", costly, "regular expression too expensive").await;
+    let nest = |inner, _| format!("label_replace({inner}, 'a', '$1', 'z', '(.).*')");
+    process
+        .api
+        .get(&instant(&(0..20).fold("info".to_owned(), nest)))
+        .await
+        .data();
+}
+
+#[tokio::test]
+async fn buffered_and_streamed_selectors_are_merged() {
+    let pods = (0..10).fold(Memory::new(), |memory, pod| {
+        memory.floats(&[("__name__", "up"), ("pod", &pod.to_string())], &[(NOW, 1.0)])
+    });
+    let api = Api::new(pods);
+    let selector = |pod: u8| format!("match[]={}&", encoded(&format!("{{pod=~'{pod}|5'}}")));
+    let selectors: String = (0..10).rev().map(selector).collect();
+    let all = api.get("/api/v1/series?match[]=up").await.data();
+    assert_eq!(api.get(&format!("/api/v1/series?{selectors}")).await.data(), all);
 }
 
 #[tokio::test]

@@ -89,11 +89,9 @@ impl Block {
         }
         let corrupt = |error| self.inner.corrupt(error);
         let deleted = self.deleted_series(range).map_err(corrupt)?;
-        let names = self
-            .inner
-            .index
-            .names_except(matchers, &deleted, &mut Pace::default())
-            .await;
+        let mut pace = Pace::bounded();
+        let names = self.inner.index.names_except(matchers, &deleted, &mut pace).await;
+        pace.check()?;
         label_list(names.map_err(corrupt)?, limit)
     }
 
@@ -109,9 +107,11 @@ impl Block {
         }
         let corrupt = |error| self.inner.corrupt(error);
         let deleted = self.deleted_series(range).map_err(corrupt)?;
+        let mut pace = Pace::bounded();
         let values = (self.inner.index)
-            .values_except(name, matchers, &deleted, &mut Pace::default())
+            .values_except(name, matchers, &deleted, &mut pace)
             .await;
+        pace.check()?;
         label_list(values.map_err(corrupt)?, limit)
     }
 }
@@ -174,10 +174,9 @@ impl BlockSet {
         let scan = if block.meta.range().overlaps(range) {
             // Whether a series has samples left shows in its chunks.
             let without_chunks = labels_only && tombstones.is_empty();
-            let matching = block
-                .index
-                .evaluate(&request.matchers, true, &mut Pace::default())
-                .await;
+            let mut pace = Pace::bounded();
+            let matching = block.index.evaluate(&request.matchers, true, &mut pace).await;
+            pace.check()?;
             let scan = Scan::over(matching.map_err(|error| block.corrupt(error))?, range, without_chunks);
             let shown = request
                 .hints

@@ -145,13 +145,14 @@ impl TenantBlocks {
         let choose = |state: &State| state.chosen(&self.tenant, range, any_resolution());
         let (mut blocks, warnings) = self.open_current(matchers, range, choose).await;
         blocks.retain(|(block, _)| block.meta().range().overlaps(range));
-        let (mut found, mut pace) = (FirstTexts::new(limit), Pace::default());
+        let (mut found, mut pace) = (FirstTexts::new(limit), Pace::bounded());
         let gaps = Gaps::new(warnings);
         for (block, index) in &blocks {
             if let Some(own) = rewrite_matchers(matchers, &block.visible)
                 && let Some(deleted) = gaps.bear(A_BLOCK, block.deleted_series(&self.shared, index).await)?
             {
                 let texts = labels_of((block, index, deleted), name, &own, &mut pace).await;
+                pace.check()?;
                 let texts = gaps.bear(A_BLOCK, texts.map_err(|error| block.suspect_index(error)))?;
                 for text in label_list(texts.unwrap_or_default(), limit)?.items {
                     found.add(&text)?;
@@ -291,10 +292,11 @@ async fn lanes_of(
     matchers: &[Matcher],
     gaps: &Arc<Gaps>,
 ) -> Result<Vec<Lane>, SelectError> {
-    let (mut lanes, mut pace) = (Vec::with_capacity(blocks.len()), Pace::default());
+    let (mut lanes, mut pace) = (Vec::with_capacity(blocks.len()), Pace::bounded());
     for (block, index) in blocks {
         if let Some(own) = rewrite_matchers(matchers, &block.visible) {
             let lane = Lane::open(block.clone(), lanes.len(), index.clone(), &own, gaps.clone(), &mut pace).await;
+            pace.check()?;
             lanes.extend(gaps.bear(A_BLOCK, lane)?);
         }
     }

@@ -67,8 +67,8 @@ impl<'a> Plan<'a> {
     }
 
     /// Whether the series with this value are brought in, or taken away.
-    fn wants(&self, value: &str) -> bool {
-        !value.is_empty() && (self.always || self.matcher.matches(value) != self.excludes)
+    fn wants(&self, value: &str, pace: &mut Pace) -> bool {
+        !value.is_empty() && (self.always || pace.matches(self.matcher, value) != self.excludes)
     }
 
     /// The lists of the values that are wanted, and how many series they name together. With `among`, only values of
@@ -83,7 +83,7 @@ impl<'a> Plan<'a> {
         let mut offsets = Vec::new();
         let prefix: Option<&[u8]> = match &self.scope {
             Candidates::Literals(literals) => {
-                let wanted = literals.iter().filter(|literal| self.wants(literal));
+                let wanted = literals.iter().filter(|literal| self.wants(literal, pace));
                 offsets.extend(wanted.filter_map(|literal| index.table.find(&index.bytes, name, literal)));
                 None
             }
@@ -99,7 +99,7 @@ impl<'a> Plan<'a> {
                     Some(ids) => index.postings(list)?.intersects(ids),
                     None => true,
                 };
-                if is_tried && self.wants(value) {
+                if is_tried && self.wants(value, pace) {
                     offsets.push(list);
                 }
                 if pace.spend(self.matcher, if is_tried { value } else { "" }) {

@@ -114,7 +114,7 @@ impl Index {
                 None => true,
             };
             for matcher in own {
-                is_wanted = is_wanted && matcher.matches(value);
+                is_wanted = is_wanted && pace.matches(matcher, value);
                 if pace.spend(matcher, value) {
                     pace.pause().await;
                 }

@@ -4,7 +4,7 @@
 //! as a sorted list. It takes a fraction of an automaton's memory and time, and an index can look its values up.
 
 use super::{
-    RegexError,
+    REGEX_BYTES_MAX, RegexError,
     re2::{self, LIST_BYTES_MAX},
 };
 use crate::quota::{self, Hold, Refusal};
@@ -36,6 +36,9 @@ const SIZE_MAX: usize = 32 << 20;
 /// Bytes that the automata of all matchers in the process may take together: a request may have very many.
 const SIZES_TOGETHER_MAX: usize = 512 << 20;
 
+/// The most work of one match, in bytes of automaton times bytes of text. A match cannot be interrupted.
+const MATCH_COST_MAX: u64 = 1 << 35;
+
 /// What they take.
 static TAKEN: AtomicUsize = AtomicUsize::new(0);
 
@@ -61,7 +64,56 @@ pub(super) enum Expression {
 pub(super) struct Automaton {
     regex: regex::Regex,
     pub(super) size: usize,
+    /// Longer values are too costly to try.
+    value_bytes_max: usize,
+    /// No longer value can match, which the engine sees without reading it.
+    match_bytes_max: usize,
     _hold: Hold,
+}
+
+/// A regular expression is too large to be tried on a value of this length.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "regular expression too expensive: at its compiled size of {} KiB it is limited to label values of {value_bytes_max} \
+     bytes, but one has {value_bytes}; simplify the expression",
+    size >> 10
+)]
+pub struct TooCostly {
+    size: usize,
+    value_bytes: usize,
+    value_bytes_max: usize,
+}
+
+/// Like [`anchored`](super::anchored), for a read: it is charged to the current lease, and each match is bounded.
+#[derive(Debug)]
+pub struct Capturing {
+    automaton: Automaton,
+    _groups: Hold,
+}
+
+impl Capturing {
+    /// Compiles `pattern`.
+    pub fn new(pattern: &str) -> Result<Self, RegexError> {
+        let translated = re2::translate(pattern, re2::Anchoring::BeforeParsing)?;
+        let _parsing = hold_for_parsing(pattern)?;
+        let mut automaton = Automaton::new(&translated, REGEX_BYTES_MAX)?;
+        // A match keeps and copies the positions of all groups for each state.
+        let groups = automaton.regex.captures_len();
+        let _groups = Hold::of(automaton.size.saturating_mul(groups)).map_err(refused)?;
+        automaton.value_bytes_max /= 1 + groups / 16;
+        Ok(Self { automaton, _groups })
+    }
+
+    /// The compiled expression.
+    pub fn regex(&self) -> &regex::Regex {
+        &self.automaton.regex
+    }
+
+    /// The groups, if `value` matches.
+    pub fn captures<'v>(&self, value: &'v str) -> Result<Option<regex::Captures<'v>>, TooCostly> {
+        self.automaton.check_cost(value)?;
+        Ok(self.regex().captures(value))
+    }
 }
 
 impl Expression {
@@ -74,12 +126,16 @@ impl Expression {
         let turn = || LONG_TURNS[NEXT_TURN.fetch_add(1, Relaxed) % LONG_TURNS.len()].lock();
         let _turn = (pattern.len() > LONG_BYTES_MIN).then(turn);
         let _parsing = hold_for_parsing(pattern)?;
-        if let Ok(hir) = regex_syntax::parse(&translated)
-            && let Some(texts) = whole_texts(&hir, translated.len())
-        {
-            return Ok(Self::texts(texts));
+        let mut match_bytes_max = None;
+        if let Ok(hir) = regex_syntax::parse(&translated) {
+            if let Some(texts) = whole_texts(&hir, translated.len()) {
+                return Ok(Self::texts(texts));
+            }
+            match_bytes_max = hir.properties().maximum_len();
         }
-        Automaton::new(&translated).map(|automaton| Self::Automaton(Arc::new(automaton)))
+        let mut automaton = Automaton::new(&translated, SIZE_MAX)?;
+        automaton.match_bytes_max = match_bytes_max.unwrap_or(usize::MAX);
+        Ok(Self::Automaton(Arc::new(automaton)))
     }
 
     fn texts(mut texts: Vec<Arc<str>>) -> Self {
@@ -97,10 +153,10 @@ impl Expression {
 }
 
 impl Automaton {
-    fn new(translated: &str) -> Result<Self, RegexError> {
+    fn new(translated: &str, size_max: usize) -> Result<Self, RegexError> {
         // A long pattern needs about so much, and each try takes its time.
         let likely = translated.len().saturating_mul(BYTES_PER_CHARACTER).next_power_of_two();
-        let mut size = likely.clamp(SIZE_MIN, SIZE_MAX);
+        let mut size = likely.clamp(SIZE_MIN, size_max);
         let mut hold = Hold::current();
         loop {
             check_awaited()?;
@@ -109,7 +165,7 @@ impl Automaton {
             let mut builder = regex::RegexBuilder::new(translated);
             match builder.size_limit(size).dfa_size_limit(cache_bytes(size)).build() {
                 Ok(regex) => return Self::charged(regex, size, hold),
-                Err(regex::Error::CompiledTooBig(_)) if size < SIZE_MAX => size *= 2,
+                Err(regex::Error::CompiledTooBig(_)) if size < size_max => size *= 2,
                 Err(error) => return Err(re2::reason(&error)),
             }
         }
@@ -121,9 +177,23 @@ impl Automaton {
             Ok(_) => Ok(Self {
                 regex,
                 size,
+                value_bytes_max: usize::try_from(MATCH_COST_MAX / size as u64).unwrap_or(usize::MAX),
+                match_bytes_max: usize::MAX,
                 _hold: hold,
             }),
             Err(_) => Err(RegexError::Exhausted(SIZES_TOGETHER_MAX)),
+        }
+    }
+
+    #[inline]
+    pub(super) fn check_cost(&self, value: &str) -> Result<(), TooCostly> {
+        match value.len() <= self.value_bytes_max || value.len() > self.match_bytes_max {
+            true => Ok(()),
+            false => Err(TooCostly {
+                size: self.size,
+                value_bytes: value.len(),
+                value_bytes_max: self.value_bytes_max,
+            }),
         }
     }
 

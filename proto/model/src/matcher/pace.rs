@@ -1,6 +1,6 @@
 //! Makes scans over label values yield, so that they can be canceled and other requests get the thread.
 
-use super::Matcher;
+use super::{Matcher, TooCostly};
 use futures::FutureExt as _;
 
 /// Work between two yields, in bytes of automaton times bytes of text. At worst that takes tens of milliseconds.
@@ -9,26 +9,58 @@ const TURN: usize = 1 << 29;
 /// The work of visiting a value, apart from its regular expression.
 const VISIT: usize = TURN / 8192;
 
+/// The largest automaton that may be tried on values without a look at their length.
+const BRIEF_BYTES_MAX: usize = 128 << 10;
+
 /// Counts the work of a scan. It uses no clock, so a simulation replays it.
 #[derive(Debug, Default)]
 pub struct Pace {
     spent: usize,
     never_yields: bool,
+    is_bounded: bool,
+    refused: Option<TooCostly>,
 }
 
 impl Pace {
+    /// The pace of a read, which skips matches that are [too costly](Matcher::check_cost). The result of a scan is valid
+    /// only if [`Self::check`] succeeds afterwards.
+    pub fn bounded() -> Self {
+        Self {
+            is_bounded: true,
+            ..Self::default()
+        }
+    }
+
+    /// [`Matcher::matches`], unless this is [bounded](Self::bounded) and the match is too costly.
+    #[inline]
+    pub fn matches(&mut self, matcher: &Matcher, value: &str) -> bool {
+        match matcher.check_cost(value) {
+            Err(refused) if self.is_bounded => {
+                self.refused = Some(refused);
+                false
+            }
+            _ => matcher.matches(value),
+        }
+    }
+
+    /// Fails if a match was skipped.
+    pub fn check(&self) -> Result<(), TooCostly> {
+        self.refused.map_or(Ok(()), Err)
+    }
+
     /// Runs a scan without yielding, for callers that are not asynchronous. It must await nothing but its pace.
     pub fn at_once<T>(scan: impl AsyncFnOnce(&mut Pace) -> T) -> T {
         let mut pace = Pace {
-            spent: 0,
             never_yields: true,
+            ..Pace::default()
         };
         scan(&mut pace).now_or_never().expect("the scan awaits only its pace")
     }
 
     /// Whether `matcher` can be tried on `count` values of usual length without yielding.
     pub fn is_brief(matcher: &Matcher, count: usize) -> bool {
-        matcher.automaton_bytes().saturating_mul(count) <= TURN / 8
+        let size = matcher.automaton_bytes();
+        size <= BRIEF_BYTES_MAX && size.saturating_mul(count) <= TURN / 8
     }
 
     /// Counts a visit to `count` values or series. Returns whether [`Self::pause`] is due.
@@ -86,6 +118,19 @@ mod tests {
         assert_eq!(values_per_turn("a|b"), 8192);
         assert!(values_per_turn(".*a.*") > 1000);
         assert!(values_per_turn(".*a.{1000}") < 20);
+    }
+
+    #[test]
+    fn only_a_large_automaton_on_a_long_value_is_refused() {
+        let try_on = |pattern: &str, bytes: usize| {
+            let (matcher, mut pace) = (Matcher::new(MatchOp::Regex, "a", pattern).unwrap(), Pace::bounded());
+            let matches = pace.matches(&matcher, &"a".repeat(bytes));
+            pace.check().map(|()| matches).map_err(|error| error.to_string())
+        };
+        assert_eq!(try_on(".*(a|b.c)+", 1 << 20), Ok(true));
+        assert_eq!(try_on(".*a.{1000}", 1001), Ok(true));
+        assert_eq!(try_on("a.{1000}", 60_000), Ok(false));
+        assert!(try_on(".*a.{1000}", 60_000).unwrap_err().contains("one has 60000"));
     }
 
     #[test]

@@ -141,7 +141,7 @@ impl Evaluator<'_> {
         let mut placed = Vec::with_capacity(batch.len());
         for item in batch {
             let (labels, drop_name) = labels(item);
-            placed.push((groups.place(labels, drop_name), item));
+            placed.push((groups.place(labels, drop_name)?, item));
         }
         let blank = (&groups.blank, groups.grid.count);
         let parts = self.parts(&placed, PART_SERIES_MIN, |shared, some, scratch| {
@@ -198,7 +198,7 @@ impl Evaluator<'_> {
                 .add(Note::HistogramIgnored(aggregate.op), aggregate.inner.span);
         }
         let (mut columns, mut working) = (Vec::new(), self.shared.budget.nothing());
-        for group in groups(&matrix.columns, &aggregate.grouping, aggregate.without) {
+        for group in groups(&matrix.columns, &aggregate.grouping, aggregate.without, &mut working)? {
             self.shared.cancel.check()?;
             let members: Vec<&Column> = group.members.iter().map(|&index| &matrix.columns[index]).collect();
             let cells = quantiles(&members, &phi, grid);
@@ -302,13 +302,14 @@ impl Accumulation {
     }
 
     /// The number of the group of a series.
-    fn place(&mut self, labels: &Labels, drop_name: bool) -> usize {
+    fn place(&mut self, labels: &Labels, drop_name: bool) -> Result<usize, QueryError> {
         let place = self.finder.place(labels);
         if place == self.groups.len() {
             self.groups.push(Group::default());
+            self.charge.grow_labels(self.finder.labels()[place].text_len())?;
         }
         self.groups[place].drop_name |= drop_name;
-        place
+        Ok(place)
     }
 
     /// Adds a series to its group.
@@ -322,7 +323,7 @@ impl Accumulation {
         if cells.is_empty() {
             return Ok(());
         }
-        let place = self.place(labels, drop_name);
+        let place = self.place(labels, drop_name)?;
         let (op, span) = (self.op, self.span);
         let mut note = |note: Note<'_>| notes.add(note, span);
         self.total(place)?.add(op, cells, labels, &mut note);
@@ -392,7 +393,7 @@ impl Accumulation {
         while !input.is_empty() {
             let (labels, drop_name) = input.labels().zip(input.flag()).ok_or_else(malformed)?;
             other.decode(input).ok_or_else(malformed)?;
-            let place = self.place(&labels, drop_name);
+            let place = self.place(&labels, drop_name)?;
             self.total(place)?.join(&other);
         }
         self.charge_groups()

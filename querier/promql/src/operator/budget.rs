@@ -21,6 +21,15 @@ const STEP_BYTES: usize = 32;
 /// More than any process has, and too little for sums to overflow.
 const WORKING_BYTES_MAX: usize = usize::MAX >> 20;
 
+/// Label text up to this length is covered by what each selected series and each column is charged.
+const SHORT_LABELS_BYTES: usize = 256;
+
+/// What a label set of `text_len` bytes must be charged.
+#[inline]
+pub(crate) fn label_bytes(text_len: usize) -> usize {
+    text_len.saturating_sub(SHORT_LABELS_BYTES)
+}
+
 /// The bounds of a query, shared by all its operators.
 #[derive(Debug)]
 pub(crate) struct Budget {
@@ -204,6 +213,15 @@ impl Charge {
         let bytes = bytes.min(WORKING_BYTES_MAX);
         self.working += bytes;
         budget.lease(bytes)
+    }
+
+    /// Holds a new label set, or a key made of one, of `text_len` bytes.
+    #[inline]
+    pub(crate) fn grow_labels(&mut self, text_len: usize) -> Result<(), QueryError> {
+        match label_bytes(text_len) {
+            0 => Ok(()),
+            bytes => self.grow_working(bytes),
+        }
     }
 
     /// Holds what `other` holds as well.

@@ -1,6 +1,9 @@
 //! Which series belong together in an aggregation: those that agree on the labels of `by`, or on all but those of `without`.
 
-use crate::operator::column::Column;
+use crate::{
+    operator::{budget::Charge, column::Column},
+    query::QueryError,
+};
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
 use model::{
@@ -20,14 +23,20 @@ pub(super) struct Group {
     pub(super) members: Vec<usize>,
 }
 
-/// The groups in the order of their first series.
-pub(super) fn groups(columns: &[Column], grouping: &[String], without: bool) -> Vec<Group> {
+/// The groups in the order of their first series. `charge` holds their labels.
+pub(super) fn groups(
+    columns: &[Column],
+    grouping: &[String],
+    without: bool,
+    charge: &mut Charge,
+) -> Result<Vec<Group>, QueryError> {
     let mut finder = GroupFinder::new(grouping, without);
     let mut groups: Vec<Group> = Vec::new();
     for (index, column) in columns.iter().enumerate() {
         let place = finder.place(&column.labels);
         if place == groups.len() {
             let labels = finder.groups[place].clone();
+            charge.grow_labels(labels.text_len())?;
             groups.push(Group {
                 labels,
                 drop_name: false,
@@ -37,7 +46,7 @@ pub(super) fn groups(columns: &[Column], grouping: &[String], without: bool) -> 
         groups[place].members.push(index);
         groups[place].drop_name |= column.drop_name;
     }
-    groups
+    Ok(groups)
 }
 
 /// The labels that name the group of a series.

@@ -74,7 +74,8 @@ impl Evaluator<'_> {
         let (questions, vector) = self.questions(call, grid)?;
         let matrix = self.vector(vector, grid)?;
         let span = vector.span;
-        let classics = self.classics(&matrix, span);
+        let mut working = self.shared.budget.nothing();
+        let classics = self.classics(&matrix, span, &mut working)?;
         let natives: HashMap<&Labels, &Column, foldhash::fast::RandomState> = matrix
             .columns
             .iter()
@@ -92,7 +93,7 @@ impl Evaluator<'_> {
             .iter()
             .map(|classic| Subject::Classic(classic, natives.get(&classic.labels).copied()));
         let subjects: Vec<Subject<'_>> = native_subjects.chain(classic_subjects).collect();
-        let (mut columns, mut working) = (Vec::new(), self.shared.budget.nothing());
+        let mut columns = Vec::new();
         for question in &questions {
             self.ask(question, &subjects, span, grid, (&mut columns, &mut working))?;
         }
@@ -181,7 +182,12 @@ impl Evaluator<'_> {
     }
 
     /// The classic histograms, in the order of their first series. Series of floats without a usable bound are noted.
-    fn classics<'m>(&mut self, matrix: &'m Matrix, span: Span) -> Vec<Classic<'m>> {
+    fn classics<'m>(
+        &mut self,
+        matrix: &'m Matrix,
+        span: Span,
+        working: &mut Charge,
+    ) -> Result<Vec<Classic<'m>>, QueryError> {
         let mut classics: Vec<Classic<'m>> = Vec::new();
         let mut places: HashMap<Labels, usize, foldhash::fast::RandomState> = HashMap::default();
         for column in matrix
@@ -210,9 +216,12 @@ impl Evaluator<'_> {
                 });
                 classics.len() - 1
             });
+            if classics[place].buckets.is_empty() {
+                working.grow_labels(classics[place].labels.text_len())?;
+            }
             classics[place].buckets.push((upper, column));
         }
-        classics
+        Ok(classics)
     }
 }
 

@@ -38,6 +38,10 @@ type Register<'a> = BTreeMap<Labels, BTreeMap<&'a str, Vec<&'a InfoSeries>>>;
 impl Evaluator<'_> {
     pub(super) fn info(&mut self, info: &Info, grid: Grid) -> Result<Matrix, QueryError> {
         let base = self.vector(&info.base, grid)?;
+        for column in &base.columns {
+            let name = metric_name(&column.labels);
+            info.names.iter().try_for_each(|matcher| matcher.check_cost(name))?;
+        }
         let is_info = |labels: &Labels| info.names.iter().all(|matcher| matcher.matches(metric_name(labels)));
         let infos = self.info_series(info, &base, is_info, grid)?;
         let mut register: Register<'_> = BTreeMap::new();
@@ -55,7 +59,7 @@ impl Evaluator<'_> {
                 continue;
             }
             let before = columns.len();
-            enrich(column, info, &current, &mut columns)?;
+            enrich(column, info, &current, &mut columns, self.shared.budget.nothing())?;
             working.grow_working(columns[before..].iter().map(Column::bytes).sum())?;
         }
         drop((base, working));
@@ -195,8 +199,15 @@ fn newest<'a>(series: &[&'a InfoSeries], step: usize) -> Result<Option<&'a InfoS
     Ok(newest.map(|(series, _)| series))
 }
 
-/// Adds the column under the labels that its info series give it, in parts when they change.
-fn enrich(column: &Column, info: &Info, current: &Current<'_>, columns: &mut Vec<Column>) -> Result<(), QueryError> {
+/// Adds the column under the labels that its info series give it, in parts when they change. `making` holds
+/// the labels meanwhile.
+fn enrich(
+    column: &Column,
+    info: &Info,
+    current: &Current<'_>,
+    columns: &mut Vec<Column>,
+    mut making: Charge,
+) -> Result<(), QueryError> {
     let metrics = current
         .by_identity
         .get(&identity(&column.labels))
@@ -216,6 +227,7 @@ fn enrich(column: &Column, info: &Info, current: &Current<'_>, columns: &mut Vec
                     } else {
                         Some(enriched(&column.labels, &valid, &info.data)?)
                     };
+                    making.grow_labels(labels.as_ref().map_or(0, Labels::text_len))?;
                     parts.push((key, labels, Cells::default()));
                     parts.len() - 1
                 }

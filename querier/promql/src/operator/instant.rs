@@ -40,7 +40,7 @@ impl Evaluator<'_> {
         })?;
         let columns = uncharged(columns);
         match instant.yields {
-            Yield::Value => self.matrix(columns),
+            Yield::Value => self.matrix_of_selected(columns),
             Yield::Timestamp | Yield::Start => self.without_names(columns),
         }
     }

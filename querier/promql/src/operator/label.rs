@@ -14,7 +14,8 @@ use crate::{
 };
 use model::{
     label::METRIC_NAME,
-    matcher::{RegexError, anchored},
+    matcher::{Capturing, RegexError},
+    select::SelectError,
 };
 
 impl Evaluator<'_> {
@@ -23,17 +24,19 @@ impl Evaluator<'_> {
             return Err(QueryError::Internal("label_replace() takes five arguments".into()));
         };
         let (replacement, source, pattern) = (text(replacement)?, text(source)?, text(pattern)?);
-        let regex = anchored(pattern).map_err(|error| match error {
+        // First, so that nested calls hold one regular expression at a time.
+        let matrix = self.vector(vector, grid)?;
+        let regex = Capturing::new(pattern).map_err(|error| match error {
             RegexError::Exhausted(_) => QueryError::PoolExhausted(error.to_string()),
+            RegexError::Invalid(_) if error.is_refusal() => SelectError::from(error).into(),
             RegexError::Invalid(_) => {
                 QueryError::Execution(format!("invalid regular expression in label_replace(): {pattern}"))
             }
         })?;
         let target = label_name(target, |name| invalid_target("label_replace", name))?;
-        let names = group_names(&regex);
-        let matrix = self.vector(vector, grid)?;
+        let names = group_names(regex.regex());
         self.with_label(matrix, target, |column, charge| {
-            let captures = regex.captures(column.labels.get(source).unwrap_or(""));
+            let captures = regex.captures(column.labels.get(source).unwrap_or(""))?;
             let value = captures.map(|captures| joined(expand(replacement, &names, &captures), charge));
             value.transpose()
         })
@@ -81,7 +84,7 @@ impl Evaluator<'_> {
             let Some(value) = value(column, &mut making)? else {
                 continue;
             };
-            charge.grow_bytes(column.labels.text_len() + value.len())?;
+            charge.grow_bytes(column.labels.text_len() + target.len() + value.len())?;
             column.labels = column.labels.with(target, &value);
             if target == METRIC_NAME {
                 column.drop_name = false;

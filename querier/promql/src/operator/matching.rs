@@ -7,7 +7,7 @@ use crate::{
     annotation::Note,
     ast::{Cardinality, Matching, Span},
     operator::{
-        Evaluator,
+        Evaluator, Shared,
         binary::{drops_name, element},
         budget::Charge,
         column::{Cell, Cells, Column, Matrix, join_same_labels, without_metadata},
@@ -28,11 +28,16 @@ pub(super) struct Signatures {
     pub(super) count: usize,
 }
 
-/// Numbers the distinct values of the matching labels.
-pub(super) fn signatures(matching: &Matching, left: &Matrix, right: &Matrix) -> Signatures {
+/// Numbers the distinct values of the matching labels. `keys` holds them meanwhile.
+pub(super) fn signatures(
+    matching: &Matching,
+    left: &Matrix,
+    right: &Matrix,
+    mut keys: Charge,
+) -> Result<Signatures, QueryError> {
     let mut numbers: HashMap<Box<[u8]>, u32, foldhash::fast::RandomState> = HashMap::default();
     let mut key = Vec::new();
-    let mut number = |column: &Column| {
+    let mut number = |column: &Column| -> Result<u32, QueryError> {
         key.clear();
         for (name, value) in column.labels.iter().filter(|(name, _)| is_matched(matching, name)) {
             for text in [name, value] {
@@ -41,19 +46,26 @@ pub(super) fn signatures(matching: &Matching, left: &Matrix, right: &Matrix) -> 
             }
         }
         if let Some(&number) = numbers.get(key.as_slice()) {
-            return number;
+            return Ok(number);
         }
+        keys.grow_labels(key.len())?;
         let number = numbers.len() as u32;
         numbers.insert(key.as_slice().into(), number);
-        number
+        Ok(number)
     };
-    let left = left.columns.iter().map(&mut number).collect();
-    let right = right.columns.iter().map(&mut number).collect();
-    Signatures {
+    let mut side = |matrix: &Matrix| {
+        let mut side = Vec::with_capacity(matrix.columns.len());
+        for column in &matrix.columns {
+            side.push(number(column)?);
+        }
+        Ok::<_, QueryError>(side)
+    };
+    let (left, right) = (side(left)?, side(right)?);
+    Ok(Signatures {
         left,
         right,
         count: numbers.len(),
-    }
+    })
 }
 
 /// Whether series must agree on the label to meet.
@@ -130,14 +142,16 @@ impl Evaluator<'_> {
     pub(super) fn match_vectors(&mut self, binary: &Binary, span: Span, grid: Grid) -> Result<Matrix, QueryError> {
         let left = self.vector(&binary.left, grid)?;
         let right = self.vector(&binary.right, grid)?;
-        let signatures = signatures(&binary.matching, &left, &right);
+        let signatures = signatures(&binary.matching, &left, &right, self.shared.budget.nothing())?;
         let mut sides = Sides::new(binary, &left, &right, signatures, grid);
         sides.names_go = binary.return_bool && !self.shared.settings.delayed_name_removal;
         if let Some(ambiguity) = sides.duplicates_on_side_one() {
-            let earlier = sides.ambiguous_matches().filter(|other| other.step < ambiguity.step);
+            let earlier = sides
+                .ambiguous_matches(&self.shared)?
+                .filter(|other| other.step < ambiguity.step);
             return Err(QueryError::Execution(earlier.unwrap_or(ambiguity).text));
         }
-        if let Some(ambiguity) = sides.ambiguous_matches() {
+        if let Some(ambiguity) = sides.ambiguous_matches(&self.shared)? {
             return Err(QueryError::Execution(ambiguity.text));
         }
         let (notes, mut working) = (&mut self.notes, self.shared.budget.nothing());
@@ -230,14 +244,14 @@ impl<'a> Sides<'a> {
     /// Series of the side "many" that must not meet the same series of the side "one" at the same step.
     ///
     /// Pairs that a comparison filters out count as well; pairs that the operator cannot combine do not.
-    fn ambiguous_matches(&self) -> Option<Ambiguity> {
+    fn ambiguous_matches(&self, shared: &Shared<'_>) -> Result<Option<Ambiguity>, QueryError> {
         let explicit = self.binary.matching.cardinality != Cardinality::OneToOne;
         let mut first: Option<usize> = None;
         for group in self.groups.iter().filter(|group| group.many.len() > 1) {
             let matched = self.matched_steps(group);
             let is_matched = |many: usize, step: usize| matched[step] && self.gives_value(group, many, step);
             let step = if explicit {
-                self.same_results(group)
+                self.same_results(group, shared)?
                     .filter_map(|same| first_overlap(self.many, &same, is_matched))
                     .map(|(step, ..)| step)
                     .min()
@@ -251,10 +265,10 @@ impl<'a> Sides<'a> {
         } else {
             "multiple matches for labels: many-to-one matching must be explicit (group_left/group_right)"
         };
-        first.map(|step| Ambiguity {
+        Ok(first.map(|step| Ambiguity {
             step,
             text: text.to_owned(),
-        })
+        }))
     }
 
     /// Steps at which series of the side "many" find a partner in the group.
@@ -286,17 +300,20 @@ impl<'a> Sides<'a> {
     }
 
     /// Sets of series of the side "many" that have the same result labels as one another.
-    fn same_results(&self, group: &Group) -> impl Iterator<Item = Vec<usize>> {
+    fn same_results(&self, group: &Group, shared: &Shared<'_>) -> Result<impl Iterator<Item = Vec<usize>>, QueryError> {
         let one = group
             .one
             .first()
             .map_or_else(Labels::empty, |&index| self.one[index].labels.clone());
         let mut sets: HashMap<Labels, Vec<usize>, foldhash::fast::RandomState> = HashMap::default();
+        let mut keys = shared.budget.nothing();
         for &index in &group.many {
             let labels = result_labels(self, &self.many[index].labels, &one);
+            keys.grow_labels(labels.text_len())?;
             sets.entry(labels).or_default().push(index);
         }
-        sets.into_values().filter(|set| set.len() > 1)
+        let same: Vec<_> = sets.into_values().filter(|set| set.len() > 1).collect();
+        Ok(same.into_iter())
     }
 
     /// The results of all pairs, in the order of the side "many"; those with a filled side "many" last.
@@ -314,7 +331,10 @@ impl<'a> Sides<'a> {
         for (many, &group) in self.many.iter().zip(&self.many_groups) {
             check(&columns)?;
             let partners = &self.groups[group as usize].one;
-            for &partner in partners {
+            for (index, &partner) in partners.iter().enumerate() {
+                if index > 0 {
+                    check(&columns)?;
+                }
                 let one = &self.one[partner];
                 if let Some(cells) = self.floats(&many.cells, &one.cells) {
                     columns.extend((!cells.is_empty()).then(|| Column {

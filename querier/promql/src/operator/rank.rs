@@ -33,7 +33,8 @@ impl Evaluator<'_> {
         if !self.check_param(aggregate.op, &params, param.span)? {
             return Ok(Matrix::default());
         }
-        let groups = groups(&matrix.columns, &aggregate.grouping, aggregate.without);
+        let mut labels = self.shared.budget.nothing();
+        let groups = groups(&matrix.columns, &aggregate.grouping, aggregate.without, &mut labels)?;
         let cells: usize = matrix.columns.iter().map(|column| column.cells.steps().len()).sum();
         let chosen_max = match aggregate.op {
             AggregateOp::LimitRatio => cells,

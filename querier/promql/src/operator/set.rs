@@ -15,7 +15,7 @@ impl Evaluator<'_> {
     pub(super) fn set_operator(&mut self, binary: &Binary, grid: Grid) -> Result<Matrix, QueryError> {
         let left = self.vector(&binary.left, grid)?;
         let right = self.vector(&binary.right, grid)?;
-        let signatures = signatures(&binary.matching, &left, &right);
+        let signatures = signatures(&binary.matching, &left, &right, self.shared.budget.nothing())?;
         let (marked, sides): (_, &[&Matrix]) = match binary.op {
             BinaryOp::Or => (left.columns.len(), &[&left, &right]),
             _ => (right.columns.len(), &[&left]),

@@ -7,14 +7,14 @@ use serde_json::{Value, json};
 /// Describes a query.
 pub fn json(expr: &Expr) -> Value {
     match expr {
-        Expr::Aggregate(node) => json!({
-            "type": "aggregation",
-            "op": node.op.as_str(),
-            "expr": json(&node.expr),
-            "param": node.param.as_ref().map(json),
-            "grouping": node.grouping,
-            "without": node.without,
-        }),
+        Expr::Aggregate(node) => object([
+            ("type", json!("aggregation")),
+            ("op", json!(node.op.as_str())),
+            ("expr", json(&node.expr)),
+            ("param", node.param.as_ref().map(json).into()),
+            ("grouping", json!(node.grouping)),
+            ("without", json!(node.without)),
+        ]),
         Expr::Binary(node) => binary(node),
         Expr::Call(node) => call(node),
         Expr::Matrix(node) => {
@@ -24,26 +24,35 @@ pub fn json(expr: &Expr) -> Value {
             value
         }
         Expr::Subquery(node) => {
-            let mut value = json!({
-                "type": "subquery",
-                "expr": json(&node.expr),
-                "range": milliseconds(Some(&node.range)),
-                "step": milliseconds(node.step.as_ref()),
-                "rangeExpr": duration_expr(Some(&node.range)),
-                "stepExpr": duration_expr(node.step.as_ref()),
-            });
+            let mut value = object([
+                ("type", json!("subquery")),
+                ("expr", json(&node.expr)),
+                ("range", milliseconds(Some(&node.range))),
+                ("step", milliseconds(node.step.as_ref())),
+                ("rangeExpr", duration_expr(Some(&node.range))),
+                ("stepExpr", duration_expr(node.step.as_ref())),
+            ]);
             shift(&node.shift, &mut value);
             value
         }
         Expr::Number(node) => json!({ "type": "numberLiteral", "val": float_f(node.value) }),
-        Expr::Paren(node) => json!({ "type": "parenExpr", "expr": json(&node.expr) }),
+        Expr::Paren(node) => object([("type", json!("parenExpr")), ("expr", json(&node.expr))]),
         Expr::String(node) => json!({ "type": "stringLiteral", "val": node.value }),
         Expr::Unary(node) => {
             let op = if node.negative { BinaryOp::Sub } else { BinaryOp::Add };
-            json!({ "type": "unaryExpr", "op": op.as_str(), "expr": json(&node.expr) })
+            object([
+                ("type", json!("unaryExpr")),
+                ("op", json!(op.as_str())),
+                ("expr", json(&node.expr)),
+            ])
         }
         Expr::Vector(node) => selector("vectorSelector", node),
     }
+}
+
+/// Moves the members into an object. `json!` would copy each subtree once for every level above it.
+fn object<const N: usize>(members: [(&str, Value); N]) -> Value {
+    members.into_iter().collect()
 }
 
 fn binary(node: &Binary) -> Value {
@@ -59,14 +68,14 @@ fn binary(node: &Binary) -> Value {
             },
         })
     });
-    json!({
-        "type": "binaryExpr",
-        "op": node.op.as_str(),
-        "lhs": json(&node.left),
-        "rhs": json(&node.right),
-        "matching": matching,
-        "bool": node.return_bool,
-    })
+    object([
+        ("type", json!("binaryExpr")),
+        ("op", json!(node.op.as_str())),
+        ("lhs", json(&node.left)),
+        ("rhs", json(&node.right)),
+        ("matching", matching.into()),
+        ("bool", json!(node.return_bool)),
+    ])
 }
 
 /// JSON has no infinities and no NaN, so those are written as strings.
@@ -80,16 +89,17 @@ fn float_or_null(value: f64) -> Value {
 
 fn call(node: &Call) -> Value {
     let signature = node.function.signature();
-    json!({
-        "type": "call",
-        "func": {
-            "name": node.function.as_str(),
-            "argTypes": signature.args.iter().map(|arg| arg.as_str()).collect::<Vec<_>>(),
-            "variadic": signature.variadic,
-            "returnType": signature.returns.as_str(),
-        },
-        "args": node.args.iter().map(json).collect::<Vec<_>>(),
-    })
+    let function = json!({
+                "name": node.function.as_str(),
+                "argTypes": signature.args.iter().map(|arg| arg.as_str()).collect::<Vec<_>>(),
+                "variadic": signature.variadic,
+                "returnType": signature.returns.as_str(),
+    });
+    object([
+        ("type", json!("call")),
+        ("func", function),
+        ("args", node.args.iter().map(json).collect()),
+    ])
 }
 
 fn selector(kind: &str, node: &VectorSelector) -> Value {
@@ -147,11 +157,11 @@ fn duration_tree(duration: &DurationExpr) -> Value {
         DurationKind::MinOf(left, right) => ("min_of", Some(left), Some(right)),
         DurationKind::MaxOf(left, right) => ("max_of", Some(left), Some(right)),
     };
-    json!({
-        "type": "durationExpr",
-        "op": op,
-        "lhs": left.map(|left| duration_tree(left)),
-        "rhs": right.map(|right| duration_tree(right)),
-        "wrapped": duration.parens,
-    })
+    object([
+        ("type", json!("durationExpr")),
+        ("op", json!(op)),
+        ("lhs", left.map(|left| duration_tree(left)).into()),
+        ("rhs", right.map(|right| duration_tree(right)).into()),
+        ("wrapped", json!(duration.parens)),
+    ])
 }

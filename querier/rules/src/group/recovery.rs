@@ -102,7 +102,7 @@ impl Rule {
         let history = inputs
             .context
             .source
-            .query(&inputs.tenant, &history, now, inputs.spec.partial_response);
+            .query_internal(&inputs.tenant, &history, now, inputs.spec.partial_response);
         let Value::Matrix(series) = history.await? else {
             return Ok(());
         };
@@ -115,7 +115,7 @@ impl Rule {
         }
         // An instant query leaves out the alerts that the following evaluation marked as stale.
         let active = inputs
-            .vector(&selector, now.min(last + inputs.interval_ms().min(SEARCH_STEP_MS)))
+            .internal_vector(&selector, now.min(last + inputs.interval_ms().min(SEARCH_STEP_MS)))
             .await?;
         let active = active.iter().filter_map(|sample| match sample.value {
             Point::Float(seconds) => Some((
@@ -139,7 +139,11 @@ impl Rule {
             inputs.data_time(at),
         );
         for age in (0..milliseconds(inputs.context.options.catch_up)).step_by(SEARCH_STEP_MS as usize) {
-            if let Some(Point::Float(seconds)) = inputs.vector(&expr, now - age).await?.pop().map(|sample| sample.value)
+            if let Some(Point::Float(seconds)) = inputs
+                .internal_vector(&expr, now - age)
+                .await?
+                .pop()
+                .map(|sample| sample.value)
             {
                 return Ok(Some((seconds * 1000.0).round() as i64 + (at - now)));
             }
