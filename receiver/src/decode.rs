@@ -40,6 +40,10 @@ use symbols::SymbolTable;
 /// When a slice weighs so much it is pushed before the walk goes on. A float weighs 1, other things by their size.
 const SLICE_WEIGHT: usize = 65_536;
 
+/// The weight and the new series of a slice of a throttled tenant. Prometheus's usual request of known series fits.
+const THROTTLED_WEIGHT: usize = 4_096;
+const THROTTLED_NEW_SERIES: usize = 256;
+
 /// What a series with one float weighs.
 const KNOWN_WEIGHT: usize = 2;
 
@@ -70,6 +74,8 @@ impl From<WireError> for Broken {
 #[derive(Clone, Copy)]
 pub(crate) struct Request<'a> {
     pub(crate) work: &'a Work,
+    /// Whether it is pushed in small slices.
+    pub(crate) is_throttled: bool,
     /// The version of remote write. The other protocols follow the rules of 1.0.
     pub(crate) version: Version,
     /// The decoder of a protocol other than remote write.
@@ -215,6 +221,8 @@ pub(crate) struct Slice {
     /// Series that belong to other tenants than the batch, a slice for each of them.
     pub(crate) elsewhere: Vec<Slice>,
     weight: usize,
+    /// The part of `weight` that it began with, so that it is full sooner.
+    initial_weight: usize,
     /// The size of the labels and metadata that were decoded for it.
     pub(crate) label_bytes: usize,
     /// Labels that do not stand together in their message, put together.
@@ -261,12 +269,21 @@ impl Slice {
         self.to_learn.clear();
         self.elsewhere.clear();
         self.counts = Counts::default();
-        (self.weight, self.label_bytes) = (0, 0);
+        (self.weight, self.initial_weight, self.label_bytes) = (0, 0, 0);
+    }
+
+    /// Empties it for the next part of `request`.
+    pub(crate) fn begin(&mut self, request: &Request<'_>) {
+        self.clear();
+        if request.is_throttled {
+            self.initial_weight = SLICE_WEIGHT - THROTTLED_WEIGHT;
+            self.weight = self.initial_weight;
+        }
     }
 
     /// The memory of its samples, roughly.
     pub(crate) fn bytes(&self) -> usize {
-        self.weight * WEIGHT_BYTES
+        (self.weight - self.initial_weight) * WEIGHT_BYTES
     }
 
     fn is_full(&self) -> bool {
@@ -469,7 +486,7 @@ impl Slice {
     }
 
     /// Decodes the labels of the series that no route was found for; those that cannot be admitted leave the batch.
-    /// After [`SLICE_LABEL_BYTES`], the remaining series are split off and returned.
+    /// After [`SLICE_LABEL_BYTES`] or [`THROTTLED_NEW_SERIES`], the remaining series are split off and returned.
     pub(crate) fn admit_missing(
         &mut self,
         request: &Request<'_>,
@@ -481,7 +498,12 @@ impl Slice {
         let mut others = Others::default();
         let (mut bytes, mut decoded) = (0, 0);
         let room = request.work.room();
-        for series in &missing {
+        let series_max = if request.is_throttled {
+            THROTTLED_NEW_SERIES
+        } else {
+            usize::MAX
+        };
+        for series in &missing[..missing.len().min(series_max)] {
             if bytes > SLICE_LABEL_BYTES {
                 break;
             }
@@ -542,7 +564,7 @@ impl Slice {
         let first = missing[0];
         let mut rest = self.only(first..self.batch.series.len() as u32, |series| series.id.clone());
         rest.missing = missing.iter().map(|series| series - first).collect();
-        rest.weight = self.weight;
+        rest.weight = self.weight - self.initial_weight;
         let [floats, histograms, exemplars] = columns(&self.batch, first as usize);
         self.batch.floats.truncate(floats.start);
         self.batch.histograms.truncate(histograms.start);

@@ -83,6 +83,10 @@ impl Rejections {
         self.unreadable + self.data_points.len() as u64
     }
 
+    pub(crate) fn has(&self, reason: Reason) -> bool {
+        self.by_reason[reason as usize].is_some()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.unreadable == 0 && self.by_reason.iter().all(Option::is_none)
     }

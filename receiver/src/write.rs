@@ -9,6 +9,7 @@ mod outcome;
 pub(crate) mod protocol;
 pub(crate) mod response;
 mod scratch;
+mod throttle;
 
 use crate::{
     decode::{
@@ -35,6 +36,7 @@ use model::env::Env;
 use model::push::{Push, PushError, WriteOutcome};
 use model::tenant::Tenant;
 use model::time::Timestamp;
+use model::verdict::Reason;
 use outcome::{Tally, Written};
 use parking_lot::RwLock;
 use prometheus_client::registry::Registry;
@@ -43,6 +45,7 @@ use protocol::Protocol;
 use response::WriteAnswer;
 use scratch::{Scratch, ScratchPool};
 use std::{net::IpAddr, panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use throttle::Throttle;
 use tracing::{Instrument as _, Span, field::Empty, trace_span};
 
 /// After how long a sender may come again when memory is short.
@@ -75,6 +78,7 @@ pub struct Receiver {
     log: RejectionLog,
     senders: Arc<Senders>,
     pool: ScratchPool,
+    throttle: Throttle,
 }
 
 /// A write as it came.
@@ -156,6 +160,7 @@ impl Receiver {
             deltas: otlp::Accumulator::within(env.memory()),
             log: RejectionLog::default(),
             senders: Arc::new(Senders::new(env.memory())),
+            throttle: Throttle::default(),
             pool: ScratchPool::new(settings.in_flight_bytes_max / 4),
             env,
             settings,
@@ -179,6 +184,7 @@ impl Receiver {
             deltas: otlp::Accumulator::default(),
             log: RejectionLog::default(),
             senders: Arc::clone(&self.senders),
+            throttle: Throttle::default(),
             pool: ScratchPool::new(settings.in_flight_bytes_max / 4),
             settings,
         })
@@ -354,6 +360,7 @@ impl Receiver {
         let work = Work::new(body.len());
         let request = Request {
             work: &work,
+            is_throttled: self.throttle.applies(&tenant, received),
             version,
             document,
             body,
@@ -373,6 +380,9 @@ impl Receiver {
         let others = tally.counts.elsewhere;
         self.limits
             .sent(&tenant, &allowance, tally.counts.seen.saturating_sub(others));
+        if matches!(stored, Err(Stop::Unavailable(..))) || tally.rejections.has(Reason::SeriesLimit) {
+            self.throttle.note_refusal(&tenant, received);
+        }
         tally.rejections.explain(&*self.push);
         self.log.note(&tally.rejections, &tenant, self.env.clock.monotonic());
         (tally.tenant, tally.received) = (Some(tenant), received);
@@ -426,7 +436,7 @@ impl Receiver {
             if let Some(rest) = rest {
                 *slice = *rest;
             } else {
-                slice.clear();
+                slice.begin(request);
                 more = match (request.document, request.version) {
                     (Some(document), _) => {
                         let cursor: &mut Box<_> = cursor.get_or_insert_default();

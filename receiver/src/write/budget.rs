@@ -20,7 +20,11 @@ const SMALL_BYTES: usize = 1 << 20;
 const OVERSIZED_MAX: usize = 2;
 
 /// Tenants are hashed to this many counters, so that the accounting needs neither a lock nor a clean-up.
-const TENANT_SLOTS: usize = 1024;
+pub(super) const TENANT_SLOTS: usize = 1024;
+
+pub(super) fn tenant_slot(tenant: &Tenant) -> usize {
+    xxh3_64(tenant.as_str().as_bytes()) as usize % TENANT_SLOTS
+}
 
 /// Why a reservation cannot grow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -69,7 +73,7 @@ impl Budget {
 
     /// An empty reservation. A request with an invalid tenant has none.
     pub(crate) fn reserve(&self, tenant: Option<&Tenant>) -> Reservation<'_> {
-        let slot = tenant.map_or(0, |tenant| xxh3_64(tenant.as_str().as_bytes()) as usize % TENANT_SLOTS);
+        let slot = tenant.map_or(0, tenant_slot);
         Reservation {
             budget: self,
             of_tenant: &self.by_tenant[slot],

@@ -239,3 +239,23 @@ fn decoding_yields_and_stops_at_its_limit_also_for_invalid_series() {
     assert!(text.contains("exceed 67108864 bytes"), "{text}");
     assert!(polls >= 15, "{polls}");
 }
+
+#[test]
+fn after_a_refusal_requests_are_pushed_in_small_slices_and_stored_whole() {
+    let stand = Stand::default();
+    let teams: Vec<String> = (0..4096).map(|team| team.to_string()).collect();
+    let teams: Vec<&str> = teams.iter().map(String::as_str).collect();
+    let pushes = |at| {
+        let before = stand.taker.batches();
+        assert_eq!(send(&stand, TEXT, body(TEXT, &teams, at, 1.0)).answer.status, 204);
+        stand.taker.batches() - before
+    };
+    stand.taker.fail(Some(PushError::Unavailable {
+        reason: "backfill is at its limit".to_owned(),
+        retry_after: Duration::from_secs(1),
+    }));
+    assert_eq!(send(&stand, TEXT, body(TEXT, &teams, NOW, 1.0)).answer.status, 503);
+    stand.taker.fail(None);
+    assert_eq!((pushes(NOW), pushes(NOW + 1)), (16, 2), "new series, then known ones");
+    assert_eq!(stand.taker.sample_count(), 2 * teams.len());
+}
