@@ -32,14 +32,14 @@ use std::{
 /// Uncharged allocations are assumed to be no faster than this. It sets the time between two measurements.
 const GROWTH_BYTES_PER_MS: usize = 4 << 20;
 
-const INTERVAL_MIN: Duration = Duration::from_millis(10);
+const INTERVAL_MIN: Duration = Duration::from_millis(5);
 const INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// Under pressure, freed memory returns to the system this often, so that it does not count as used.
 const PURGE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// After a large read, it returns at this many measurements in a row.
-const PURGES_AFTER_READ: u32 = 3;
+/// After a large request, it returns at this many measurements in a row.
+const PURGES_AFTER_REQUEST: u32 = 3;
 
 /// The least time between two warnings about the same kind of refusal.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -82,17 +82,17 @@ fn monitor(budget: &Weak<Budget>) {
         }
     };
     let (mut purged, mut warnings) = (Instant::now(), Warnings::default());
-    // The most that reads have held since they last freed much, and the purges that are still to follow that.
-    let (mut reads_peak, mut follow_ups) = (0, 0);
+    // The most that requests have held since they last freed much, and the purges that are still to follow that.
+    let (mut requests_peak, mut follow_ups) = (0, 0);
     while let Some(budget) = budget.upgrade() {
-        let reads = budget.charged(Consumer::Reads);
-        reads_peak = reads.max(reads_peak);
-        // What a large read has freed must not get the next one refused. Its threads need a moment to give it up.
-        if reads_peak - reads > budget.small_bytes() {
-            (reads_peak, follow_ups) = (reads, PURGES_AFTER_READ);
+        let requests = budget.charged(Consumer::Reads) + budget.charged(Consumer::Writes);
+        requests_peak = requests.max(requests_peak);
+        // What a large request has freed must not get the next one refused. Its threads need a moment to give it up.
+        if requests_peak - requests > budget.small_bytes() {
+            (requests_peak, follow_ups) = (requests, PURGES_AFTER_REQUEST);
         }
         let is_short = budget.available(Demand::Cache) < budget.share(Consumer::Reads) / 2;
-        memory::set_short(is_short && (follow_ups > 0 || reads > budget.small_bytes()));
+        memory::set_short(is_short && (follow_ups > 0 || requests > budget.small_bytes()));
         if is_short && (follow_ups > 0 || purged.elapsed() >= PURGE_INTERVAL) {
             memory::collect_on_compute_threads();
             memory::purge();

@@ -148,11 +148,10 @@ impl<'a> LateStep<'a> {
                 storable: true,
             };
         }
-        let decoded_bytes = match value {
-            LateValue::Float(_) => 0,
-            LateValue::Histogram(_) => shard.decoded_late_bytes(place, &value),
-        };
-        if !self.has_room(at, decoded_bytes) {
+        // A cut or a replay decodes these samples of a series together, and histograms then grow up to 64 times.
+        let is_too_long = matches!(value, LateValue::Histogram(_))
+            && shard.late_decodes_beyond(place, &value, self.core.env.memory().share(Consumer::Backfill));
+        if !self.has_room(at, is_too_long) {
             self.refused = true;
             return Judged::Verdict(Verdict::Rejected(Reason::OutOfOrder));
         }
@@ -174,9 +173,8 @@ impl<'a> LateStep<'a> {
         self.acceptable.backfill_from.max(expired_before)
     }
 
-    /// Whether a sample fits now. A cut or a replay decodes the out-of-order samples of its series together, into
-    /// `decoded_bytes`, which for histograms can be 64 times what they hold.
-    fn has_room(&mut self, at: Timestamp, decoded_bytes: usize) -> bool {
+    /// Whether a sample fits now. `is_too_long` says that its series has to be cut first.
+    fn has_room(&mut self, at: Timestamp, is_too_long: bool) -> bool {
         let (core, tenant, now) = (self.core, self.tenant, self.acceptable.now);
         let room = self.room.get_or_insert_with(|| {
             Box::new(Room {
@@ -198,7 +196,7 @@ impl<'a> LateStep<'a> {
         let (reason, is_memory) = if is_backfill && room.blocks + room.new_blocks.len() > BACKFILL_WINDOWS_MAX {
             let reason = format!("the tenant has reached the limit of {BACKFILL_WINDOWS_MAX} blocks on this node");
             (reason, false)
-        } else if decoded_bytes > core.env.memory().share(Consumer::Backfill) {
+        } else if is_too_long {
             core.env.memory().count_refusal(Demand::Backfill);
             let reason = "the histograms of one series would take a tenth of --memory.limit when they are cut";
             (reason.to_owned(), true)
@@ -207,7 +205,14 @@ impl<'a> LateStep<'a> {
         } else {
             return true;
         };
-        (room.refusal, room.refuses_all) = (Some(Refusal { reason, is_memory }), !is_backfill);
+        (room.refusal, room.refuses_all) = (
+            Some(Refusal {
+                reason,
+                is_memory,
+                needs_cut: is_too_long,
+            }),
+            !is_backfill,
+        );
         false
     }
 

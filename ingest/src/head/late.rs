@@ -137,10 +137,15 @@ impl LateSamples {
         self.series.iter().map(|(place, series)| (*place, series.bytes()))
     }
 
-    /// The most memory that the samples of a series take when they are decoded, if they are like `value`.
-    pub(crate) fn decoded_bytes(&self, place: usize, value: &LateValue) -> usize {
-        let samples = |series: &LateSeries| series.sealed.len() * OPEN_SAMPLES_MAX + series.open.len();
-        self.series.get(&place).map_or(0, samples) * value.bytes()
+    /// Whether the samples of a series take more than `bytes` when they are decoded, if they are like `value`.
+    pub(crate) fn decodes_beyond(&self, place: usize, value: &LateValue, bytes: usize) -> bool {
+        let samples_max = bytes / value.bytes();
+        self.series.get(&place).is_some_and(|series| {
+            let packed = series.sealed.iter().map(|sealed| usize::from(sealed.samples));
+            // The first test spares most series the second.
+            (series.sealed.len() + 1) * OPEN_SAMPLES_MAX > samples_max
+                && packed.sum::<usize>() + series.open.len() > samples_max
+        })
     }
 
     /// Adds a sample at a time at which the series has none.

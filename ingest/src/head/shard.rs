@@ -329,9 +329,9 @@ impl Shard {
         self.late.insert(place, at, value, &mut self.sealed);
     }
 
-    /// See [`LateSamples::decoded_bytes`].
-    pub(crate) fn decoded_late_bytes(&self, place: usize, value: &LateValue) -> usize {
-        self.late.decoded_bytes(place, value)
+    /// See [`LateSamples::decodes_beyond`].
+    pub(crate) fn late_decodes_beyond(&self, place: usize, value: &LateValue, bytes: usize) -> bool {
+        self.late.decodes_beyond(place, value, bytes)
     }
 
     /// Adds late samples that were packed before.

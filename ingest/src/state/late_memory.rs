@@ -24,6 +24,7 @@ struct Held {
     bytes: usize,
     /// Whether it was refused for lack of memory since the last cut.
     is_starved: bool,
+    needs_cut: bool,
     /// The limit that refused it last.
     refusal: Option<String>,
 }
@@ -101,6 +102,7 @@ impl LateMemory {
         }
         if let Some(refusal) = refusal {
             held.is_starved |= refusal.is_memory;
+            held.needs_cut |= refusal.needs_cut;
             held.refusal = Some(refusal.reason);
         }
     }
@@ -115,20 +117,18 @@ impl LateMemory {
         head.late_bytes() >= self.limit / 2 || self.tenants.lock().values().any(|held| held.is_starved)
     }
 
-    /// The tenants to cut early. Those that hold little and were not refused keep waiting, or they would get many tiny blocks.
+    /// The tenants to cut early. Those that hold little keep waiting, or they would get many tiny blocks.
     pub(crate) fn urgent(&self, head: &Head) -> BTreeMap<Tenant, Urgency> {
         if !self.is_short(head) {
             return BTreeMap::new();
         }
         let tenants = self.tenants.lock();
         let least = (head.late_bytes() / tenants.len().max(1) / 2).max(1);
-        let urgency = |held: &Held| match held.is_starved && held.bytes >= self.limit / 8 {
+        let urgency = |held: &Held| match held.needs_cut || (held.is_starved && held.bytes >= self.limit / 8) {
             true => Urgency::Now,
             false => Urgency::Early,
         };
-        let large = tenants
-            .iter()
-            .filter(|(_, held)| held.bytes >= least || (held.is_starved && held.bytes > 0));
+        let large = tenants.iter().filter(|(_, held)| held.bytes >= least || held.needs_cut);
         large.map(|(tenant, held)| (tenant.clone(), urgency(held))).collect()
     }
 
@@ -148,6 +148,7 @@ impl LateMemory {
             // A tenant whose samples were not freed is as short of memory as before.
             let was_starved = held.is_starved;
             held.is_starved &= bytes > held.bytes / 2;
+            held.needs_cut = false;
             held.bytes = bytes;
             bytes > 0 || was_starved
         });
@@ -162,4 +163,6 @@ impl LateMemory {
 pub(crate) struct Refusal {
     pub(crate) reason: String,
     pub(crate) is_memory: bool,
+    /// Only a cut of this tenant helps, however little it holds.
+    pub(crate) needs_cut: bool,
 }

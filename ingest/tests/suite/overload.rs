@@ -361,7 +361,6 @@ async fn late_histograms_are_bounded_by_their_decoded_size() {
     let mut world = with_backfill(World::in_memory(&MemoryFs::new()));
     limit_memory(&mut world, 64 * MIB);
     let ingester = world.open().await;
-    push(&ingester, &batch(&[(series(1), &[(NOW, 1.0)])])).await;
     let histogram = Arc::new(Histogram {
         count: 1000.0,
         positive_spans: vec![Span {
@@ -386,5 +385,5 @@ async fn late_histograms_are_bounded_by_their_decoded_size() {
         sleep(Duration::from_secs(1)).await;
     }
     ingester.cut_now().await.unwrap();
-    assert_eq!(stored_samples(&ingester, TENANT), 1001);
+    assert_eq!(stored_samples(&ingester, TENANT), 1000);
 }
