@@ -362,6 +362,7 @@ async fn late_histograms_are_bounded_by_their_decoded_size() {
     limit_memory(&mut world, 64 * MIB);
     let ingester = world.open().await;
     let histogram = Arc::new(Histogram {
+        integer: true,
         count: 1000.0,
         positive_spans: vec![Span {
             offset: 0,
