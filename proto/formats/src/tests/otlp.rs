@@ -310,8 +310,10 @@ fn target_info_stays_near_the_points_of_its_resource() {
 fn totals_of_deltas_are_charged_to_the_budget() {
     let budget = model::memory::Budget::new(100_000);
     let deltas = Accumulator::within(&budget);
-    let mut options = Options::default();
-    options.delta = Delta::Cumulative;
+    let options = Options {
+        delta: Delta::Cumulative,
+        ..Options::default()
+    };
     let metrics: Vec<_> = (0..100)
         .map(|number| metric(&format!("m{number}"), "sum", 1, json!({"asDouble": 1})))
         .collect();
