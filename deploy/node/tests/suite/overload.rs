@@ -425,6 +425,9 @@ fn under_an_address_space_limit_an_explosion_is_refused() {
     launch.environment = ["TOKIO_WORKER_THREADS", "RAYON_NUM_THREADS"]
         .map(|name| (name.into(), "2".into()))
         .into();
+    launch
+        .environment
+        .push(("RUST_MIN_STACK".into(), (2 << 20).to_string()));
     let shell = [
         "-c".to_owned(),
         r#"ulimit -v 524288 && exec "$0" "$@""#.to_owned(),
