@@ -39,6 +39,7 @@ const UNCHARGED_SAMPLES_MAX: usize = 1 << 14;
 const BATCH_CELLS: usize = 1 << 18;
 
 impl Evaluator<'_> {
+    /// Its parts are not inlined, so that the deepest nesting fits the stack of a worker thread.
     pub(super) fn aggregate(&mut self, aggregate: &Aggregate, span: Span, grid: Grid) -> Result<Matrix, QueryError> {
         use AggregateOp as Op;
         match aggregate.op {
@@ -51,6 +52,7 @@ impl Evaluator<'_> {
         }
     }
 
+    #[inline(never)]
     fn accumulate(&mut self, aggregate: &Aggregate, grid: Grid) -> Result<Matrix, QueryError> {
         let selection = aggregate.operand().map(|operand| operand.selection);
         let partial = selection.and_then(|selection| self.partials.get_mut(selection)?.take());
@@ -131,6 +133,7 @@ impl Evaluator<'_> {
     }
 
     /// Evaluates the series of a batch, and adds them to their groups. `labels` also tells whether a series wishes its name to be dropped.
+    #[inline(never)]
     fn add_batch<T: Sync>(
         &mut self,
         batch: &[T],
@@ -163,6 +166,7 @@ impl Evaluator<'_> {
 
     /// Adds the first series of a batch as long as each has a single sample that needs no buffer, which is less work than to spread them
     /// over threads; gives the rest.
+    #[inline(never)]
     fn add_lone<'s>(
         &mut self,
         batch: &'s [Series],
@@ -186,6 +190,7 @@ impl Evaluator<'_> {
         Ok(left)
     }
 
+    #[inline(never)]
     fn quantile(&mut self, aggregate: &Aggregate, grid: Grid) -> Result<Matrix, QueryError> {
         let Some(param) = &aggregate.param else {
             return Err(QueryError::Internal("quantile without a parameter".into()));
@@ -330,6 +335,7 @@ impl Accumulation {
         Ok(())
     }
 
+    #[inline(never)]
     fn add_all(&mut self, matrix: &Matrix, notes: &mut Annotations) -> Result<(), QueryError> {
         matrix
             .columns
@@ -400,6 +406,7 @@ impl Accumulation {
     }
 
     /// The groups as columns, in the order in which they came up.
+    #[inline(never)]
     fn finish(self, notes: &mut Annotations) -> Vec<Column> {
         let Self {
             finder,
