@@ -1,7 +1,7 @@
-//! The replicator's own numbers of series, and under them the numbers that each taker gave.
+//! The replicator's own numbers of series, and under them the numbers that each replica gave.
 //!
-//! A series gets an entry when a taker has accepted it: where it belongs on the ring, and a few numbers, one for each taker that has
-//! taken it. Labels are not kept. An entry without the number of a taker that is to have the series makes the caller repeat it with labels.
+//! A series gets an entry when a replica has accepted it: where it belongs on the ring, and a few numbers, one for each replica that has
+//! taken it. Labels are not kept. An entry without the number of a replica that is to have the series makes the caller repeat it with labels.
 //!
 //! Each tenant has two generations. Every two hours the young one becomes the old one, and the old one is forgotten; a series that is
 //! still in use then comes with its labels again. When the catalog is full, the same happens early to the tenants with the most entries.
@@ -72,7 +72,7 @@ pub(crate) struct Known<'a> {
 }
 
 impl Known<'_> {
-    /// A series that no taker has a number for.
+    /// A series that no replica has a number for.
     pub(crate) fn unregistered(hash: u64) -> Self {
         static NO_NUMBER: AtomicU64 = AtomicU64::new(NONE);
         Self {
@@ -258,7 +258,7 @@ impl Catalog {
         if claim.is_ok() && last != Timestamp::MIN {
             let mut tenants = self.tenants.write();
             let forgotten: Vec<_> = tenants.values().map(|own| self.rotate(&mut own.write())).collect();
-            // Whoever holds a tenant may still add to it.
+            // A request that holds a tenant may still add to it.
             tenants.retain(|_, own| own.read().len() > 0 || Arc::strong_count(own) > 1);
             // Freed outside the lock.
             drop(tenants);
@@ -372,7 +372,7 @@ impl Catalog {
         }
     }
 
-    /// Remembers what a taker called some series.
+    /// Remembers what a replica called some series.
     pub(crate) fn learn(&self, tenant: &Tenant, side: Side, learnt: impl Iterator<Item = (SeriesRef, SeriesRef)>) {
         self.each(tenant, learnt, |entry, number| match side {
             Side::Near => entry.near.store(number.0, Ordering::Relaxed),
@@ -380,7 +380,7 @@ impl Catalog {
         });
     }
 
-    /// Forgets numbers that a taker does not know.
+    /// Forgets numbers that a replica does not know.
     pub(crate) fn forget(&self, tenant: &Tenant, forgotten: impl Iterator<Item = (SeriesRef, SeriesRef)>) {
         self.each(tenant, forgotten, |entry, number| entry.forget(number));
     }

@@ -34,7 +34,7 @@ pub(in crate::assemble) fn gateway(settings: &ServerSettings, env: &Env) -> anyh
 /// The samples that the flags ask to have room for.
 fn samples_wanted(settings: &Settings) -> usize {
     match settings.query_max_samples_together {
-        // Whoever lets one query hold more knows that there is room.
+        // An explicit limit for one query raises the limit for all.
         0 if settings.query_max_samples > QUERY_SAMPLES_MAX_DEFAULT => settings.query_max_samples,
         bound => bound,
     }
