@@ -461,7 +461,7 @@ impl Rule {
     fn notify(&mut self, inputs: &Inputs, at: Timestamp) {
         let resend_ms = milliseconds(inputs.context.options.resend_delay);
         let due = self.alerts.due(at, resend_ms, inputs.interval_ms(), || {
-            expression_link(&self.spec.expr, 1)
+            expression_link(&self.spec.formatted, 1)
         });
         if !due.is_empty() {
             (inputs.context.notify)(&inputs.tenant, due);
@@ -482,7 +482,7 @@ impl Rule {
     fn status(&self) -> RuleStatus {
         RuleStatus {
             name: self.spec.name.clone(),
-            query: self.spec.expr.clone(),
+            query: self.spec.formatted.clone(),
             labels: labels_of(&self.spec.labels),
             last_error: self.last_error.as_ref().map(ToString::to_string),
             last_evaluation: self.last_evaluation,

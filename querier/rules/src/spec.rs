@@ -45,8 +45,10 @@ pub struct GroupSpec {
 #[derive(Debug, PartialEq)]
 pub(crate) struct RuleSpec {
     pub(crate) name: String,
-    /// In canonical form.
+    /// As written. This is what is evaluated.
     pub(crate) expr: String,
+    /// In canonical form, for the API and for links.
+    pub(crate) formatted: String,
     /// Those of the group, overridden by those of the rule. An empty value removes the label.
     pub(crate) labels: Pairs,
     pub(crate) alerting: Option<AlertingSpec>,
@@ -72,9 +74,9 @@ impl RuleSpec {
     /// Whether the expression names the output of `other`.
     pub(crate) fn reads(&self, other: &Self) -> bool {
         let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
-        let mut found = self.expr.match_indices(&other.name);
-        found
-            .any(|(at, name)| !self.expr[..at].ends_with(is_name) && !self.expr[at + name.len()..].starts_with(is_name))
+        let text = &self.formatted;
+        let mut found = text.match_indices(&other.name);
+        found.any(|(at, name)| !text[..at].ends_with(is_name) && !text[at + name.len()..].starts_with(is_name))
     }
 }
 
@@ -162,7 +164,8 @@ fn parse_rule(node: &Node, group_labels: &Node, options: ParserOptions) -> Resul
     }
     Ok(RuleSpec {
         name: name.to_owned(),
-        expr: parsed.to_string(),
+        expr: expr.text()?.to_owned(),
+        formatted: parsed.to_string(),
         labels,
         alerting: is_alert.then_some(alerting),
     })
