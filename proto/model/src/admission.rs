@@ -1,10 +1,10 @@
 //! Tenant-fair admission control: limits running and queued requests.
 //!
-//! A free slot goes to the tenant with the fewest running requests, and there to the oldest. When the queue is full,
-//! the tenant with the most queued requests loses its newest.
+//! A free slot goes to the tenant with the fewest running requests, and there to the oldest. Equal tenants take turns.
+//! When the queue is full, the tenant with the most queued requests loses its newest.
 
 use crate::tenant::Tenant;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::Arc,
@@ -39,6 +39,10 @@ struct Shared {
 struct State {
     running: usize,
     waiting: usize,
+    /// Slots that only a tenant without a running request may take.
+    reserved: usize,
+    /// Counts arrivals and releases.
+    turns: u64,
     /// Tenants with a request inside; others are forgotten.
     tenants: BTreeMap<Tenant, Line>,
 }
@@ -47,6 +51,8 @@ struct State {
 #[derive(Default)]
 struct Line {
     running: usize,
+    /// When the tenant began to wait or last released a slot.
+    turn: u64,
     waiting: VecDeque<oneshot::Sender<Result<Permit, Full>>>,
 }
 
@@ -88,20 +94,31 @@ impl Gate {
         }
     }
 
+    /// Keeps the last `slots` free slots for tenants without a running request, so that as many slow tenants cannot
+    /// take all. Running requests are not affected.
+    pub fn reserve(&self, slots: usize) {
+        self.shared.state.lock().reserved = slots;
+        while self.shared.admit_next(self.shared.state.lock()) {}
+    }
+
     /// Waits for a turn. The caller bounds the time; it may go away at any moment.
     pub async fn enter(&self, tenant: &Tenant) -> Result<Permit, Full> {
         let receiver = {
             let (shared, mut state) = (&self.shared, self.shared.state.lock());
             // While slots are free, only tenants at their own limit wait.
             let own = state.tenants.get(tenant).map_or(0, |line| line.running);
-            if state.running < shared.bounds.running && own < shared.bounds.tenant_running {
+            if state.has_slot(own, &shared.bounds) {
                 return Ok(shared.admit(&mut state, tenant));
             }
             if state.waiting >= shared.bounds.waiting && !state.evict(tenant, shared.full()) {
                 return Err(shared.full());
             }
             let (sender, receiver) = oneshot::channel();
+            let turn = state.next_turn();
             let line = state.tenants.entry(tenant.clone()).or_default();
+            if line.waiting.is_empty() {
+                line.turn = turn;
+            }
             line.waiting.push_back(sender);
             state.waiting += 1;
             shared.show(&state);
@@ -133,18 +150,22 @@ impl Shared {
     fn release(self: &Arc<Self>, tenant: &Tenant) {
         let mut state = self.state.lock();
         state.running -= 1;
+        let turn = state.next_turn();
         if let Some(line) = state.tenants.get_mut(tenant) {
-            line.running -= 1;
+            (line.running, line.turn) = (line.running - 1, turn);
         }
         state.forget_if_idle(tenant);
-        let next = state.next_waiting(self.bounds.tenant_running);
+        self.admit_next(state);
+    }
+
+    /// Returns whether a waiting request got a slot.
+    fn admit_next(self: &Arc<Self>, mut state: MutexGuard<'_, State>) -> bool {
+        let next = state.next_waiting(&self.bounds);
         let turn = next.map(|(tenant, sender)| (self.admit(&mut state, &tenant), sender));
         self.show(&state);
         // Unlocked first: if the waiting one has just gone, its permit comes back and is dropped here, which locks again.
         drop(state);
-        if let Some((permit, sender)) = turn {
-            drop(sender.send(Ok(permit)));
-        }
+        turn.map(|(permit, sender)| drop(sender.send(Ok(permit)))).is_some()
     }
 
     fn show(&self, state: &State) {
@@ -161,14 +182,24 @@ impl Shared {
 }
 
 impl State {
-    /// The request whose turn it is; none of a tenant that has `tenant_max` running.
-    fn next_waiting(&mut self, tenant_max: usize) -> Option<(Tenant, oneshot::Sender<Result<Permit, Full>>)> {
+    /// Whether a tenant with `own` running requests may start another.
+    fn has_slot(&self, own: usize, bounds: &Bounds) -> bool {
+        let reserved = if own == 0 { 0 } else { self.reserved };
+        bounds.running - self.running > reserved && own < bounds.tenant_running
+    }
+
+    fn next_turn(&mut self) -> u64 {
+        self.turns += 1;
+        self.turns
+    }
+
+    /// The request whose turn it is, if there is a slot for it.
+    fn next_waiting(&mut self, bounds: &Bounds) -> Option<(Tenant, oneshot::Sender<Result<Permit, Full>>)> {
         loop {
-            let next_in_line = |line: &Line| !line.waiting.is_empty() && line.running < tenant_max;
+            let next_in_line = |line: &Line| !line.waiting.is_empty() && self.has_slot(line.running, bounds);
             let waiting = self.tenants.iter().filter(|(_, line)| next_in_line(line));
-            // Equal tenants are ordered by name, so that a simulation replays.
             let tenant = waiting
-                .min_by_key(|(tenant, line)| (line.running, *tenant))
+                .min_by_key(|(_, line)| (line.running, line.turn))
                 .map(|(tenant, _)| tenant.clone())?;
             let sender = self.tenants.get_mut(&tenant)?.waiting.pop_front()?;
             self.waiting -= 1;
@@ -315,6 +346,31 @@ mod tests {
         assert!((&mut fourth).now_or_never().is_none());
         drop((second, third));
         assert!((&mut fourth).now_or_never().is_some());
+    }
+
+    #[test]
+    fn equal_tenants_take_turns() {
+        let gate = gate(1, 10);
+        let running = enter(&gate, "a").unwrap().unwrap();
+        let mut flood: Vec<_> = (0..5).map(|_| wait(&gate, "a")).collect();
+        let (mut first, mut second) = (wait(&gate, "z"), wait(&gate, "z"));
+        drop(running);
+        drop((&mut first).now_or_never().expect("z is next").unwrap());
+        assert!((&mut second).now_or_never().is_none());
+        drop((&mut flood[0]).now_or_never().expect("a is next").unwrap());
+        assert!((&mut second).now_or_never().is_some());
+    }
+
+    #[test]
+    fn reserved_slots_are_for_tenants_without_one() {
+        let gate = gate(4, 10);
+        gate.reserve(2);
+        let _running = ["a", "a", "b"].map(|name| enter(&gate, name).unwrap().unwrap());
+        let mut more = [wait(&gate, "a"), wait(&gate, "b")];
+        drop(enter(&gate, "c").expect("a slot is left").unwrap());
+        assert!(more.iter_mut().all(|request| request.now_or_never().is_none()));
+        gate.reserve(0);
+        assert!((&mut more[1]).now_or_never().is_some());
     }
 
     #[test]
