@@ -1,6 +1,6 @@
 //! Parses and validates rule files.
 
-use crate::template::Template;
+use crate::template;
 use config::{Error, Node};
 use model::{
     label::{Labels, METRIC_NAME},
@@ -178,7 +178,7 @@ pub(crate) fn pairs(node: &Node, are_templates: bool) -> Result<Pairs, Error> {
             return Err(key.error("a label or annotation needs a name"));
         }
         if are_templates {
-            Template::parse(text).map_err(|error| value.error(format_args!("template of {name:?}: {error}")))?;
+            template::check(text).map_err(|error| value.error(format_args!("template of {name:?}: {error}")))?;
         }
         Ok((name.to_owned(), text.to_owned()))
     };

@@ -1,347 +1,264 @@
-//! The template functions of Prometheus.
+//! The functions of Go's templates and of Prometheus: their names, their parameter types and what they call.
 
-use super::{BYTES_MAX, Scope, time};
-use gotmpl::Value;
-use model::{label::Labels, time::parse_duration};
-use promql::value::{Point, VectorSample};
-use std::{cell::RefCell, net::IpAddr, sync::Arc};
+use super::{
+    builtins, float, literal,
+    meter::{Buffer, Meter, Outcome, Stop, fail},
+    pattern::Patterns,
+    printf::Printer,
+    strings, time,
+    value::{self, IntType, SAMPLE_TYPE, SAMPLES_TYPE, Value},
+};
+use model::{
+    label::Labels,
+    time::{DurationError, Timestamp, parse_duration},
+};
+use promql::{format::quote, value::VectorSample};
+use std::{collections::HashMap, sync::Arc};
 
-pub(super) type Outcome = Result<Value, String>;
-pub(super) type Function = fn(&[Value]) -> Outcome;
+/// Distinct queries that the templates of a rule may run per evaluation.
+const QUERIES_MAX: usize = 1000;
 
-thread_local! {
-    /// Functions are registered once per template, so they find the current evaluation here.
-    static SCOPE: RefCell<Scope> = RefCell::default();
+/// What the templates of a rule share during one evaluation.
+#[derive(Default)]
+pub(super) struct Environment {
+    pub(super) at: Timestamp,
+    pub(super) external_labels: Labels,
+    pub(super) external_url: Arc<str>,
+    /// The results of the queries so far.
+    pub(super) results: HashMap<String, Result<Arc<[VectorSample]>, String>>,
+    pub(super) patterns: Patterns,
 }
 
-/// Runs `execute` with `scope` as the current evaluation.
-pub(super) fn within<T>(scope: &mut Scope, execute: impl FnOnce() -> T) -> T {
-    SCOPE.with_borrow_mut(|current| std::mem::swap(current, scope));
-    let output = execute();
-    SCOPE.with_borrow_mut(|current| std::mem::swap(current, scope));
-    output
+/// The type of a parameter that takes every value.
+pub(super) const ANY: &str = "interface {}";
+const STRING: &str = "string";
+
+pub(super) struct Function {
+    pub(super) name: &'static str,
+    pub(super) parameters: &'static [&'static str],
+    /// Whether any number of further arguments may follow.
+    pub(super) is_variadic: bool,
 }
 
-pub(super) fn find(name: &str) -> Option<Function> {
-    Some(match name {
-        "query" => |args| query(text::<1>(args)?[0]),
-        "first" => |args| {
-            list(one(args)?)?
-                .first()
-                .cloned()
-                .ok_or_else(|| "first() called on vector with no elements".to_owned())
-        },
-        "label" => |args| exactly(args).and_then(|[name, sample]| label(sample, as_text(name)?)),
-        "value" => |args| member(one(args)?, "Value"),
-        "strvalue" => |args| label(one(args)?, "__value__"),
-        "sortByLabel" => sort_by_label,
-        "args" => |args| {
-            Ok(map(args
-                .iter()
-                .enumerate()
-                .map(|(index, value)| (format!("arg{index}"), value.clone()))))
-        },
-        "index" => index,
-        "reReplaceAll" => replace_all,
-        "match" => |args| text(args).and_then(|[pattern, text]| Ok(Value::Bool(regex(pattern)?.is_match(text)))),
-        "safeHtml" => |args| string(text::<1>(args)?[0]),
-        "title" => |args| string(title(text::<1>(args)?[0])),
-        "toUpper" => |args| string(text::<1>(args)?[0].to_uppercase()),
-        "toLower" => |args| string(text::<1>(args)?[0].to_lowercase()),
-        "graphLink" => |args| string(expression_link(text::<1>(args)?[0], 0)),
-        "tableLink" => |args| string(expression_link(text::<1>(args)?[0], 1)),
-        "urlQueryEscape" => |args| string(query_escape(text::<1>(args)?[0])),
-        "stripPort" => |args| text(args).and_then(|[text]| string(split_port(text).map_or(text, |(host, _)| host))),
-        "stripDomain" => |args| string(strip_domain(text::<1>(args)?[0])),
-        "humanize" => |args| string(humanize(number(one(args)?)?)),
-        "humanize1024" => |args| {
-            string(scaled_up(
-                number(one(args)?)?,
-                1024.0,
-                ["ki", "Mi", "Gi", "Ti", "Pi", "Ei", "Zi", "Yi"],
-            ))
-        },
-        "humanizePercentage" => |args| string(four_digits(number(one(args)?)? * 100.0) + "%"),
-        "humanizeDuration" => |args| string(humanize_duration(number(one(args)?)?)),
-        "humanizeTimestamp" => |args| match number(one(args)?)? {
-            seconds if seconds.is_finite() => time::from_seconds(seconds),
-            other => string(four_digits(other)),
-        },
-        "toTime" => |args| time::from_seconds(number(one(args)?)?),
-        "toDuration" => |args| string(time::duration_text((number(one(args)?)? * 1e9) as i64)),
-        "parseDuration" => |args| {
-            let [text] = text(args)?;
-            let (sign, unsigned) = text.strip_prefix('-').map_or((1.0, text), |rest| (-1.0, rest));
-            let milliseconds =
-                parse_duration(unsigned).map_err(|_| format!("not a valid duration string: {text:?}"))?;
-            Ok(Value::Float(sign * milliseconds as f64 / 1000.0))
-        },
-        "now" => |_| Ok(Value::Float(SCOPE.with_borrow(|scope| scope.at) as f64 / 1000.0)),
-        "externalURL" => |_| string(SCOPE.with_borrow(|scope| scope.external_url.clone())),
-        "pathPrefix" => |_| {
-            let url = SCOPE.with_borrow(|scope| scope.external_url.clone());
-            let rest = url.split_once("://").map_or(&*url, |(_, rest)| rest);
-            string(rest.find('/').map_or("", |start| &rest[start..]))
-        },
-        _ => return None,
-    })
-}
-
-/// `receiver.name`, or a call of that method with the remaining arguments.
-pub(super) fn field(args: &[Value]) -> Outcome {
-    match args {
-        [receiver @ Value::Map(_), Value::String(name)] => member(receiver, name),
-        [Value::String(receiver), Value::String(name), args @ ..] => time::method(receiver, name, args),
-        [receiver, name, ..] => Err(format!("can't evaluate field {name} in type {}", receiver.type_name())),
-        _ => Err("wrong number of arguments".to_owned()),
+const fn fixed(name: &'static str, parameters: &'static [&'static str]) -> Function {
+    Function {
+        name,
+        parameters,
+        is_variadic: false,
     }
 }
 
-/// Turns a float into the text that Go prints for it.
-pub(super) fn printable(args: &[Value]) -> Outcome {
-    match one(args)? {
-        Value::Float(value) => string(promql::format::float_g(*value)),
-        value => Ok(value.clone()),
+const fn variadic(name: &'static str, parameters: &'static [&'static str]) -> Function {
+    Function {
+        is_variadic: true,
+        ..fixed(name, parameters)
     }
 }
 
-/// Passes on a string that is within the size limit.
-pub(super) fn bounded(args: &[Value]) -> Outcome {
-    match one(args)? {
-        Value::String(text) if text.len() > BYTES_MAX => {
-            Err(format!("a string exceeds the limit of {BYTES_MAX} bytes"))
+/// Sorted by name.
+pub(super) const FUNCTIONS: &[Function] = &[
+    variadic("and", &[ANY]),
+    variadic("args", &[]),
+    variadic("call", &[ANY]),
+    variadic("eq", &[ANY]),
+    fixed("externalURL", &[]),
+    fixed("first", &[SAMPLES_TYPE]),
+    fixed("ge", &[ANY, ANY]),
+    fixed("graphLink", &[STRING]),
+    fixed("gt", &[ANY, ANY]),
+    variadic("html", &[]),
+    fixed("humanize", &[ANY]),
+    fixed("humanize1024", &[ANY]),
+    fixed("humanizeDuration", &[ANY]),
+    fixed("humanizePercentage", &[ANY]),
+    fixed("humanizeTimestamp", &[ANY]),
+    variadic("index", &[ANY]),
+    variadic("js", &[]),
+    fixed("label", &[STRING, SAMPLE_TYPE]),
+    fixed("le", &[ANY, ANY]),
+    fixed("len", &[ANY]),
+    fixed("lt", &[ANY, ANY]),
+    fixed("match", &[STRING, STRING]),
+    fixed("ne", &[ANY, ANY]),
+    fixed("not", &[ANY]),
+    fixed("now", &[]),
+    variadic("or", &[ANY]),
+    fixed("parseDuration", &[STRING]),
+    fixed("pathPrefix", &[]),
+    variadic("print", &[]),
+    variadic("printf", &[STRING]),
+    variadic("println", &[]),
+    fixed("query", &[STRING]),
+    fixed("reReplaceAll", &[STRING, STRING, STRING]),
+    fixed("safeHtml", &[STRING]),
+    variadic("slice", &[ANY]),
+    fixed("sortByLabel", &[STRING, SAMPLES_TYPE]),
+    fixed("stripDomain", &[STRING]),
+    fixed("stripPort", &[STRING]),
+    fixed("strvalue", &[SAMPLE_TYPE]),
+    fixed("tableLink", &[STRING]),
+    fixed("title", &[STRING]),
+    fixed("toDuration", &[ANY]),
+    fixed("toLower", &[STRING]),
+    fixed("toTime", &[ANY]),
+    fixed("toUpper", &[STRING]),
+    fixed("urlQueryEscape", &[STRING]),
+    variadic("urlquery", &[]),
+    fixed("value", &[SAMPLE_TYPE]),
+];
+
+pub(super) fn find(name: &str) -> Option<&'static Function> {
+    let index = FUNCTIONS.binary_search_by_key(&name, |function| function.name).ok()?;
+    Some(&FUNCTIONS[index])
+}
+
+/// Calls a function with arguments of its parameter types. The evaluator handles `and` and `or`.
+pub(super) fn call(
+    name: &str,
+    arguments: &[Value],
+    environment: &mut Environment,
+    meter: &mut Meter,
+) -> Outcome<Value> {
+    match (name, arguments) {
+        ("not", [value]) => Ok(Value::Bool(!value.is_true())),
+        ("eq", [_]) => fail("missing argument for comparison"),
+        ("eq", [first, others @ ..]) => {
+            let mut results = others.iter().map(|other| builtins::equal(first, other, meter));
+            results
+                .find(|result| *result != Ok(false))
+                .unwrap_or(Ok(false))
+                .map(Value::Bool)
         }
-        value => Ok(value.clone()),
+        ("ne", [a, b]) => Ok(Value::Bool(!builtins::equal(a, b, meter)?)),
+        ("lt" | "le", [a, b]) => Ok(Value::Bool(builtins::less(a, b, name == "le", meter)?)),
+        ("gt" | "ge", [a, b]) => Ok(Value::Bool(!builtins::less(a, b, name == "gt", meter)?)),
+        ("len", [value]) => builtins::length(value),
+        ("index", [item, keys @ ..]) => builtins::index(item, keys, meter),
+        ("slice", [item, indexes @ ..]) => builtins::slice(item, indexes, meter),
+        ("call", [Value::Nil, ..]) => fail("call of nil"),
+        ("call", [value, ..]) => fail(format!("non-function of type {}", value.type_name())),
+        ("print" | "println" | "printf" | "html" | "js" | "urlquery", _) => print(name, arguments, meter),
+        ("args", _) => Value::arguments(arguments, meter),
+        ("now", _) => Ok(Value::Float(environment.at as f64 / 1000.0)),
+        ("externalURL", _) => Value::string(&environment.external_url, meter),
+        ("pathPrefix", _) => Value::string(&strings::url_path(&environment.external_url), meter),
+        ("query", [Value::String(expr)]) => {
+            meter.scan(expr.len())?;
+            match environment.results.get::<str>(expr) {
+                Some(Ok(samples)) => Value::samples(samples.clone(), meter),
+                Some(Err(error)) => fail(error),
+                None if environment.results.len() >= QUERIES_MAX => {
+                    fail(format!("the rule exceeds the limit of {QUERIES_MAX} queries"))
+                }
+                None => Err(Stop::Query(expr.to_string())),
+            }
+        }
+        ("first", [samples]) => match samples.element(0, meter)? {
+            Some((_, sample)) => Ok(sample),
+            None => fail("first() called on vector with no elements"),
+        },
+        ("sortByLabel", [Value::String(name), all @ Value::Samples(samples)]) => {
+            samples.sort_by_label(name, meter).map(|()| all.clone())
+        }
+        ("sortByLabel", _) => Value::samples(Arc::default(), meter),
+        ("label", [Value::String(name), Value::Sample(all, index)]) => value::label(&all[*index].labels, name, meter),
+        ("strvalue", [Value::Sample(all, index)]) => value::label(&all[*index].labels, "__value__", meter),
+        ("value", [Value::Sample(all, index)]) => Ok(Value::point(&all[*index].value)),
+        ("label" | "strvalue" | "value", _) => fail("runtime error: invalid memory address or nil pointer dereference"),
+        ("match", [Value::String(pattern), Value::String(text)]) => environment
+            .patterns
+            .get(pattern, meter)?
+            .is_match(text, meter)
+            .map(Value::Bool),
+        ("reReplaceAll", [Value::String(pattern), Value::String(replacement), Value::String(text)]) => {
+            let compiled = environment.patterns.get(pattern, meter).map_err(|stop| match stop {
+                Stop::Error(reason) => Stop::Error(format!("regexp: Compile(`{}`): {reason}", &***pattern)),
+                other => other,
+            })?;
+            Value::string(&compiled.replace_all(replacement, text, meter)?, meter)
+        }
+        ("safeHtml", [Value::String(text)]) => Ok(Value::Html(text.clone())),
+        ("parseDuration", [Value::String(text)]) => {
+            meter.scan(text.len()).and_then(|()| duration(text)).map(Value::Float)
+        }
+        ("toTime", [seconds]) => Ok(Value::Time {
+            nanoseconds: time::from_seconds(number(seconds, meter)?)?,
+            is_pointer: true,
+        }),
+        ("toDuration", [seconds]) => Ok(Value::DurationPointer((number(seconds, meter)? * 1e9) as i64)),
+        (_, [argument]) => Value::string(&text_function(name, argument, meter)?, meter),
+        _ => fail("wrong arguments"),
     }
 }
 
-/// A missing label is empty. The other maps stand for structs, or come from `args`.
-fn member(receiver: &Value, name: &str) -> Outcome {
-    match (receiver.field(name), receiver) {
-        (Some(value), _) => Ok(value.clone()),
-        (None, Value::Map(map)) if map.contains_key("arg0") => Ok(Value::Nil),
-        (None, Value::Map(map)) if map.values().all(|value| value.as_str().is_some()) => string(""),
-        _ => Err(format!("can't evaluate field {name} in type {}", receiver.type_name())),
-    }
-}
-
-fn index(args: &[Value]) -> Outcome {
-    let (first, keys) = args.split_first().ok_or("wrong number of arguments")?;
-    keys.iter().try_fold(first.clone(), |value, key| match (&value, key) {
-        (Value::Map(_), Value::String(name)) => member(&value, name),
-        _ => value.index(key).map_err(|error| error.to_string()),
+fn text_function(name: &str, argument: &Value, meter: &mut Meter) -> Outcome<String> {
+    let text = argument.as_str().unwrap_or_default();
+    meter.step(4 + text.len() / 4)?;
+    Ok(match name {
+        "title" => strings::title(text),
+        "toUpper" => strings::upper(text),
+        "toLower" => strings::lower(text),
+        "graphLink" => strings::expression_link(text, 0),
+        "tableLink" => strings::expression_link(text, 1),
+        "urlQueryEscape" => strings::query_escape(text),
+        "stripPort" => strings::strip_port(text),
+        "stripDomain" => strings::strip_domain(text),
+        "humanize" => strings::humanize(number(argument, meter)?),
+        "humanize1024" => strings::humanize_1024(number(argument, meter)?),
+        "humanizePercentage" => strings::humanize_percentage(number(argument, meter)?),
+        "humanizeDuration" => strings::humanize_duration(number(argument, meter)?),
+        "humanizeTimestamp" => match number(argument, meter)? {
+            seconds if seconds.is_finite() => time::time_text(time::from_seconds(seconds)?)?,
+            other => float::four_digits(other),
+        },
+        _ => return fail("wrong arguments"),
     })
 }
 
-pub(super) fn string(text: impl Into<Arc<str>>) -> Outcome {
-    Ok(Value::String(text.into()))
-}
-
-fn map<K: Into<Arc<str>>>(entries: impl Iterator<Item = (K, Value)>) -> Value {
-    Value::Map(Arc::new(entries.map(|(key, value)| (key.into(), value)).collect()))
-}
-
-pub(super) fn label_map(labels: &Labels) -> Value {
-    map(labels.iter().map(|(name, value)| (name, Value::String(value.into()))))
-}
-
-pub(super) fn point(point: &Point) -> Value {
-    match point {
-        Point::Float(value) => Value::Float(*value),
-        Point::Histogram(histogram) => Value::String(histogram.to_string().into()),
+fn print(name: &str, arguments: &[Value], meter: &mut Meter) -> Outcome<Value> {
+    let mut out = Buffer::default();
+    let mut printer = Printer::new(&mut out, meter);
+    match (name, arguments) {
+        ("printf", [format, arguments @ ..]) => printer.printf(format.as_str().unwrap_or_default(), arguments)?,
+        ("println", _) => printer.println(arguments)?,
+        ("html" | "js" | "urlquery", [value]) => printer.action(value)?,
+        _ => printer.print(arguments)?,
     }
-}
-
-pub(super) fn query_result(samples: Vec<VectorSample>) -> Value {
-    let sample = |sample: &VectorSample| {
-        map([("Labels", label_map(&sample.labels)), ("Value", point(&sample.value))].into_iter())
+    let escape = match name {
+        "html" => strings::html_escape,
+        "js" => strings::js_escape,
+        "urlquery" => strings::query_escape,
+        _ => return Value::string(&out, meter),
     };
-    Value::List(samples.iter().map(sample).collect())
+    meter.step(out.len())?;
+    Value::string(&escape(&out), meter)
 }
 
-fn query(expr: &str) -> Outcome {
-    SCOPE.with_borrow_mut(|scope| {
-        scope.results.get(expr).cloned().unwrap_or_else(|| {
-            scope.wanted = Some(expr.to_owned());
-            Err(String::new())
-        })
-    })
-}
-
-fn exactly<const N: usize>(args: &[Value]) -> Result<&[Value; N], String> {
-    args.try_into()
-        .map_err(|_| format!("wrong number of arguments: want {N}, got {}", args.len()))
-}
-
-fn one(args: &[Value]) -> Result<&Value, String> {
-    exactly(args).map(|[value]| value)
-}
-
-fn as_text(value: &Value) -> Result<&str, String> {
-    value
-        .as_str()
-        .ok_or_else(|| format!("wrong type for value; expected string; got {}", value.type_name()))
-}
-
-fn text<const N: usize>(args: &[Value]) -> Result<[&str; N], String> {
-    let mut texts = [""; N];
-    for (text, value) in texts.iter_mut().zip(exactly::<N>(args)?) {
-        *text = as_text(value)?;
-    }
-    Ok(texts)
-}
-
-fn list(value: &Value) -> Result<&[Value], String> {
-    match value {
-        Value::List(items) => Ok(items),
-        other => Err(format!(
-            "wrong type for value; expected a query result; got {}",
-            other.type_name()
-        )),
-    }
-}
-
-fn number(value: &Value) -> Result<f64, String> {
+fn number(value: &Value, meter: &mut Meter) -> Outcome<f64> {
     match value {
         Value::Float(value) => Ok(*value),
-        Value::Int(value) => Ok(*value as f64),
-        Value::Uint(value) => Ok(*value as f64),
-        Value::String(text) => text
-            .parse()
-            .map_err(|_| format!("strconv.ParseFloat: parsing {text:?}: invalid syntax")),
-        other => Err(format!("can't convert {} to float", other.type_name())),
+        Value::Int(value, IntType::Int | IntType::Int64) => Ok(*value as f64),
+        Value::Int(nanoseconds, IntType::Duration) => Ok(time::seconds(*nanoseconds)),
+        Value::String(text) => {
+            meter.step(text.len() / 4)?;
+            literal::float(text)
+                .or_else(|reason| fail(format!("strconv.ParseFloat: parsing {}: {reason}", quote(text))))
+        }
+        other => fail(format!("can't convert {} to float", other.type_name())),
     }
 }
 
-fn label(sample: &Value, name: &str) -> Outcome {
-    member(&member(sample, "Labels")?, name)
-}
-
-fn sort_by_label(args: &[Value]) -> Outcome {
-    let [name, samples] = exactly(args)?;
-    let (name, mut samples) = (as_text(name)?, list(samples)?.to_vec());
-    samples.sort_by_cached_key(|sample| label(sample, name).map(|value| value.to_string()));
-    Ok(Value::List(samples.into()))
-}
-
-fn regex(pattern: &str) -> Result<regex::Regex, String> {
-    regex::RegexBuilder::new(pattern)
-        .size_limit(1 << 20)
-        .build()
-        .map_err(|error| error.to_string())
-}
-
-fn replace_all(args: &[Value]) -> Outcome {
-    let [pattern, replacement, text] = text(args)?;
-    let (mut output, mut end) = (String::new(), 0);
-    for found in regex(pattern)?.captures_iter(text) {
-        let whole = found.get_match();
-        output += &text[end..whole.start()];
-        found.expand(replacement, &mut output);
-        end = whole.end();
-        if output.len() > BYTES_MAX {
-            break;
+/// A Prometheus duration in seconds, which may be negative.
+fn duration(text: &str) -> Outcome<f64> {
+    let (sign, text) = text.strip_prefix('-').map_or((1, text), |rest| (-1, rest));
+    match (text, parse_duration(text)) {
+        ("0", _) => Ok(0.0),
+        ("", _) => fail("empty duration string"),
+        (_, Ok(milliseconds)) => Ok((sign * milliseconds * 1_000_000) as f64 / 1e9),
+        (_, Err(DurationError::Syntax)) => fail(format!("not a valid duration string: {}", quote(text))),
+        (_, Err(DurationError::Range)) => fail("duration out of range"),
+        (_, Err(DurationError::UnknownUnit(unit))) => {
+            fail(format!("unknown unit {} in duration {}", quote(unit), quote(text)))
         }
     }
-    bounded(&[string(output + &text[end..])?])
-}
-
-/// Capitalises the first letter of each word. A single `'`, `.` or `:` between letters does not end a word.
-fn title(text: &str) -> String {
-    let (mut output, mut in_word, mut after_mark) = (String::new(), false, false);
-    for c in text.chars() {
-        match c.is_alphabetic() && !in_word {
-            true => output.extend(c.to_uppercase()),
-            false => output.push(c),
-        }
-        let is_mark = "'.:’".contains(c);
-        in_word = c.is_alphabetic() || (in_word && (c.is_numeric() || c == '_' || (is_mark && !after_mark)));
-        after_mark = is_mark;
-    }
-    output
-}
-
-fn query_escape(text: &str) -> String {
-    form_urlencoded::byte_serialize(text.as_bytes())
-        .collect::<String>()
-        .replace('*', "%2A")
-        .replace("%7E", "~")
-}
-
-/// The path of the query page for `expr`; `tab` 0 is the graph and 1 the table.
-pub(crate) fn expression_link(expr: &str, tab: u8) -> String {
-    format!("/graph?g0.expr={}&g0.tab={tab}", query_escape(expr))
-}
-
-fn split_port(text: &str) -> Option<(&str, &str)> {
-    let (host, port) = text.rsplit_once(':')?;
-    let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    Some((bracketed.or((!host.contains([':', '[', ']'])).then_some(host))?, port))
-}
-
-fn strip_domain(text: &str) -> String {
-    let (host, port) = split_port(text).unwrap_or((text, ""));
-    match (host.parse::<IpAddr>(), host.split('.').next().unwrap_or_default(), port) {
-        (Ok(_), ..) => text.to_owned(),
-        (_, name, "") => name.to_owned(),
-        (_, name, port) => format!("{name}:{port}"),
-    }
-}
-
-/// Go's `%.4g`.
-fn four_digits(value: f64) -> String {
-    if !value.is_finite() {
-        return promql::format::float_g(value);
-    }
-    let scientific = format!("{value:.3e}");
-    let (digits, exponent) = scientific.split_once('e').unwrap_or_default();
-    match exponent.parse::<i32>().unwrap_or_default() {
-        -4..=3 => scientific.parse().unwrap_or(value).to_string(),
-        exponent => format!("{}e{exponent:+03}", digits.trim_end_matches('0').trim_end_matches('.')),
-    }
-}
-
-fn scaled_up(mut value: f64, base: f64, prefixes: [&str; 8]) -> String {
-    let mut prefix = "";
-    for next in prefixes {
-        if value.is_finite() && value.abs() >= base {
-            (value, prefix) = (value / base, next);
-        }
-    }
-    four_digits(value) + prefix
-}
-
-fn humanize(mut value: f64) -> String {
-    if value == 0.0 || value.is_nan() || value.abs() >= 1.0 {
-        return scaled_up(value, 1000.0, ["k", "M", "G", "T", "P", "E", "Z", "Y"]);
-    }
-    let mut prefix = "";
-    for next in ["m", "u", "n", "p", "f", "a", "z", "y"] {
-        if value.abs() < 1.0 {
-            (value, prefix) = (value * 1000.0, next);
-        }
-    }
-    four_digits(value) + prefix
-}
-
-fn humanize_duration(value: f64) -> String {
-    if !value.is_finite() {
-        return four_digits(value);
-    }
-    if value.abs() < 60.0 {
-        return humanize(value) + "s";
-    }
-    let total = value.abs() as i64;
-    let parts = [
-        (total / 86_400, "d"),
-        (total / 3600 % 24, "h"),
-        (total / 60 % 60, "m"),
-        (total % 60, "s"),
-    ];
-    let parts: Vec<_> = parts
-        .iter()
-        .skip_while(|(count, _)| *count == 0)
-        .map(|(count, unit)| format!("{count}{unit}"))
-        .collect();
-    format!("{}{}", if value < 0.0 { "-" } else { "" }, parts.join(" "))
 }

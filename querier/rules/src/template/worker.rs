@@ -1,0 +1,195 @@
+//! Expands the templates of a rule for sample after sample, in short turns.
+
+use super::{
+    Templates, abbreviated,
+    evaluate::evaluate,
+    functions::Environment,
+    is_literal,
+    meter::{Meter, Outcome, STEPS_MAX, Stop, fail},
+    parse::{parse, tree_bytes},
+    syntax::Tree,
+};
+use model::{
+    env::Clock,
+    label::{Labels, METRIC_NAME},
+    quota::{Hold, Refusal},
+};
+use promql::value::VectorSample;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+    time::Duration,
+};
+
+/// The steps of one template over all alerts of an evaluation.
+const TEMPLATE_STEPS_MAX: u64 = 25 * STEPS_MAX;
+
+/// The time that the templates of a rule may compute per evaluation.
+const RULE_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// A turn counts as no longer than this, so that a paused process does not use up [`RULE_TIME_MAX`].
+const TURN_TIME_COUNTED_MAX: Duration = Duration::from_secs(3);
+
+/// A turn ends with the template in which it reaches this.
+const TURN_STEPS: u64 = 100_000;
+
+const ERROR_BYTES_MAX: usize = 1024;
+
+/// Why a turn ended.
+pub(super) enum Pause {
+    /// Its work is done.
+    Yield,
+    /// The result of this query is needed.
+    Query(String),
+    /// A label needs memory that is taken for now.
+    Refused(Refusal),
+}
+
+/// The labels and annotations of an alert.
+pub(super) struct Expanded {
+    pub(super) labels: Labels,
+    pub(super) annotations: Labels,
+    _hold: Hold,
+}
+
+/// A template during one evaluation.
+#[derive(Default)]
+struct Progress {
+    tree: Option<(Tree, Hold)>,
+    steps: u64,
+}
+
+/// The state of one evaluation's templates. Its memory is charged to the lease under which a turn runs.
+pub(super) struct Worker {
+    templates: Arc<Templates>,
+    pub(super) environment: Environment,
+    pub(super) pending: VecDeque<VectorSample>,
+    pub(super) done: VecDeque<Expanded>,
+    /// Failed expansions that have not been counted yet.
+    pub(super) failures: u64,
+    /// The index of the first template that failed, and its error.
+    pub(super) first_failure: Option<(usize, String)>,
+    progress: Vec<Progress>,
+    /// The texts so far for the first pending sample.
+    texts: Vec<String>,
+    texts_hold: Option<Hold>,
+    time: Duration,
+}
+
+impl Worker {
+    pub(super) fn new(templates: Arc<Templates>, environment: Environment) -> Self {
+        Self {
+            progress: templates.pairs.iter().map(|_| Progress::default()).collect(),
+            templates,
+            environment,
+            pending: VecDeque::new(),
+            done: VecDeque::new(),
+            failures: 0,
+            first_failure: None,
+            texts: Vec::new(),
+            texts_hold: None,
+            time: Duration::ZERO,
+        }
+    }
+
+    /// Moves samples from `pending` to `done` for a few milliseconds, or for as long as one template takes.
+    pub(super) fn turn(&mut self, clock: Option<&dyn Clock>) -> Pause {
+        let begun = clock.map(Clock::monotonic);
+        let pause = self.work(clock);
+        let time = clock
+            .zip(begun)
+            .map(|(clock, begun)| clock.monotonic().saturating_sub(begun));
+        self.time += time.unwrap_or_default().min(TURN_TIME_COUNTED_MAX);
+        pause
+    }
+
+    fn work(&mut self, clock: Option<&dyn Clock>) -> Pause {
+        let mut steps = 0;
+        while let Some(sample) = self.pending.front().cloned().filter(|_| steps < TURN_STEPS) {
+            let index = self.texts.len();
+            if index == self.progress.len() {
+                self.finish(&sample);
+                continue;
+            }
+            let mut meter = Meter::new(clock);
+            let expanded = catch_unwind(AssertUnwindSafe(|| self.expand(index, &sample, &mut meter)));
+            let expanded = expanded.unwrap_or_else(|_| fail("internal error"));
+            self.progress[index].steps += meter.steps();
+            steps += 1 + meter.steps();
+            drop(meter);
+            let text = match expanded {
+                Ok(text) => text,
+                Err(Stop::Query(expr)) => return Pause::Query(expr),
+                // The error text would change the alert's identity until the memory is free again.
+                Err(Stop::Refused(refusal)) if refusal.is_temporary() && index < self.templates.label_count => {
+                    return Pause::Refused(refusal);
+                }
+                Err(Stop::Refused(refusal)) => self.failed(index, refusal.to_string()),
+                Err(Stop::Error(error)) => self.failed(index, error),
+            };
+            if let Err(refusal) = self
+                .texts_hold
+                .get_or_insert_with(Hold::current)
+                .grow(2 * text.capacity())
+            {
+                return Pause::Refused(refusal);
+            }
+            steps += text.len() as u64 / 4;
+            self.texts.push(text);
+        }
+        Pause::Yield
+    }
+
+    fn expand(&mut self, index: usize, sample: &VectorSample, meter: &mut Meter) -> Outcome<String> {
+        let (text, progress) = (&self.templates.pairs[index].1, &mut self.progress[index]);
+        if is_literal(text) {
+            return Ok(text.clone());
+        }
+        if progress.steps > TEMPLATE_STEPS_MAX {
+            return fail(format!(
+                "the template exceeds the limit of {TEMPLATE_STEPS_MAX} steps for all alerts"
+            ));
+        }
+        // Labels go on while they are cheap, so that a slow annotation does not change the identity of alerts.
+        let is_exempt = index < self.templates.label_count && self.time <= 2 * RULE_TIME_MAX;
+        if self.time > RULE_TIME_MAX && !is_exempt {
+            return fail(format!(
+                "the rule's templates exceed the time limit of {RULE_TIME_MAX:?}"
+            ));
+        }
+        let (tree, _) = match &mut progress.tree {
+            Some(parsed) => parsed,
+            unparsed => {
+                meter.step(text.len())?;
+                let hold = Hold::of(tree_bytes(text))?;
+                unparsed.insert((parse(text).map_err(Stop::Error)?, hold))
+            }
+        };
+        evaluate(tree, &self.templates.name, sample, &mut self.environment, meter)
+    }
+
+    /// Records a failure, and returns the text that stands for it.
+    fn failed(&mut self, index: usize, error: String) -> String {
+        let (name, error) = (&self.templates.name, abbreviated(error, ERROR_BYTES_MAX));
+        let text = format!("<error expanding template: error executing template {name}: {error}>");
+        self.failures += 1;
+        self.first_failure.get_or_insert((index, error));
+        text
+    }
+
+    fn finish(&mut self, sample: &VectorSample) {
+        let names = self.templates.pairs.iter().map(|(name, _)| name.as_str());
+        let mut expanded = names.zip(self.texts.iter().map(String::as_str));
+        let mut labels: BTreeMap<_, _> = sample.labels.iter().filter(|(name, _)| *name != METRIC_NAME).collect();
+        labels.extend(expanded.by_ref().take(self.templates.label_count));
+        // The names are distinct and not empty.
+        self.done.push_back(Expanded {
+            labels: Labels::new(labels).unwrap_or_default(),
+            annotations: Labels::new(expanded).unwrap_or_default(),
+            _hold: self.texts_hold.take().unwrap_or_default(),
+        });
+        self.texts.clear();
+        self.pending.pop_front();
+    }
+}
