@@ -47,6 +47,7 @@ use storage::{block::BlockMeta, bucket::ObjectStore};
 use tokio::sync::watch;
 
 mod versions;
+mod coverage;
 mod series_limits;
 #[cfg(test)]
 mod tests;

@@ -1,21 +1,23 @@
-//! Asks several sources at the same time and gives one answer.
+//! Queries several sources at the same time and merges their responses.
 //!
-//! The node builds one over its head, its bucket and the other nodes. A source that fails is never silent
-//! (promise P7): the answer fails, or carries a warning that names the source. Sources that hold replicas of each other's samples
-//! may be declared so; then as many of them may fail as a write quorum allows, and the answer is still complete. Who is silent while
-//! the others have everything is not waited for.
+//! The node builds one over its head, its bucket and the other nodes. A failure is never silent: the read fails or
+//! carries a warning that names the source, unless the completeness rule finds that other sources make up for it.
+//! A slow source that the rule can do without is not waited for.
 
 pub(crate) mod timing;
 mod single;
 mod grace_period;
 mod unordered;
 mod peeked;
+mod completeness;
 mod failures;
 mod served;
 mod division;
 mod divided;
 mod holder;
 mod distributed;
+
+pub use completeness::{Spare, Zone};
 
 use crate::{
     merge::{MergedSet, OnFailure, exemplar::merge_exemplars, stragglers::answers},
@@ -34,7 +36,7 @@ use model::{
         SelectError, SelectRequest, SelectTenants, SeriesSet,
     },
     tenant::Tenant,
-    time::{TimeRange, Timestamp},
+    time::TimeRange,
 };
 use parking_lot::RwLock;
 use prometheus_client::registry::Registry;
@@ -85,25 +87,6 @@ impl Source {
     }
 }
 
-/// How many replicated sources may fail before an answer counts as incomplete: as many as a write quorum leaves out.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Spare {
-    /// For samples that are written now.
-    pub now: usize,
-    /// For samples of earlier times than this, of which there are fewer copies.
-    pub thin: Option<(Timestamp, usize)>,
-}
-
-impl Spare {
-    /// For questions that go back to `oldest`.
-    fn since(self, oldest: Timestamp) -> usize {
-        match self.thin {
-            Some((until, spare)) if oldest < until => spare.min(self.now),
-            _ => self.now,
-        }
-    }
-}
-
 /// Replicas that exist, but are not among the sources of a read. They count against [`Spare`] like failed ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Unqueried {
@@ -146,6 +129,7 @@ const FIRST_GROUP: &str = "";
 struct Rules {
     policy: Policy,
     spare: Arc<RwLock<Spare>>,
+    zones: Arc<RwLock<Zones>>,
     metrics: Option<SourceMetrics>,
     /// None where everyone is waited for.
     silence: Option<Arc<Silence>>,
@@ -155,6 +139,14 @@ struct Rules {
     replica_check: Arc<RwLock<Option<ReplicaCheck>>>,
     /// `None` where every source is asked for all it has.
     scans: Option<Arc<Scans>>,
+}
+
+/// The zones of replicated sources.
+#[derive(Default)]
+struct Zones {
+    /// Of those in this process.
+    own: Option<Zone>,
+    by_name: BTreeMap<String, Zone>,
 }
 
 /// Returns the reasons why data in a time range may be missing from every source.
@@ -253,6 +245,12 @@ impl Fanout {
     /// Says how many replicated sources may fail before an answer counts as incomplete.
     pub fn set_replicas_spare(&self, spare: Spare) {
         *self.rules.spare.write() = spare;
+    }
+
+    /// Sets the zones of the replicated sources: of those in this process, and of the others by name. Sources of one
+    /// zone that fail together count as one against [`Spare`].
+    pub fn set_zones(&self, own: Option<Zone>, by_name: BTreeMap<String, Zone>) {
+        *self.rules.zones.write() = Zones { own, by_name };
     }
 
     /// The sources as they are now.
@@ -358,6 +356,8 @@ impl TenantFanout {
             Some(reason) => Err(SelectError::Unavailable(reason.to_owned())),
             None => Ok(Failures {
                 sources: self.sources.clone(),
+                near: self.near,
+                buckets: Vec::new(),
                 views: Vec::from_iter(
                     self.selects
                         .iter()
@@ -372,6 +372,27 @@ impl TenantFanout {
                 gaps,
             }),
         }
+    }
+
+    /// Removes the warnings about a bucket that other sources make up for. A lookup has no plan unless it needs one.
+    async fn without_replaced_warnings(
+        &self,
+        mut list: LabelList,
+        matchers: Vec<Matcher>,
+        range: TimeRange,
+        lookup: &Failures,
+    ) -> Result<LabelList, SelectError> {
+        let request = SelectRequest {
+            labels_only: true,
+            ..SelectRequest::new(matchers, range)
+        };
+        if !list.warnings.is_empty()
+            && let Ok(Some(plan)) = self.plan(&request).await
+        {
+            let replaced = plan.failures.replaced_warnings(lookup);
+            list.warnings.retain(|warning| !replaced.contains(warning));
+        }
+        Ok(list)
     }
 
     /// Asks every source for all it has, and merges that.
@@ -436,7 +457,8 @@ impl Select for TenantFanout {
                     select.label_names(matchers.clone(), range, limit)
                 })
                 .await?;
-            Ok(merge(lists, &failures, |items| merge_labels(items, limit)))
+            let list = merge(lists, &failures, |items| merge_labels(items, limit));
+            self.without_replaced_warnings(list, matchers, range, &failures).await
         })
     }
 
@@ -454,7 +476,8 @@ impl Select for TenantFanout {
                     select.label_values(name.clone(), matchers.clone(), range, limit)
                 })
                 .await?;
-            Ok(merge(lists, &failures, |items| merge_labels(items, limit)))
+            let list = merge(lists, &failures, |items| merge_labels(items, limit));
+            self.without_replaced_warnings(list, matchers, range, &failures).await
         })
     }
 

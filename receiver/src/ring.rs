@@ -71,6 +71,16 @@ impl Placement {
         }
     }
 
+    /// Whether there are three or more copies, and no two of a series share a zone. A write quorum then spans as many
+    /// zones as it has members.
+    pub fn is_zoned(&self) -> bool {
+        let is_apart = match self {
+            Placement::Document(ring) => ring.is_zoned(),
+            Placement::File(rings) => rings.is_zoned(),
+        };
+        is_apart && self.replication_factor() >= spread::ZONED_COPIES_MIN
+    }
+
     /// Placement for one tenant.
     pub fn tenant(&self, tenant: &Tenant) -> Result<TenantPlacement<'_>, PlaceError> {
         match self {
@@ -105,7 +115,8 @@ impl TenantPlacement<'_> {
     }
 
     /// The owners for a write while some nodes are not `usable`: each of those is replaced, at its place in the list, by the next usable
-    /// node whose zone has the fewest copies. A place that nobody can take keeps its owner.
+    /// node whose zone has the fewest copies. A place that nobody can take keeps its owner. In a
+    /// [zoned](Placement::is_zoned) ring, no zone gets a second copy.
     pub fn owners_among(&self, hash: u64, usable: impl Fn(NodeIndex) -> bool) -> Owners {
         match self {
             TenantPlacement::Document(view) => view.owners_among(hash, usable),

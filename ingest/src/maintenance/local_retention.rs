@@ -4,7 +4,7 @@
 //! block is uploaded again, unless it is past retention or a compactor removed it on purpose.
 
 use crate::state::{Core, local_blocks::LocalBlock, millis};
-use model::time::BLOCK_RANGE_MS;
+use model::time::{BLOCK_RANGE_MS, Timestamp};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use storage::bucket::{BucketError, ObjectStore, list_blocks, missing_blocks, removed_blocks};
 use ulid::Ulid;
@@ -15,12 +15,26 @@ pub(crate) const FOUND_WITHIN: Duration = Duration::from_secs(5 * 60);
 /// A disk with less free space counts as full.
 const FREE_BYTES_MIN: u64 = 4 << 20;
 
+/// A block stops standing in for its copy in the bucket this long before it expires.
+const NOTICE_MS: i64 = 60_000;
+
 /// A round deletes at most so many blocks, so that cuts do not wait for long.
 const EXPIRED_MAX: usize = 4096;
 
 /// Blocks that are in the bucket, as far as we know, and long enough for its readers to have found them.
 pub(crate) fn expired(core: &Core) -> Vec<Arc<LocalBlock>> {
     let now = core.env.clock.now();
+    // A query that leaves out the bucket's copy must still find the local one.
+    let soon = expired_at(core, now.saturating_add(NOTICE_MS));
+    core.blocks.announce_drop(newest_sample(&soon));
+    expired_at(core, now)
+}
+
+fn newest_sample(blocks: &[Arc<LocalBlock>]) -> Option<Timestamp> {
+    blocks.iter().map(|local| local.range().max).max()
+}
+
+fn expired_at(core: &Core, now: Timestamp) -> Vec<Arc<LocalBlock>> {
     let retention = millis(core.settings.block_retention);
     let is_full = (core.env.fs.free_space(&core.settings.dir)).is_ok_and(|free| free < FREE_BYTES_MIN);
     let retention_when_full = (retention / 6).max(retention.min(millis(FOUND_WITHIN)));
@@ -154,9 +168,15 @@ fn ids<'a>(blocks: impl IntoIterator<Item = &'a Arc<LocalBlock>>) -> BTreeSet<Ul
 
 /// Deletes the copies of blocks that [`confirm`] gave.
 pub(crate) fn remove(core: &Core, confirmed: &[Arc<LocalBlock>]) {
+    core.blocks.announce_drop(newest_sample(confirmed));
+    let is_recorded = confirmed.is_empty() || core.blocks.save_shipped().is_ok();
     for local in confirmed.iter().filter(|local| local.state().shipped.is_some()) {
         if let Err(error) = core.blocks.remove(local) {
             tracing::warn!(block = %local.ulid, %error, "a local block could not be deleted");
         }
+    }
+    // A full disk has room now.
+    if !is_recorded && let Err(error) = core.blocks.save_shipped() {
+        tracing::warn!(%error, "cannot record which samples are in the bucket only");
     }
 }

@@ -52,6 +52,9 @@ struct ShippedFile {
     /// Those with [`BlockState::superseded`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     superseded: BTreeSet<Ulid>,
+    /// See [`LocalBlocks::dropped_until`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    dropped_until: Option<Timestamp>,
 }
 
 /// A block of this node.
@@ -262,6 +265,7 @@ pub(crate) struct LocalBlocks {
     last_mark: Mutex<u32>,
     /// Whether a block was set aside of which only the write-ahead log has the samples.
     needs_log: AtomicBool,
+    dropped_until: Mutex<Option<Timestamp>>,
 }
 
 impl LocalBlocks {
@@ -286,8 +290,10 @@ impl LocalBlocks {
             readers: Arc::default(),
             last_mark: Mutex::new(0),
             needs_log: AtomicBool::new(false),
+            dropped_until: Mutex::new(None),
         };
         let shipped = blocks.read_shipped()?;
+        *blocks.dropped_until.lock() = shipped.dropped_until;
         for entry in blocks.fs.list(&blocks.folder)? {
             let Some(ulid) = Ulid::from_string(&entry.name).ok().filter(|_| entry.is_dir) else {
                 continue;
@@ -304,7 +310,12 @@ impl LocalBlocks {
                         state.forgotten = true;
                     });
                 }
-                Err(error) => blocks.set_aside(ulid, &error.to_string()),
+                Err(error) => {
+                    // Its samples are older than the block.
+                    let cut = Timestamp::try_from(ulid.timestamp_ms()).ok();
+                    blocks.announce_drop(cut.filter(|_| shipped.blocks.contains_key(&ulid)));
+                    blocks.set_aside(ulid, &error.to_string());
+                }
             }
         }
         blocks.remove_parents()?;
@@ -444,9 +455,21 @@ impl LocalBlocks {
             version: 1,
             blocks: blocks.iter().filter_map(shipped).collect(),
             superseded: superseded.map(|block| block.ulid).collect(),
+            dropped_until: self.dropped_until(),
         };
         let bytes = serde_json::to_vec_pretty(&file).map_err(io::Error::other)?;
         file::replace(&*self.fs, &self.folder.join(SHIPPED_FILE), &bytes)
+    }
+
+    /// The newest sample time that may be in the bucket only, or will be soon.
+    pub(crate) fn dropped_until(&self) -> Option<Timestamp> {
+        *self.dropped_until.lock()
+    }
+
+    /// Raises [`Self::dropped_until`] in memory.
+    pub(crate) fn announce_drop(&self, until: Option<Timestamp>) {
+        let mut dropped_until = self.dropped_until.lock();
+        *dropped_until = until.max(*dropped_until);
     }
 
     /// Lets `new` take the place of a block that it was made of, or nothing when nothing is left of it. If something was `lost`, in words, the
@@ -519,7 +542,10 @@ impl LocalBlocks {
             .values()
             .find(|local| local.ulid == ulid)
             .cloned();
-        listed.inspect(|local| self.blocks.write().remove(local));
+        if let Some(local) = listed {
+            self.announce_drop(local.state().shipped.map(|_| local.range().max));
+            self.blocks.write().remove(&local);
+        }
         let quarantine = self.folder.join(QUARANTINE_DIR);
         let moved = self.fs.create_dir(&quarantine).and_then(|()| {
             self.fs.rename(&self.dir(ulid), &quarantine.join(ulid.to_string()))?;

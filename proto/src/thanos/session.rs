@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use model::{
     matcher::{MatchOp, Matcher},
-    select::{BucketView, Catalog, CatalogBlock, Hints, Resolution, SelectError, SelectRequest},
+    select::{BucketStatus, BucketView, Catalog, CatalogBlock, Hints, Resolution, SelectError, SelectRequest},
     time::TimeRange,
 };
 use prost::{Message, Oneof};
@@ -180,6 +180,22 @@ pub struct CatalogResponse {
     view: Option<u64>,
     #[prost(bool, tag = "7")]
     view_is_all: bool,
+    #[prost(message, optional, tag = "8")]
+    bucket: Option<WireBucket>,
+}
+
+#[derive(Message)]
+struct WireBucket {
+    #[prost(fixed64, tag = "1")]
+    name: u64,
+    #[prost(fixed64, optional, tag = "2")]
+    oldest: Option<u64>,
+    #[prost(bool, tag = "3")]
+    is_whole: bool,
+    #[prost(bool, tag = "4")]
+    is_current: bool,
+    #[prost(string, repeated, tag = "5")]
+    warnings: Vec<String>,
 }
 
 #[derive(Message)]
@@ -212,6 +228,13 @@ impl CatalogResponse {
             warnings: catalog.warnings,
             view: view.map(|view| view.id),
             view_is_all: view.is_some_and(|view| view.is_all),
+            bucket: catalog.bucket.map(|status| WireBucket {
+                name: status.name,
+                oldest: status.oldest,
+                is_whole: status.is_whole,
+                is_current: status.is_current,
+                warnings: status.warnings,
+            }),
         }
     }
 
@@ -226,6 +249,12 @@ impl CatalogResponse {
         (catalog.has_local, catalog.local_blocks) = (self.has_local, self.local_blocks);
         catalog.bucket_blocks = self.bucket_blocks.into_iter().map(block).collect();
         catalog.warnings = self.warnings;
+        catalog.bucket = self.bucket.map(|wire| {
+            let mut status = BucketStatus::default();
+            (status.name, status.oldest, status.warnings) = (wire.name, wire.oldest, wire.warnings);
+            (status.is_whole, status.is_current) = (wire.is_whole, wire.is_current);
+            status
+        });
         let is_all = self.view_is_all;
         let view = self.view.map(|id| BucketView { id, is_all });
         (self.is_known.then_some(catalog), view)

@@ -96,12 +96,19 @@ impl TenantFanout {
             let text = format!("source {} did not open its scan", self.sources[*source].name);
             return Err(SelectError::Unavailable(text));
         }
+        // A gateway that has just lost the bucket reports that in its next catalog, and another then reads its share.
+        let shares = shares?;
+        if let Some(warning) = shares.iter().flat_map(|(_, warnings)| warnings).next()
+            && division.gateways > 1
+        {
+            return Err(SelectError::Unavailable(warning.clone()));
+        }
         // This process comes first. The order of the others varies with the selector, which spreads the load.
         let seed = xxh3_64(format!("{:?}", request.matchers).as_bytes());
         let hash = |source: usize| xxh3_64_with_seed(self.sources[source].name.as_bytes(), seed);
         local.sort_by_key(|source| (*source >= self.near, hash(*source)));
         let local = local.into_iter().filter_map(|source| opened[source].take());
-        let (holders, warnings): (Vec<_>, Vec<_>) = local.chain(shares?).unzip();
+        let (holders, warnings): (Vec<_>, Vec<_>) = local.chain(shares).unzip();
         failures.reported.extend(warnings.into_iter().flatten());
         let replicas = work.deduplication.clone();
         Ok(DistributedSet {

@@ -6,6 +6,7 @@
 use super::{
     Failures, TenantFanout,
     division::{Division, Offer},
+    failures::Bucket,
     peeked::Peeked,
 };
 use crate::merge::{MergedSet, OnFailure};
@@ -13,7 +14,7 @@ use futures::future::{BoxFuture, join, try_join_all};
 use model::{
     label::Labels,
     matcher::{MatchOp, Matcher},
-    select::{BLOCK_ID, Origin, SelectError, SelectRequest, Series, SeriesSet, Session},
+    select::{BLOCK_ID, Catalog, Origin, SelectError, SelectRequest, Series, SeriesSet, Session},
 };
 use std::collections::HashSet;
 
@@ -25,6 +26,35 @@ pub(super) struct Plan {
     pub(super) failures: Failures,
     /// By source, the session that carried its catalog.
     pub(super) sessions: Vec<Option<Box<dyn Session>>>,
+}
+
+impl Plan {
+    /// Whether a plain read would read a block twice, or ask for a bucket that is left out.
+    fn is_worthwhile(&self) -> bool {
+        self.division.saves_reads() || self.failures.buckets.iter().flatten().any(|bucket| bucket.is_left_out)
+    }
+}
+
+/// Removes from the catalogs the blocks and warnings of the buckets that other sources make up for.
+fn leave_out_replaced_buckets(catalogs: &mut [Option<Option<Catalog>>], failures: &mut Failures) {
+    let bucket = |catalog: &mut Option<Option<Catalog>>| {
+        let catalog = catalog.as_mut()?.as_mut()?;
+        Some(Bucket {
+            status: catalog.bucket.take()?,
+            needs_blocks: !catalog.bucket_blocks.is_empty(),
+            is_left_out: false,
+        })
+    };
+    failures.buckets = catalogs.iter_mut().map(bucket).collect();
+    failures.leave_out_replaced_buckets();
+    for (catalog, bucket) in catalogs.iter_mut().zip(&failures.buckets) {
+        if let (Some(Some(catalog)), Some(bucket)) = (catalog, bucket.as_ref().filter(|bucket| bucket.is_left_out)) {
+            catalog.bucket_blocks.clear();
+            catalog
+                .warnings
+                .retain(|warning| !bucket.status.warnings.contains(warning));
+        }
+    }
 }
 
 /// Fails unless all `assigned` blocks were `read`.
@@ -62,11 +92,12 @@ impl TenantFanout {
         }
         let mut failures = self.failures(request.range)?;
         let offered = self.ask_all(&mut failures, |select| select.catalog_with_session(request));
-        let (catalogs, sessions): (Vec<_>, Vec<_>) = offered.await?.into_iter().map(Option::unzip).unzip();
+        let (mut catalogs, sessions): (Vec<_>, Vec<_>) = offered.await?.into_iter().map(Option::unzip).unzip();
         // The failure of the only source is an error under every policy, which the plain read reports.
         if let [None] = catalogs[..] {
             return Ok(None);
         }
+        leave_out_replaced_buckets(&mut catalogs, &mut failures);
         let (mut offers, mut plain) = (Vec::new(), Vec::new());
         for (source, catalog) in catalogs.iter().enumerate() {
             match catalog {
@@ -104,7 +135,7 @@ impl TenantFanout {
         &self,
         request: &SelectRequest,
     ) -> Result<Option<Box<dyn SeriesSet>>, SelectError> {
-        let Some(plan) = self.plan(request).await?.filter(|plan| plan.division.saves_reads()) else {
+        let Some(plan) = self.plan(request).await?.filter(Plan::is_worthwhile) else {
             return Ok(None);
         };
         let request = SelectRequest {

@@ -1,16 +1,23 @@
-//! The sources that failed during one read, and whether others make up for them.
+//! Collects what the sources of one read report, and turns the [rule](super::completeness)'s gaps into warnings or errors.
 
-use super::{Policy, Rules, Source};
+use super::{
+    Policy, Rules, Source,
+    completeness::{Member, Read, Report, Verdict},
+};
 use crate::merge::OnFailure;
 use futures::future::BoxFuture;
 use model::{
-    select::{BucketView, SelectError},
+    select::{BucketStatus, BucketView, SelectError},
     time::Timestamp,
 };
 use std::sync::Arc;
 
 pub(super) struct Failures {
     pub(super) sources: Arc<[Source]>,
+    /// How many of them are of this process; they are the first.
+    pub(super) near: usize,
+    /// What each source's catalog said of its bucket; empty without catalogs.
+    pub(super) buckets: Vec<Option<Bucket>>,
     /// What each source serves of a bucket; empty if all sources are of this process.
     pub(super) views: Vec<Option<BucketView>>,
     pub(super) rules: Rules,
@@ -26,22 +33,73 @@ pub(super) struct Failures {
     pub(super) reported: Vec<String>,
 }
 
+/// A source's bucket in one read.
+pub(super) struct Bucket {
+    pub(super) status: BucketStatus,
+    pub(super) needs_blocks: bool,
+    /// Whether its blocks and warnings were left out because other sources made up for them.
+    pub(super) is_left_out: bool,
+}
+
 impl Failures {
-    /// Whether the result is complete without source `index`, if the sources `missing` fail as well. That holds for a
-    /// replica while the write quorum makes up for it, and for a store gateway while another serves the same blocks.
+    /// Applies `decide` to the read as it would be if the sources `missing` failed as well.
+    fn with_read<T>(&self, missing: &[usize], unqueried: usize, decide: impl FnOnce(&Read<'_>) -> T) -> T {
+        let zones = self.rules.zones.read();
+        let own = self.sources[..self.near].iter().position(|source| source.replicated);
+        let report = |(index, source): (usize, &Source)| {
+            let (member, zone) = match (index < self.near, source.replicated) {
+                (true, true) => (Some(index), zones.own.as_ref()),
+                (true, false) => (own, zones.own.as_ref()),
+                (false, is_replica) => (is_replica.then_some(index), zones.by_name.get(&*source.name)),
+            };
+            let bucket = self.buckets.get(index).and_then(Option::as_ref);
+            Report {
+                member: member.map(|index| Member { index, zone }),
+                is_replica: source.replicated,
+                has_failed: missing.contains(&index) || self.failed.iter().any(|(failed, _)| *failed == index),
+                view: self.views.get(index).copied().flatten(),
+                bucket: bucket.map(|bucket| &bucket.status),
+                needs_blocks: bucket.is_some_and(|bucket| bucket.needs_blocks),
+            }
+        };
+        let sources = Vec::from_iter(self.sources.iter().enumerate().map(report));
+        let spare = *self.rules.spare.read();
+        decide(&Read {
+            oldest: self.oldest,
+            spare,
+            unqueried,
+            sources: &sources,
+        })
+    }
+
+    /// Whether the result is complete without source `index`, if the sources `missing` fail as well.
     pub(super) fn is_tolerated(&self, index: usize, missing: &[usize]) -> bool {
-        let lost = || self.failed.iter().map(|(index, _)| index).chain(missing);
-        if self.sources[index].replicated {
-            let lost = lost().filter(|index| self.sources[**index].replicated).count();
-            return lost + self.unqueried <= self.rules.spare.read().since(self.oldest);
+        self.with_read(missing, self.unqueried, |read| read.verdict(index) != Verdict::Gap)
+    }
+
+    /// Marks the buckets that other sources make up for, once [`Self::buckets`] is known.
+    pub(super) fn leave_out_replaced_buckets(&mut self) {
+        let is_replaced = |read: &Read<'_>, index: usize| read.verdict(index) == Verdict::Replaced;
+        let replaced = self.with_read(&[], self.unqueried, |read| {
+            Vec::from_iter((0..self.buckets.len()).map(|index| is_replaced(read, index)))
+        });
+        for (bucket, is_replaced) in self.buckets.iter_mut().zip(replaced) {
+            bucket.iter_mut().for_each(|bucket| bucket.is_left_out = is_replaced);
         }
-        let Some(Some(BucketView { id, is_all: true })) = self.views.get(index) else {
-            return false;
-        };
-        let replaces = |(other, view): (usize, &Option<BucketView>)| {
-            view.is_some_and(|view| view.id == *id) && !lost().any(|lost| *lost == other)
-        };
-        self.views.iter().enumerate().any(replaces)
+    }
+
+    /// The sources whose bucket was left out, with its status.
+    fn left_out(&self) -> impl Iterator<Item = (usize, &BucketStatus)> {
+        let buckets = self.buckets.iter().enumerate();
+        buckets.filter_map(|(index, bucket)| Some((index, &bucket.as_ref().filter(|of| of.is_left_out)?.status)))
+    }
+
+    /// The warnings of the buckets that are left out, provided that the failures of an `earlier` read change nothing.
+    pub(super) fn replaced_warnings(&self, earlier: &Failures) -> Vec<String> {
+        let is_known = |index: &usize| self.failed.iter().any(|(failed, _)| failed == index);
+        let is_same = earlier.failed.iter().all(|(index, _)| is_known(index));
+        let left_out = self.left_out().filter(|_| is_same);
+        left_out.flat_map(|(_, status)| status.warnings.clone()).collect()
     }
 
     /// The failures that nothing makes up for.
@@ -71,7 +129,7 @@ impl Failures {
             None => return Ok(()),
         };
         self.unqueried = self.unqueried.max(unqueried.replicas + unqueried.arriving);
-        if unqueried.replicas > self.rules.spare.read().since(self.oldest) {
+        if unqueried.replicas > 0 && self.with_read(&[], unqueried.replicas, |read| read.lacks_members()) {
             if self.rules.policy == Policy::Strict {
                 return Err(SelectError::Unavailable(UNKNOWN_MEMBERS.to_owned()));
             }
@@ -110,7 +168,10 @@ impl OnFailure for Failures {
         let failed = self
             .uncovered()
             .map(|(index, error)| format!("source {} failed: {error}", self.sources[*index].name));
+        // Those that made up for a bucket may have failed since.
+        let unread = self.left_out().filter(|(index, _)| !self.is_tolerated(*index, &[]));
         failed
+            .chain(unread.map(|(index, _)| format!("source {} cannot read the bucket", self.sources[index].name)))
             .chain(self.gaps.iter().cloned())
             .map(|text| format!("the result may be incomplete: {text}"))
             .chain(self.reported.iter().cloned())
@@ -120,11 +181,11 @@ impl OnFailure for Failures {
     fn patience(&self, missing: &[usize]) -> Option<BoxFuture<'static, ()>> {
         let silence = self.rules.silence.as_ref()?;
         let sources = missing.iter().map(|index| &self.sources[*index]);
-        let mut lost = missing.iter().chain(self.failed.iter().map(|(index, _)| index));
         // A source that has already failed without a replacement is no reason to wait for the others.
-        let is_spare = lost.all(|index| {
-            self.is_tolerated(*index, missing) || !(missing.contains(index) || self.is_tolerated(*index, &[]))
-        });
+        let mut lost = (self.failed.iter().map(|(index, _)| *index)).chain(self.left_out().map(|(index, _)| index));
+        let is_spare = self.with_read(missing, self.unqueried, |read| {
+            missing.iter().all(|index| read.verdict(*index) != Verdict::Gap)
+        }) && lost.all(|index| self.is_tolerated(index, missing) || !self.is_tolerated(index, &[]));
         is_spare.then(|| silence.enough(sources.map(|source| &source.name)))
     }
 

@@ -11,6 +11,7 @@ mod body;
 mod bucket;
 mod current;
 mod disks;
+mod history;
 mod gossip;
 mod file;
 mod custody;
@@ -20,7 +21,7 @@ mod lifecycle;
 mod usage;
 
 pub use file::tenant_labels;
-pub(crate) use gossip::fetch_is_thin_repaired;
+pub(crate) use gossip::{Fetched, fetch_history};
 
 use crate::{
     deletion,

@@ -1,25 +1,30 @@
 //! Registers the ring's members as replicated sources of the query fan-out.
 //!
-//! A response is complete while no more members fail than the write quorum tolerates, and fewer for under-replicated
-//! time ranges. Draining members are still read. A member that only others know of yet counts as failed.
+//! The fan-out's completeness rule gets from here how many members or zones may fail, and for which time ranges.
+//! Draining members are still read. A member that only others know of yet counts as failed.
 
 use crate::{
-    member::{Membership, NO_RING, STALE_RING, fetch_is_thin_repaired},
+    member::{Fetched, Membership, NO_RING, STALE_RING, fetch_history},
     roster::Roster,
 };
 use axum::{Router, middleware::map_response, response::Response};
 use cluster::{document::Document, follow::Follower, member::State};
+use futures::FutureExt as _;
 use model::{
     env::Env,
     select::{Resolution, Select, SelectTenants},
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
+use parking_lot::RwLock;
 use proto::thanos::ROSTER_KEY;
 use querier::{EndpointSet, Fanout, Spare, fanout::Unqueried};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+
+/// How often the members' zones and repairs are looked up.
+const HISTORY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A ring as its readers see it.
 #[derive(Clone)]
@@ -49,13 +54,19 @@ pub fn follow(
         Some(members) => checked.unqueried(&members, queried, responded),
         None => Unqueried::default(),
     });
-    ring.update(&set, &fanout, None);
+    let fetched = Arc::new(RwLock::new(Fetched::default()));
+    ring.update(&set, &fanout, &fetched.read());
+    let history = ring
+        .clone()
+        .follow_history(fanout.clone(), fetched.clone(), env.clone());
+    let until_stop = stop.clone().run_until_cancelled_owned(history);
+    env.spawn.task("ring-history", Box::pin(until_stop.map(drop)));
     let follow = async move {
-        let (mut changes, mut repaired_epoch) = (Changes::of(&ring), None);
+        let mut changes = Changes::of(&ring);
         loop {
             // What changes from here on is seen in the next round, however long this one takes.
             changes.mark_unchanged();
-            let members = ring.update(&set, &fanout, repaired_epoch);
+            let members = ring.update(&set, &fanout, &fetched.read());
             // A newcomer is asked from the moment on in which it takes samples, not some seconds later.
             tokio::select! { () = set.probe_all() => {}, () = changes.next() => continue, () = stop.cancelled() => return }
             if members > 0 {
@@ -64,7 +75,6 @@ pub fn follow(
             tokio::select! {
                 () = task_env.clock.sleep(interval) => {}
                 () = changes.next() => {}
-                Some(epoch) = ring.newly_repaired_epoch(repaired_epoch, &task_env) => repaired_epoch = Some(epoch),
                 () = stop.cancelled() => return,
             }
         }
@@ -142,22 +152,40 @@ fn spare_of_file(members: usize, factor: usize, thin_until: Timestamp) -> Spare 
 
 impl Ring {
     /// Makes the fan-out query the current members, and returns their number.
-    fn update(&self, set: &EndpointSet, fanout: &Fanout, repaired_epoch: Option<u64>) -> usize {
+    fn update(&self, set: &EndpointSet, fanout: &Fanout, fetched: &Fetched) -> usize {
         // Read first and cleared last, so that no query runs without both the members and the warning.
         let lack = self.lack();
-        let (others, spare) = self.members(repaired_epoch);
+        let (others, spare) = self.members(fetched);
         fanout.set_replicas_spare(spare);
+        self.set_zones(fanout, fetched);
         set.update(&others);
         fanout.set_lack(lack);
         others.len() + usize::from(matches!(self, Ring::Own(_)))
     }
 
-    /// The epoch of a followed ring, if it is not `known` and a member reports its under-replicated samples as repaired.
-    async fn newly_repaired_epoch(&self, known: Option<u64>, env: &Env) -> Option<u64> {
-        let Ring::Other(follower) = self else { return None };
-        let document = follower.document();
-        let is_open = document.thin.is_some() && known != Some(document.epoch);
-        (is_open && fetch_is_thin_repaired(follower.peers(), &document, env).await).then_some(document.epoch)
+    fn set_zones(&self, fanout: &Fanout, fetched: &Fetched) {
+        match self {
+            Ring::Own(membership) => {
+                let zones = membership.zones();
+                fanout.set_zones(zones.get(&membership.address).cloned(), zones);
+            }
+            Ring::Other(follower) => fanout.set_zones(None, fetched.zones(&follower.document())),
+        }
+    }
+
+    /// Keeps the zones up to date, which depend on what the members report. A process outside the ring fetches that.
+    async fn follow_history(self, fanout: Arc<Fanout>, fetched: Arc<RwLock<Fetched>>, env: Env) {
+        loop {
+            if let Ring::Other(follower) = &self {
+                let document = follower.document();
+                let is_wanted = document.thin.is_some() || document.present().any(|member| !member.zone.is_empty());
+                if is_wanted && let Some(newer) = fetch_history(follower.peers(), &document, &env).await {
+                    *fetched.write() = newer;
+                }
+            }
+            self.set_zones(&fanout, &fetched.read());
+            env.clock.sleep(HISTORY_INTERVAL).await;
+        }
     }
 
     /// Why a response over `range` may be incomplete even if every known member responds.
@@ -199,16 +227,16 @@ impl Ring {
 
     /// Addresses of the others that may have samples.
     pub fn others(&self) -> BTreeSet<String> {
-        self.members(None).0
+        self.members(&Fetched::default()).0
     }
 
     /// Addresses of the members that can be read, this process left out, and how many of all may fail.
-    fn members(&self, repaired_epoch: Option<u64>) -> (BTreeSet<String>, Spare) {
+    fn members(&self, fetched: &Fetched) -> (BTreeSet<String>, Spare) {
         let membership = match self {
             Ring::Own(membership) => membership,
             Ring::Other(follower) => {
                 let document = follower.document();
-                let spare = spare_of(&document, repaired_epoch == Some(document.epoch));
+                let spare = spare_of(&document, fetched.is_thin_repaired(&document));
                 return (readable(&document).collect(), spare);
             }
         };

@@ -71,6 +71,8 @@ pub(super) struct Round<'a> {
     lives: Vec<u32>,
     /// Nodes that stand in for others, by series.
     substitutes: HashMap<u32, SmallVec<[NodeIndex; 2]>>,
+    /// Series that a node has failed to take.
+    lost: HashSet<(NodeIndex, u32)>,
     /// Series that were sent again with labels.
     repeated: HashSet<(NodeIndex, u32)>,
     /// Parts that are not answered yet, by node.
@@ -120,6 +122,7 @@ impl<'a> Round<'a> {
             ours: Arc::new(Identities::new(&shared.catalog, batch)),
             hashes: vec![0; batch.series.len()],
             substitutes: HashMap::new(),
+            lost: HashSet::new(),
             repeated: HashSet::new(),
             in_flight: HashMap::new(),
             voted: SmallVec::new(),
@@ -339,6 +342,9 @@ impl<'a> Round<'a> {
             None => {
                 self.shared.metrics.failures.inc();
                 self.excluded[node as usize] = true;
+                if self.view.is_zoned {
+                    self.lost.extend(series.iter().map(|series| (node, *series)));
+                }
                 self.substitute(series, false);
                 series.iter().for_each(|series| self.ballot.lose(*series));
             }
@@ -436,7 +442,14 @@ impl<'a> Round<'a> {
         let now = self.placement.owners_among(hash, free);
         let may_take = |node: &NodeIndex| self.takes_any[*node as usize] || self.placement.owners(hash).contains(node);
         let fresh = now.iter().copied().filter(|node| free(*node) && !asked(node));
-        fresh.filter(may_take).collect()
+        // A slow node may still vote, and a zone has one vote.
+        let zone = |node: NodeIndex| &self.view.placement.nodes()[node as usize].zone;
+        let has_vote = |node: NodeIndex| self.usable[node as usize] && !self.lost.contains(&(node, index));
+        let is_zone_taken = |node: &NodeIndex| {
+            let mut voters = first.iter().chain(self.substitutes.get(&index).into_iter().flatten());
+            self.view.is_zoned && voters.any(|voter| has_vote(*voter) && zone(*voter) == zone(*node))
+        };
+        fresh.filter(may_take).filter(|node| !is_zone_taken(node)).collect()
     }
 
     fn has_candidate(&self, index: u32) -> bool {
@@ -549,7 +562,8 @@ fn owners_now(placement: &TenantPlacement<'_>, hash: u64, usable: &[bool], late:
     }
     let is_prompt = |node: NodeIndex| usable[node as usize] && !late[node as usize];
     let prompt = placement.owners_among(hash, is_prompt);
-    match prompt.iter().all(|owner| is_prompt(*owner)) {
+    let usable_owners = owners.iter().filter(|owner| is_usable(**owner)).count();
+    match prompt.iter().filter(|owner| is_prompt(**owner)).count() >= usable_owners {
         true => prompt,
         false => owners,
     }

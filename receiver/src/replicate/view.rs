@@ -96,6 +96,8 @@ pub(super) struct View {
     /// By the numbers of the placement.
     pub(super) takers: Vec<Taker>,
     pub(super) rule: Rule,
+    /// See [`Placement::is_zoned`].
+    pub(super) is_zoned: bool,
     /// This node is all there is.
     pub(super) alone: bool,
     pub(super) shares: Mutex<Shares>,
@@ -128,6 +130,7 @@ impl View {
         });
         let takers: Vec<Taker> = takers.collect();
         Self {
+            is_zoned: placement.is_zoned(),
             rule: Rule::new(placement.replication_factor()),
             alone: matches!(takers[..], [Taker::Near]) && placement.replication_factor() == 1,
             shares: Mutex::default(),

@@ -84,6 +84,11 @@ impl Ring {
         &self.nodes
     }
 
+    /// Whether no series has two owners in one zone.
+    pub(super) fn is_zoned(&self) -> bool {
+        self.zones.count_among(0..self.nodes.len() as NodeIndex) >= self.stride
+    }
+
     /// Placement for one tenant.
     pub fn tenant(&self, tenant: &Tenant) -> TenantRing<'_> {
         let size = self.document.limits_of(tenant).shard_size.unwrap_or(0) as usize;

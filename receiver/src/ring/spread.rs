@@ -5,6 +5,10 @@
 
 use super::owners::{Node, NodeIndex, OWNERS_MAX, Owners};
 use smallvec::{SmallVec, smallvec};
+use std::collections::BTreeSet;
+
+/// With fewer copies a write quorum is one member, so no zone can be spared.
+pub(super) const ZONED_COPIES_MIN: usize = 3;
 
 /// Counts by zone; a ring seldom has more zones than fit without allocating.
 type ZoneCounts = SmallVec<[u32; 16]>;
@@ -35,6 +39,20 @@ impl Zones {
 
     fn zone(&self, node: NodeIndex) -> usize {
         self.of_node[node as usize] as usize
+    }
+
+    /// Whether there are three or more `owners`, each in another zone.
+    pub(super) fn are_apart(&self, owners: &[NodeIndex]) -> bool {
+        let is_alone = |(place, owner): (usize, &NodeIndex)| {
+            let earlier = &owners[..place];
+            earlier.iter().all(|other| self.zone(*other) != self.zone(*owner))
+        };
+        owners.len() >= ZONED_COPIES_MIN && owners.iter().enumerate().all(is_alone)
+    }
+
+    /// The number of zones that `nodes` are in.
+    pub(super) fn count_among(&self, nodes: impl Iterator<Item = NodeIndex>) -> usize {
+        nodes.map(|node| self.zone(node)).collect::<BTreeSet<_>>().len()
     }
 
     /// All nodes for which `usable` says yes.
@@ -79,7 +97,7 @@ impl Zones {
 
     /// Replaces each owner that is not `usable`, at its place, by the first usable node on the `way` that is no owner and whose zone has
     /// the fewest copies on usable owners; by one that is `preferred` as long as there is one. A place that nobody can take keeps its
-    /// owner.
+    /// owner. Owners that are [apart](Self::are_apart) stay so, which lets readers do without a whole zone.
     pub(super) fn replace(
         &self,
         owners: &mut Owners,
@@ -87,6 +105,7 @@ impl Zones {
         usable: impl Fn(NodeIndex) -> bool,
         preferred: impl Fn(NodeIndex) -> bool,
     ) {
+        let stay_apart = self.are_apart(owners);
         for place in 0..owners.len() {
             if usable(owners[place]) {
                 continue;
@@ -96,7 +115,7 @@ impl Zones {
                 copies[self.zone(owner)] += 1;
             }
             let next = |free: Subset| {
-                let level = lowest(&copies, &free.zone_sizes)?;
+                let level = lowest(&copies, &free.zone_sizes).filter(|level| *level == 0 || !stay_apart)?;
                 way.clone()
                     .find(|&node| free.contains(node) && copies[self.zone(node)] == level)
             };

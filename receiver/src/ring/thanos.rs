@@ -225,6 +225,17 @@ impl Rings {
         self.replication_factor
     }
 
+    /// Whether no series has two owners in one zone.
+    pub(super) fn is_zoned(&self) -> bool {
+        self.rings.iter().all(|ring| {
+            let overrides = ring.shuffle.iter().flat_map(|shuffle| &shuffle.overrides);
+            let shardings = ring.shuffle.iter().map(|shuffle| shuffle.sharding);
+            let mut shardings = shardings.chain(overrides.map(|(_, sharding)| *sharding));
+            let zones = self.zones.count_among(ring.endpoints.iter().map(|(node, _)| *node));
+            zones >= self.replication_factor && shardings.all(|sharding| sharding.zone_aware)
+        })
+    }
+
     /// What stands in the file without effect, in words for an operator.
     pub fn warnings(&self) -> &[String] {
         &self.warnings

@@ -81,6 +81,11 @@ impl Selector {
         Relabel::new(rules.into_iter().map(config).collect()).map(Self::from)
     }
 
+    /// Whether there is no rule.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Whether the rules keep the block.
     pub fn selects(&self, meta: &BlockMeta) -> bool {
         let external = meta.thanos.iter().flat_map(|thanos| &thanos.labels);

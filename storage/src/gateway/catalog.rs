@@ -1,8 +1,8 @@
 //! Tells a querier which blocks this gateway would read, so that it can divide them among several.
 
-use super::{Gateway, select::TenantBlocks};
+use super::{Gateway, coverage::Read, select::TenantBlocks};
 use crate::external::rewrite_matchers;
-use model::select::{BucketView, Catalog, CatalogBlock, SelectRequest};
+use model::select::{BucketStatus, BucketView, Catalog, CatalogBlock, SelectRequest};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 impl Gateway {
@@ -12,6 +12,8 @@ impl Gateway {
         let (settings, ha_labels) = (&self.shared.settings, self.shared.ha_labels.read().clone());
         let tenants = (&settings.tenant_label, &settings.default_tenant);
         let times = (settings.min_time, settings.max_time, settings.consistency_delay);
+        let streams = format!("{:?}", (name, tenants, &settings.replica_labels, &ha_labels));
+        self.shared.name.get_or_init(|| xxh3_64(streams.as_bytes()));
         let labels = (&settings.selector, &settings.replica_labels, ha_labels);
         let filters = xxh3_64(format!("{:?}", (name, tenants, times, labels)).as_bytes());
         self.shared.filters.get_or_init(|| filters);
@@ -21,12 +23,20 @@ impl Gateway {
 
 impl TenantBlocks {
     pub(super) async fn list(&self, request: &SelectRequest) -> Catalog {
-        let stale = self.shared.freshness.check(&*self.shared.env.clock).await;
-        let state = self.shared.state();
+        let (shared, settings) = (&self.shared, &self.shared.settings);
+        let read = Read {
+            tenant: &self.tenant,
+            matchers: &request.matchers,
+            range: request.range,
+            overdue: shared.freshness.check(&*shared.env.clock).await,
+            // The querier decides that for all copies of a block together.
+            reads_local_blocks: false,
+        };
+        let state = shared.state();
+        let mut blocks = state.chosen(&self.tenant, request.range, self.resolution_for(request));
         let mut catalog = Catalog::default();
-        catalog.warnings = state.warnings(&self.tenant, request.range);
-        catalog.warnings.extend(stale);
-        for block in state.chosen(&self.tenant, request.range, self.resolution_for(request)) {
+        catalog.warnings = shared.narrow(&state, &read, &mut blocks);
+        for block in blocks {
             if rewrite_matchers(&request.matchers, &block.visible).is_some() {
                 catalog.bucket_blocks.push(CatalogBlock {
                     id: block.ulid().to_string(),
@@ -35,6 +45,14 @@ impl TenantBlocks {
                 });
             }
         }
+        catalog.bucket = shared.name.get().map(|name| {
+            let mut status = BucketStatus::default();
+            (status.name, status.oldest) = (*name, state.oldest.map(|ulid| xxh3_64(&ulid.to_bytes())));
+            status.is_whole =
+                settings.min_time.is_none() && settings.max_time.is_none() && settings.selector.is_empty();
+            (status.is_current, status.warnings) = (shared.is_current(&state), catalog.warnings.clone());
+            status
+        });
         catalog
     }
 
@@ -42,7 +60,10 @@ impl TenantBlocks {
     pub(super) fn view(&self) -> Option<BucketView> {
         let (filters, state) = (self.shared.filters.get()?, self.shared.state());
         let firsts = state.by_tenant.values().filter_map(|blocks| blocks.first());
-        let oldest = firsts.map(|block| block.ulid()).min()?;
+        let oldest = firsts.map(|block| block.ulid()).min();
+        // Gateways that have listed the bucket and found it empty agree as well.
+        let is_empty = || self.shared.history.lock().listed.is_some() && state.oldest.is_none() && !state.is_unreached;
+        let oldest = oldest.or_else(|| is_empty().then(ulid::Ulid::nil))?;
         Some(BucketView {
             id: xxh3_64_with_seed(&oldest.to_bytes(), *filters),
             is_all: true,

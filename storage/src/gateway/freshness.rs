@@ -3,7 +3,11 @@
 use futures::future::select;
 use model::env::Clock;
 use parking_lot::Mutex;
-use std::{pin::pin, time::Duration};
+use std::{
+    pin::pin,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 use tokio::sync::watch;
 
 /// Sync periods that may pass without a listing before responses warn.
@@ -23,6 +27,8 @@ pub(super) struct Freshness {
     /// When the last successful listing ended, and how long it took.
     listing: Mutex<Option<(Duration, Duration)>>,
     has_state: watch::Sender<bool>,
+    /// Whether the last listing failed.
+    has_failed: AtomicBool,
 }
 
 impl Freshness {
@@ -33,6 +39,16 @@ impl Freshness {
     /// Records a successful listing.
     pub(super) fn listed(&self, started: Duration, now: Duration) {
         *self.listing.lock() = Some((now, now.saturating_sub(started)));
+        self.has_failed.store(false, Ordering::Relaxed);
+    }
+
+    /// Records a failed listing.
+    pub(super) fn failed(&self) {
+        self.has_failed.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
     }
 
     /// Records that a sync installed a state. A state that did not come from a listing carries its own warning.

@@ -24,6 +24,8 @@ mod view;
 mod batch;
 mod freshness;
 mod state;
+mod history;
+mod coverage;
 mod streams;
 mod owners;
 mod sync;
@@ -33,6 +35,7 @@ mod deletions;
 mod metrics;
 mod versions;
 
+pub use coverage::LocalData;
 pub(crate) use owners::owners;
 pub use remote::BLOCK_VANISHED;
 pub use settings::{GatewaySettings, TimeBound};
@@ -42,8 +45,10 @@ pub use sync::SyncReport;
 use crate::{block::BlockMeta, bucket::BucketError};
 use admission::Turns;
 use cache::Cache;
+use coverage::LocalCheck;
 use freshness::Freshness;
 use headers::Headers;
+use history::History;
 use memory::Memory;
 use metrics::GatewayMetrics;
 use model::{
@@ -54,7 +59,7 @@ use model::{
     time::TimeRange,
 };
 use object_store::ObjectStore;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use reads::Reads;
 use select::TenantBlocks;
@@ -81,6 +86,11 @@ struct Shared {
     ha_labels: RwLock<Vec<String>>,
     /// A hash of the bucket's name and of the settings that choose blocks.
     filters: OnceLock<u64>,
+    /// See [`BucketStatus::name`](model::select::BucketStatus::name).
+    name: OnceLock<u64>,
+    /// What the receiver in this process holds, if there is one.
+    local: OnceLock<LocalCheck>,
+    history: Mutex<History>,
     metrics: GatewayMetrics,
     /// Replaced as a whole by each sync; queries keep the one they began with.
     state: RwLock<Arc<State>>,
@@ -125,12 +135,15 @@ impl Gateway {
         Self {
             shared: Arc::new(Shared {
                 turns: Turns::new(env.clock.clone(), settings.query_memory_bytes),
+                history: Mutex::new(History::new(env.clock.now())),
                 env,
                 bucket,
                 settings,
                 metrics,
                 ha_labels: RwLock::default(),
                 filters: OnceLock::new(),
+                name: OnceLock::new(),
+                local: OnceLock::new(),
                 state: RwLock::default(),
                 freshness: Freshness::default(),
                 syncing: tokio::sync::Mutex::default(),

@@ -141,6 +141,11 @@ impl Reads {
         self.pace.lock().at_once().min(self.slots_max)
     }
 
+    /// Whether the circuit breaker is open.
+    pub(super) fn is_unresponsive(&self) -> bool {
+        self.patience.check().is_err()
+    }
+
     /// Reads `range` of an object; gives exactly so many bytes, or an error, which comes soon when the bucket does not answer.
     pub(super) async fn range(&self, path: &Path, range: Range<u64>) -> Result<Bytes, object_store::Error> {
         self.patience.check()?;

@@ -8,6 +8,7 @@ use super::{
     Shared,
     batch::RemoteSet,
     block_cursor::Lane,
+    coverage::Read,
     merge::{Lanes, is_large},
     remote::RemoteBlock,
     state::State,
@@ -46,6 +47,17 @@ const RESYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Blocks with their headers.
 type Opened = Vec<(Arc<RemoteBlock>, Arc<Index>)>;
+
+/// Who chose the blocks of a read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Choice {
+    /// This gateway.
+    Own,
+    /// A querier, from catalogs that told it of all gaps.
+    Assigned,
+    /// A caller that names blocks for reasons of its own.
+    Named,
+}
 
 /// Labels are the same at every resolution, so lookups use whatever exists.
 fn any_resolution() -> Resolution {
@@ -143,7 +155,7 @@ impl TenantBlocks {
         limit: usize,
     ) -> Result<LabelList, SelectError> {
         let choose = |state: &State| state.chosen(&self.tenant, range, any_resolution());
-        let (mut blocks, warnings) = self.open_current(matchers, range, choose).await;
+        let (mut blocks, warnings) = self.open_current(matchers, range, Choice::Own, choose).await;
         blocks.retain(|(block, _)| block.meta().range().overlaps(range));
         let (mut found, mut pace) = (FirstTexts::new(limit), Pace::bounded());
         let gaps = Gaps::new(warnings);
@@ -171,15 +183,29 @@ impl TenantBlocks {
         &self,
         matchers: &[Matcher],
         range: TimeRange,
+        choice: Choice,
         choose: impl Fn(&State) -> Vec<Arc<RemoteBlock>> + Send,
     ) -> (Opened, Vec<String>) {
-        let stale = self.shared.freshness.check(&*self.shared.env.clock).await;
+        let read = Read {
+            tenant: &self.tenant,
+            matchers,
+            range,
+            overdue: self.shared.freshness.check(&*self.shared.env.clock).await,
+            reads_local_blocks: true,
+        };
         let mut may_retry = true;
         loop {
             let state = self.shared.state();
-            let mut warnings = state.warnings(&self.tenant, range);
-            warnings.extend(stale.clone());
             let mut blocks = choose(&state);
+            let mut warnings = match choice {
+                Choice::Own => self.shared.narrow(&state, &read, &mut blocks),
+                Choice::Assigned => Vec::new(),
+                Choice::Named => [
+                    state.warnings(&self.tenant, range),
+                    Vec::from_iter(read.overdue.clone()),
+                ]
+                .concat(),
+            };
             let opened = self.open(blocks.clone(), matchers, &mut warnings).await;
             blocks.retain(|block| block.missing.load(Ordering::Relaxed));
             if !std::mem::take(&mut may_retry) || blocks.is_empty() {
@@ -261,9 +287,18 @@ impl TenantBlocks {
             blocks.retain(|block| request.asks_bucket_block(&block.ulid().to_string()));
             blocks
         };
-        let (opened, warnings) = match request.origin() {
-            Some(Origin::Local) => Default::default(),
-            _ => self.open_current(&request.matchers, request.range, choose).await,
+        let choice = match request.origin() {
+            Some(Origin::Local) => None,
+            Some(Origin::Bucket) => Some(Choice::Assigned),
+            None if request.blocks.is_empty() => Some(Choice::Own),
+            None => Some(Choice::Named),
+        };
+        let (opened, warnings) = match choice {
+            Some(choice) => {
+                self.open_current(&request.matchers, request.range, choice, choose)
+                    .await
+            }
+            None => Default::default(),
         };
         let gaps = Arc::new(Gaps::new(warnings));
         let mut lanes = lanes_of(&opened, &request.matchers, &gaps).await?;

@@ -2,7 +2,12 @@
 
 use super::{choose::choose, failure::Failure, remote::RemoteBlock};
 use crate::bucket::BlockListing;
-use model::{select::Resolution, tenant::Tenant, time::TimeRange};
+use model::{
+    label::Labels,
+    select::Resolution,
+    tenant::Tenant,
+    time::{TimeRange, Timestamp},
+};
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
     sync::Arc,
@@ -26,6 +31,35 @@ pub struct AsideBlock {
     pub(super) listing: BlockListing,
     /// Whether no request can name its tenant, so that no response lacks its data.
     pub(super) foreign: bool,
+    /// Known if only its index could not be fetched.
+    pub(super) provenance: Option<Provenance>,
+}
+
+/// Who wrote the samples of a block.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Provenance {
+    visible: Labels,
+    /// When its oldest source was cut; `None` if a tool or a sidecar uploaded it.
+    cut: Option<Timestamp>,
+}
+
+impl Provenance {
+    pub(super) fn of(block: &RemoteBlock) -> Self {
+        let source = block.meta().thanos.as_ref().map_or("", |thanos| &*thanos.source);
+        let oldest = block
+            .sources
+            .first()
+            .filter(|_| matches!(source, "receive" | "compactor"));
+        Self {
+            visible: block.visible.clone(),
+            cut: oldest.and_then(|ulid| Timestamp::try_from(ulid.timestamp_ms()).ok()),
+        }
+    }
+
+    /// Whether receivers with these external labels cut all of it, at `since` or later.
+    pub(super) fn is_of(&self, labels: &Labels, since: Timestamp) -> bool {
+        self.visible == *labels && self.cut.is_some_and(|cut| cut >= since)
+    }
 }
 
 impl AsideBlock {
@@ -39,6 +73,7 @@ impl AsideBlock {
             transient: failure.transient,
             listing,
             foreign: false,
+            provenance: None,
         }
     }
 }
@@ -89,6 +124,8 @@ impl Hidden {
 pub(super) struct State {
     /// Of each tenant the blocks that are served, by time.
     pub(super) by_tenant: HashMap<Tenant, Vec<Arc<RemoteBlock>>>,
+    /// The oldest block of the bucket, served or not.
+    pub(super) oldest: Option<Ulid>,
     /// Served blocks that another one has replaced.
     pub(super) replaced: HashSet<Ulid>,
     /// Deletion requests that cannot be read.
@@ -139,8 +176,32 @@ impl State {
 
     /// What an answer to `tenant` over `range` may lack.
     pub(super) fn warnings(&self, tenant: &Tenant, range: TimeRange) -> Vec<String> {
+        let mut warnings = self.block_warnings(tenant, range, |_| false);
+        warnings.extend(self.listing_warning().map(str::to_owned));
+        warnings
+    }
+
+    /// Why blocks may be unknown, if the bucket was not listed since the start.
+    pub(super) fn listing_warning(&self) -> Option<&'static str> {
+        if self.is_believed {
+            return Some(
+                "the bucket has not been listed since start-up; blocks newer than its manifest may be missing",
+            );
+        }
+        let text = "the bucket could not be listed since start-up; its data is missing";
+        self.is_unreached.then_some(text)
+    }
+
+    /// Which of the known blocks a response lacks, apart from those for which `is_needless` holds.
+    pub(super) fn block_warnings(
+        &self,
+        tenant: &Tenant,
+        range: TimeRange,
+        is_needless: impl Fn(&AsideBlock) -> bool,
+    ) -> Vec<String> {
         let concerns = |block: &AsideBlock| {
             !block.foreign
+                && !is_needless(block)
                 && block.tenant.as_ref().is_none_or(|owner| owner == tenant)
                 && block.range.is_none_or(|held| held.overlaps(range))
         };
@@ -157,15 +218,8 @@ impl State {
             .collect();
         let unreadable = |id| format!("deletion request {id} is unreadable; the result may include deleted samples");
         warnings.extend(self.unreadable_deletions.iter().map(unreadable));
-        if self.is_unreached && !self.is_believed {
-            warnings.push("the bucket could not be listed since start-up; its data is missing".to_owned());
-        }
         if self.is_emptied && !self.overlapping(tenant, range).is_empty() {
             let text = "the bucket is empty, although it had blocks in this time range; their data may be missing";
-            warnings.push(text.to_owned());
-        }
-        if self.is_believed {
-            let text = "the bucket has not been listed since start-up; blocks newer than its manifest may be missing";
             warnings.push(text.to_owned());
         }
         warnings

@@ -10,7 +10,7 @@ use super::{
     choose::replaced,
     failure::Failure,
     remote::RemoteBlock,
-    state::{AsideBlock, Hidden, State},
+    state::{AsideBlock, Hidden, Provenance, State},
     streams::Streams,
 };
 use crate::{
@@ -94,6 +94,7 @@ impl Shared {
             ledger.begun = true;
             self.clean_temporary();
             self.recall(&mut ledger);
+            self.recall_history(&ledger.saved, || self.sort_out(&ledger, &BTreeMap::new()));
             if self.believe_manifest(&mut ledger).await && self.sync_deletions(&mut ledger).await.is_ok() {
                 let mut state = self.sort_out(&ledger, &BTreeMap::new());
                 state.is_believed = true;
@@ -104,7 +105,7 @@ impl Shared {
                 return Ok(self.install(state, report, &BTreeSet::new()));
             }
         }
-        let started = self.env.clock.monotonic();
+        let (started, started_at) = (self.env.clock.monotonic(), self.env.clock.now());
         let listing = async {
             let listed = list_blocks(&*self.bucket).await?;
             // An empty bucket may be an unmounted one, whose requests still apply to the blocks that are known.
@@ -115,6 +116,7 @@ impl Shared {
         };
         let listed = listing.await.inspect_err(|_| {
             self.metrics.sync_failures.inc();
+            self.freshness.failed();
             if !ledger.listed {
                 let mut state = State::clone(&self.state());
                 state.is_unreached = true;
@@ -144,10 +146,13 @@ impl Shared {
         let state = self.sort_out(&ledger, &failures);
         self.install(state, report, &before);
         self.freshness.listed(started, self.env.clock.monotonic());
+        self.remember(&mut ledger);
+        if !failures.values().any(|(_, failure)| failure.transient) {
+            self.record_listing(started_at, &Vec::from_iter(ledger.known.keys().copied()));
+        }
         let state = self.prepare().await;
         let report = self.install(state, report, &before);
         self.clean_cache(&ledger);
-        self.remember(&mut ledger);
         if self.settings.writes_manifest && failures.is_empty() {
             self.renew_manifest(&mut ledger).await;
         }
@@ -299,6 +304,7 @@ impl Shared {
         let now = self.env.clock.now();
         let mut state = State {
             unreadable_deletions: ledger.unreadable_deletions.clone(),
+            oldest: ledger.known.keys().next().copied(),
             ..State::default()
         };
         let ha_labels = self.ha_labels.read();
@@ -424,7 +430,11 @@ impl Shared {
             }
         }
         self.tell(&state, &report);
+        let is_known = state.is_believed || !state.is_unreached;
         *self.state.write() = Arc::new(state);
+        if is_known {
+            self.history.lock().recalled = None;
+        }
         self.freshness.installed();
         report
     }
@@ -476,7 +486,8 @@ impl Shared {
             if let Some(blocks) = state.by_tenant.get_mut(&block.tenant) {
                 blocks.retain(|other| other.ulid() != block.ulid());
             }
-            let aside = AsideBlock::new(failure, block.known.listing(), Some(whose));
+            let mut aside = AsideBlock::new(failure, block.known.listing(), Some(whose));
+            aside.provenance = Some(Provenance::of(&block));
             state.aside.insert(block.ulid(), aside);
         }
         state.by_tenant.retain(|_, blocks| !blocks.is_empty());

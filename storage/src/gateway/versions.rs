@@ -10,7 +10,7 @@ use std::{
 
 impl Gateway {
     /// For each range, a hash of the tenant's blocks in it, with their labels and pending deletions. Gateways with the
-    /// same view of the bucket agree on it. `None` while a query over the ranges would warn of missing blocks.
+    /// same view of the bucket agree on it. `None` while the bucket fails or blocks in the ranges are missing.
     pub fn data_versions(&self, tenant: &Tenant, ranges: &[TimeRange]) -> Option<Vec<u64>> {
         let (shared, state) = (&self.shared, self.shared.state());
         let Some(hull) = ranges
@@ -20,8 +20,7 @@ impl Gateway {
         else {
             return Some(Vec::new());
         };
-        let is_stale = shared.freshness.warning(shared.env.clock.monotonic()).is_some();
-        if is_stale || !state.warnings(tenant, hull).is_empty() {
+        if !shared.is_current(&state) || !state.warnings(tenant, hull).is_empty() {
             return None;
         }
         let span = |block: &RemoteBlock| with_neighbours(block.meta().range(), block.meta().resolution());

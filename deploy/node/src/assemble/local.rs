@@ -55,6 +55,8 @@ impl Build<'_> {
         if !self.role.reads_bucket(configured) {
             return Ok(local);
         }
+        // Every receiver's default bucket is another one, whatever its path.
+        let is_embedded = given.is_none() && !configured && self.role.ingests();
         let bucket = match given {
             Some(bucket) => bucket,
             None if self.role.ingests() => bucket::open(settings, env)?,
@@ -66,7 +68,11 @@ impl Build<'_> {
         try_folder(env, &gateway_settings.cache_dir)?;
         let gateway = Gateway::new(env.clone(), store.clone(), gateway_settings, registry);
         let gateway = gateway.with_ha_labels(settings.query_replica_labels.clone());
-        local.gateway = Some(Arc::new(gateway.with_bucket_name(&bucket.shown)));
+        let name = match is_embedded {
+            true => format!("{} {}", bucket.shown, env.rng.next_u64()),
+            false => bucket.shown.clone(),
+        };
+        local.gateway = Some(Arc::new(gateway.with_bucket_name(&name)));
         local.bucket = Some(store.clone());
         local.bucket_shown = bucket.shown;
         if self.role.ingests() {

@@ -105,6 +105,16 @@ impl Build<'_> {
             ));
         }
         if let Some(gateway) = local.gateway.clone() {
+            if let Some(ingester) = &local.ingester {
+                let (ingester, ring) = (Arc::downgrade(ingester), membership.map(Arc::downgrade));
+                gateway.set_local_data(move |tenant, range| {
+                    let mut held = ingester.upgrade()?.local_data(tenant, range)?;
+                    if let Some(ring) = &ring {
+                        held.since = held.since.max(ring.upgrade()?.held_since());
+                    }
+                    Some(held)
+                });
+            }
             let synced = background::follow_bucket(gateway, settings.store_sync_interval, env, self.stop.clone());
             needed.extend((self.role == Role::Store).then_some(synced));
         }

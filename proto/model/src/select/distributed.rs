@@ -61,6 +61,8 @@ pub struct Catalog {
     pub bucket_blocks: Vec<CatalogBlock>,
     /// Why `bucket_blocks` may be incomplete.
     pub warnings: Vec<String>,
+    /// The state of the bucket that it reads. Released versions report none.
+    pub bucket: Option<BucketStatus>,
 }
 
 impl Catalog {
@@ -70,7 +72,24 @@ impl Catalog {
         self.local_blocks.extend(other.local_blocks);
         self.bucket_blocks.extend(other.bucket_blocks);
         self.warnings.extend(other.warnings);
+        self.bucket = self.bucket.take().or(other.bucket);
     }
+}
+
+/// How far a store gateway can vouch for its bucket in one read.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BucketStatus {
+    /// A hash of the bucket's name and of the settings that assign its blocks to tenants and streams.
+    pub name: u64,
+    /// A hash of the oldest block that it knows, which tells apart buckets of the same name.
+    pub oldest: Option<u64>,
+    /// Whether it serves all blocks, not only a time range or a shard.
+    pub is_whole: bool,
+    /// Whether the bucket responds and was listed recently.
+    pub is_current: bool,
+    /// Those of [`Catalog::warnings`] that concern the bucket.
+    pub warnings: Vec<String>,
 }
 
 /// A block in the bucket.

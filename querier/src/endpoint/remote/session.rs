@@ -50,8 +50,11 @@ impl Shared {
         let response = response.map(decode::<CatalogResponse>).transpose()?;
         let (mut catalog, view) = response.map(CatalogResponse::into_parts).unwrap_or_default();
         *self.view.write() = view;
-        for warning in catalog.iter_mut().flat_map(|catalog| &mut catalog.warnings) {
-            *warning = self.told(warning);
+        if let Some(catalog) = &mut catalog {
+            let of_bucket = catalog.bucket.iter_mut().flat_map(|bucket| &mut bucket.warnings);
+            for warning in catalog.warnings.iter_mut().chain(of_bucket) {
+                *warning = self.told(warning);
+            }
         }
         Ok((catalog, Some(Box::new(session))))
     }

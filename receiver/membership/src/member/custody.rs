@@ -65,6 +65,7 @@ impl Membership {
                     } else {
                         self.address.clone()
                     },
+                    history: (self.replicator.placement()).map(|placement| self.history(&placement, &member)),
                     member,
                     oldest: oldest.map_or(Timestamp::MIN, |at| at.saturating_sub(at.rem_euclid(HOUR_MS))),
                     quorum: Rule::new(self.copies_and_nodes().0).accept_at().into(),
@@ -204,7 +205,14 @@ impl Membership {
     /// Tells all peers that readers no longer need this disk.
     pub(super) async fn report_drained(&self) {
         if let Some(disk) = self.gossip.own() {
-            self.gossip.publish(Disk { drained: true, ..disk }).await;
+            let history = Some(disk.history.clone().unwrap_or_default().drained(self.ingester.newest()));
+            self.gossip
+                .publish(Disk {
+                    drained: true,
+                    history,
+                    ..disk
+                })
+                .await;
             // The next round of gossip retries and logs a failed save.
             let _ = self.share_disks(usize::MAX).await;
         }

@@ -4,7 +4,7 @@
 //! over, or when another disk took its place. A sample may be lost once as many disks are missing as a write quorum has.
 //! A missing disk is *repaired*, and no longer counts, once all members have uploaded what they held when it went missing.
 
-use super::repair::Progress;
+use super::{history::History, repair::Progress};
 use cluster::document::{Document, Thin};
 use model::time::{TimeRange, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -45,6 +45,8 @@ pub(super) struct Disk {
     /// The ring's record of under-replicated samples when the owner's last repair upload began. It outlasts restarts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) uploaded_thin: Option<Thin>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) history: Option<History>,
 }
 
 /// What an upload of all of a member's samples makes up for.

@@ -3,7 +3,10 @@
 //! The exchange needs no consensus, so it serves ring files too. Thanos receivers and older versions refuse the request
 //! and have no record.
 
-use super::disks::{Disk, Disks, Records, is_thin_repaired};
+use super::{
+    disks::{Disk, Disks, Records, is_thin_repaired},
+    history::zones_of_document,
+};
 use anyhow::Context;
 use bytes::Bytes;
 use cluster::{
@@ -14,8 +17,10 @@ use cluster::{
 use futures::future::join_all;
 use model::env::Env;
 use parking_lot::RwLock;
+use querier::fanout::Zone;
 use serde::{Deserialize, Serialize};
 use std::{
+    collections::BTreeMap,
     io::ErrorKind,
     path::{Path, PathBuf},
     sync::Arc,
@@ -155,8 +160,31 @@ async fn send(peers: &dyn Peers, address: String, request: Bytes, env: &Env) -> 
     serde_json::from_slice(&response).ok()
 }
 
-/// [`is_thin_repaired`] for a process outside the ring, by the records of a random member.
-pub(crate) async fn fetch_is_thin_repaired(peers: &dyn Peers, document: &Document, env: &Env) -> bool {
+/// A member's disk records, for a process outside the ring.
+#[derive(Default)]
+pub(crate) struct Fetched {
+    records: Records,
+    /// The epoch of the ring when they were fetched.
+    epoch: u64,
+}
+
+impl Fetched {
+    /// See [`is_thin_repaired`].
+    pub(crate) fn is_thin_repaired(&self, document: &Document) -> bool {
+        self.epoch == document.epoch && is_thin_repaired(&self.records, document)
+    }
+
+    /// See [`zones_of_document`].
+    pub(crate) fn zones(&self, document: &Document) -> BTreeMap<String, Zone> {
+        match self.epoch == document.epoch {
+            true => zones_of_document(&self.records, document),
+            false => BTreeMap::new(),
+        }
+    }
+}
+
+/// Fetches the records of a random member.
+pub(crate) async fn fetch_history(peers: &dyn Peers, document: &Document, env: &Env) -> Option<Fetched> {
     let request = Report {
         disk: 0,
         founder: None,
@@ -165,9 +193,11 @@ pub(crate) async fn fetch_is_thin_repaired(peers: &dyn Peers, document: &Documen
     let request = Bytes::from(serde_json::to_vec(&request).expect("a report holds only plain values"));
     let members: Vec<_> = document.present().collect();
     let member = members.get(env.rng.next_u64() as usize % members.len().max(1));
-    let Some(member) = member else { return false };
-    let report = send(peers, member.address.clone(), request, env).await;
-    report.is_some_and(|report| report.founder == document.founder && is_thin_repaired(&report.disks, document))
+    let report = send(peers, member?.address.clone(), request, env).await?;
+    (report.founder == document.founder).then_some(Fetched {
+        records: report.disks,
+        epoch: document.epoch,
+    })
 }
 
 /// The records without the versions and repair progress of live disks, which change every second.

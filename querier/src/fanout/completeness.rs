@@ -1,0 +1,171 @@
+//! Whether a read is complete: a pure function of its time range, the ring, and what each source reported.
+//!
+//! An acknowledged sample is on a write quorum of members. Any member can stand in for an owner, also outside the
+//! tenant's shard, so the rule counts failures in the whole ring and never asks which series a member owns.
+
+use model::{
+    select::{BucketStatus, BucketView},
+    time::Timestamp,
+};
+use std::collections::BTreeSet;
+
+/// How many replicated sources may fail before an answer counts as incomplete: as many as a write quorum leaves out.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Spare {
+    /// For samples that are written now.
+    pub now: usize,
+    /// For samples of earlier times than this, of which there are fewer copies.
+    pub thin: Option<(Timestamp, usize)>,
+}
+
+impl Spare {
+    /// For reads that go back to `oldest`.
+    fn since(self, oldest: Timestamp) -> usize {
+        match self.thin {
+            Some((until, spare)) if oldest < until => spare.min(self.now),
+            _ => self.now,
+        }
+    }
+}
+
+/// The zone of a ring member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Zone {
+    name: String,
+    since: Timestamp,
+}
+
+impl Zone {
+    /// For samples from `since` on, no other member of the zone `name` has counted towards the same write quorum.
+    pub fn new(name: String, since: Timestamp) -> Self {
+        Self { name, since }
+    }
+}
+
+/// What is known of one source in a read.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Report<'a> {
+    /// The ring member that it belongs to. A process's own head and bucket are two sources of one member.
+    pub(super) member: Option<Member<'a>>,
+    /// Whether it holds that member's samples.
+    pub(super) is_replica: bool,
+    pub(super) has_failed: bool,
+    /// What it served of a bucket when it last responded.
+    pub(super) view: Option<BucketView>,
+    /// What it said of its bucket in this read.
+    pub(super) bucket: Option<&'a BucketStatus>,
+    /// Whether it has blocks to read from the bucket.
+    pub(super) needs_blocks: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Member<'a> {
+    pub(super) index: usize,
+    pub(super) zone: Option<&'a Zone>,
+}
+
+/// What fails together, and holds at most one copy of a quorum.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Domain<'a> {
+    Zone(&'a str),
+    Member(usize),
+}
+
+/// What a source means for the result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// It has nothing to make up for.
+    Sound,
+    /// It failed, or cannot rely on its bucket, and others make up for that.
+    Replaced,
+    /// The same, but the result may lack its data.
+    Gap,
+}
+
+/// One read.
+pub(super) struct Read<'a> {
+    /// The start of its time range.
+    pub(super) oldest: Timestamp,
+    pub(super) spare: Spare,
+    /// Members that exist but are not among the sources.
+    pub(super) unqueried: usize,
+    pub(super) sources: &'a [Report<'a>],
+}
+
+impl Report<'_> {
+    /// Whether it warns about its bucket, or needs blocks from one that is failing.
+    fn is_impaired(&self) -> bool {
+        let is_impaired =
+            |bucket: &BucketStatus| !bucket.warnings.is_empty() || (!bucket.is_current && self.needs_blocks);
+        self.bucket.is_some_and(is_impaired)
+    }
+
+    /// Whether it serves every block that `other` does.
+    fn includes(&self, other: &Report<'_>) -> bool {
+        let Some((own, theirs)) = self.bucket.zip(other.bucket) else {
+            return false;
+        };
+        // Members share a bucket, so their oldest blocks differ only because one listing is older.
+        let are_members = self.member.is_some() && other.member.is_some();
+        let is_same = theirs.oldest.is_none() || own.oldest == theirs.oldest || (are_members && own.oldest.is_some());
+        let is_same_part = self.view.zip(other.view).is_some_and(|(a, b)| a.id == b.id);
+        own.name == theirs.name && is_same && (own.is_whole || is_same_part)
+    }
+}
+
+impl Read<'_> {
+    /// The verdict on the source with this index. The result is complete if no source has [`Verdict::Gap`].
+    pub(super) fn verdict(&self, index: usize) -> Verdict {
+        let source = &self.sources[index];
+        let is_replaced = match (source.has_failed, source.is_replica) {
+            (true, true) => self.has_copies_without(|other| other.has_failed && other.is_replica),
+            (true, false) => self.has_twin(source),
+            (false, _) if source.is_impaired() => self.has_other_gateway(source) || self.is_covered(source),
+            (false, _) => return Verdict::Sound,
+        };
+        if is_replaced { Verdict::Replaced } else { Verdict::Gap }
+    }
+
+    /// Whether the members that are not among the sources leave a gap by themselves.
+    pub(super) fn lacks_members(&self) -> bool {
+        !self.has_copies_without(|_| false)
+    }
+
+    /// Whether every write quorum has a member that is not `lost`.
+    fn has_copies_without(&self, is_lost: impl Fn(&Report<'_>) -> bool) -> bool {
+        let lost = self.sources.iter().filter(|source| is_lost(source));
+        let domains = lost.filter_map(|source| source.member).map(|member| {
+            let zone = member.zone.filter(|zone| zone.since <= self.oldest);
+            zone.map_or(Domain::Member(member.index), |zone| Domain::Zone(&zone.name))
+        });
+        domains.collect::<BTreeSet<_>>().len() + self.unqueried <= self.spare.since(self.oldest)
+    }
+
+    /// Whether `failed` is only a store gateway, and a source that responds serves the same blocks.
+    fn has_twin(&self, failed: &Report<'_>) -> bool {
+        let Some(BucketView { id, is_all: true }) = failed.view else {
+            return false;
+        };
+        let is_twin = |other: &Report<'_>| !other.has_failed && other.view.is_some_and(|view| view.id == id);
+        self.sources.iter().any(is_twin)
+    }
+
+    /// Whether another source reaches the bucket that `impaired` does not.
+    fn has_other_gateway(&self, impaired: &Report<'_>) -> bool {
+        let is_current = |other: &Report<'_>| other.bucket.is_some_and(|bucket| bucket.is_current);
+        let mut others = self.sources.iter();
+        others.any(|other| is_current(other) && !other.is_impaired() && other.includes(impaired))
+    }
+
+    /// Whether heads and local blocks make the bucket unnecessary. A member that needs it counts as failed.
+    fn is_covered(&self, impaired: &Report<'_>) -> bool {
+        let is_lost = |other: &Report<'_>| {
+            (other.has_failed && other.is_replica) || (other.is_impaired() && !self.has_other_gateway(other))
+        };
+        let covers = |other: &Report<'_>| !other.has_failed && !other.is_impaired() && other.includes(impaired);
+        self.sources.iter().any(covers) && self.has_copies_without(is_lost)
+    }
+}
+
+#[cfg(test)]
+mod tests;

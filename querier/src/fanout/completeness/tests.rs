@@ -1,0 +1,140 @@
+use super::*;
+
+/// The start of every query.
+const OLDEST: Timestamp = 1000;
+
+/// A source is written as its kind, then its state, then any remarks.
+///
+/// Kinds: `m` is a member without a zone, `a` to `e` members in that zone, `s` a store gateway, `x` a sidecar.
+/// States: `+` sound; `!` failed; `~` has no bucket and covers the range; `?` has no bucket and needs it.
+/// Remarks: `n` zoned only since after the query's start; `o` another bucket; `p` a part of the bucket; `0` knows no block.
+fn is_complete(sources: &str, spare: Spare, unqueried: usize) -> bool {
+    let words = Vec::from_iter(sources.split(' ').map(str::as_bytes));
+    let has = |word: &[u8], remark: u8| word[2..].contains(&remark);
+    let zone = |word: &&[u8]| {
+        let since = if has(word, b'n') { OLDEST + 1 } else { OLDEST };
+        (word[0] <= b'e').then(|| Zone::new(char::from(word[0]).to_string(), since))
+    };
+    let status = |word: &&[u8]| {
+        let mut status = BucketStatus::default();
+        status.oldest = (!has(word, b'0')).then_some(u64::from(has(word, b'o')));
+        (status.is_whole, status.is_current) = (!has(word, b'p'), word[1] == b'+');
+        status
+            .warnings
+            .extend((word[1] == b'?').then(|| "not listed".to_owned()));
+        (word[0] != b'x' && word[1] != b'!').then_some(status)
+    };
+    let (zones, statuses): (Vec<_>, Vec<_>) = words.iter().map(|word| (zone(word), status(word))).unzip();
+    let report = |(index, word): (usize, &&[u8])| {
+        let is_replica = word[0] <= b'm';
+        let view = BucketView {
+            id: u64::from(has(word, b'o')) + 2 * u64::from(has(word, b'p')),
+            is_all: !is_replica,
+        };
+        Report {
+            member: is_replica.then(|| Member {
+                index,
+                zone: zones[index].as_ref(),
+            }),
+            is_replica,
+            has_failed: word[1] == b'!',
+            view: (word[0] != b'x').then_some(view),
+            bucket: statuses[index].as_ref(),
+            needs_blocks: false,
+        }
+    };
+    let sources = Vec::from_iter(words.iter().enumerate().map(report));
+    let read = Read {
+        oldest: OLDEST,
+        spare,
+        unqueried,
+        sources: &sources,
+    };
+    !read.lacks_members() && (0..sources.len()).all(|index| read.verdict(index) != Verdict::Gap)
+}
+
+fn spare(now: usize) -> Spare {
+    Spare { now, thin: None }
+}
+
+#[test]
+fn failures_are_made_up_for_by_copies_zones_gateways_and_heads() {
+    let table = [
+        // Copies.
+        ("m+ m+ m+", 1, true),
+        ("m+ m+ m!", 1, true),
+        ("m+ m! m!", 1, false),
+        ("m+ m+ m!", 0, false),
+        ("m+ m+ m+ m! m!", 2, true),
+        ("m+ m+ m+ m+ m! m!", 1, false),
+        // Zones.
+        ("a+ b+ c! a+ b+ c!", 1, true),
+        ("a+ b+ c! a! b+ c!", 1, false),
+        ("a+ b! c+ a! b+ c+", 1, false),
+        ("a+ b+ c! a+ b+ c!", 0, false),
+        ("a+ b+ c! a+ b+ c!n", 1, false),
+        ("a+n b+n c! a+ b+ c!", 1, true),
+        ("a+ b+ c+ d! e! d! e!", 2, true),
+        ("a+ b+ c! c! m!", 1, false),
+        // The bucket is down for all.
+        ("m~ m~ m~", 1, true),
+        ("m~ m~ m~", 0, true),
+        ("m~ m~ m!", 1, true),
+        ("m? m? m?", 1, false),
+        ("m~ m~ m?", 1, true),
+        ("m~ m~ m?", 0, false),
+        ("m~ m! m?", 1, false),
+        ("a~ b~ c! a~ b~ c?", 1, true),
+        ("m~ m~ m~ s?", 1, true),
+        ("m~ m~ m~ s?p", 1, true),
+        ("m~ m~ m~ s?0", 1, true),
+        ("m~ m~ m~ s!", 1, true),
+        ("m~ m~ m~ s?o", 1, false),
+        ("m? m? m? s?", 1, false),
+        ("s?", 0, false),
+        ("m?", 1, false),
+        // It is down for some.
+        ("m+ m+ m?", 0, true),
+        ("m+ m? m?", 0, true),
+        ("m+ m! m?0", 1, true),
+        ("m+ m+ m?o", 0, true),
+        ("m+0 m+0 m?", 0, false),
+        ("m? m? m? s+", 1, true),
+        ("m? m? m? s+p", 1, false),
+        ("m? m? m? s+o", 1, false),
+        ("s+ s?", 0, true),
+        ("s+p s?p", 0, true),
+        ("s+p s?", 0, false),
+        // Sources without copies.
+        ("s+ s!", 0, true),
+        ("s! s!", 0, false),
+        ("s+o s!", 0, false),
+        ("m+ m+ m+ x!", 1, false),
+    ];
+    for (sources, may_fail, expected) in table {
+        assert_eq!(
+            is_complete(sources, spare(may_fail), 0),
+            expected,
+            "{sources}, {may_fail} spare"
+        );
+    }
+}
+
+#[test]
+fn older_samples_with_fewer_copies_tolerate_fewer_failures() {
+    let thin_until = |until| Spare {
+        now: 1,
+        thin: Some((until, 0)),
+    };
+    for sources in ["m+ m+ m!", "a+ b+ c! c!", "m~ m~ m?"] {
+        assert!(is_complete(sources, thin_until(OLDEST), 0), "{sources}");
+        assert!(!is_complete(sources, thin_until(OLDEST + 1), 0), "{sources}");
+    }
+}
+
+#[test]
+fn members_that_were_not_queried_count_as_failed_in_a_zone_of_their_own() {
+    assert!(is_complete("a+ b+ c+", spare(1), 1));
+    assert!(!is_complete("a+ b+ c+", spare(1), 2));
+    assert!(!is_complete("a+ b+ c!", spare(1), 1));
+}

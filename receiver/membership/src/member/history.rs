@@ -1,0 +1,198 @@
+//! What the [disk records](super::disks) say about samples that were written under an earlier ring.
+//!
+//! Two facts matter to readers: since when a member's samples have a copy in another zone, and up to when samples may
+//! be on no current member's disk.
+
+use super::{
+    Membership,
+    disks::{Disk, Records},
+};
+use cluster::document::{AHEAD_MS, Document};
+use model::time::Timestamp;
+use querier::fanout::Zone;
+use receiver::ring::Placement;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Within this time every writer places series by a changed ring.
+const SETTLE_MS: i64 = 120_000;
+
+/// A disk's own account of its samples. Released versions publish none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct History {
+    zone: String,
+    /// Every write quorum that it took part in, for samples from this time on, had no other member of its zone.
+    zoned_since: Option<Timestamp>,
+    /// Its newest sample, once it is drained.
+    drained_until: Option<Timestamp>,
+}
+
+impl History {
+    /// The account that follows `before`. `newest` is the time of the disk's newest sample.
+    fn next(before: Option<&Self>, zone: &str, is_zoned: bool, newest: Option<Timestamp>, now: Timestamp) -> Self {
+        let unchanged = before
+            .filter(|before| before.zone == zone)
+            .and_then(|before| before.zoned_since);
+        let from_now = || newest.map_or(Timestamp::MIN, |newest| newest.max(now).saturating_add(SETTLE_MS));
+        Self {
+            zone: zone.to_owned(),
+            zoned_since: is_zoned.then(|| unchanged.unwrap_or_else(from_now)),
+            drained_until: None,
+        }
+    }
+
+    /// The account of a disk that has uploaded everything, up to `newest`.
+    pub(super) fn drained(self, newest: Option<Timestamp>) -> Self {
+        Self {
+            drained_until: Some(newest.unwrap_or(Timestamp::MIN)),
+            ..self
+        }
+    }
+}
+
+fn is_live(disk: &Disk) -> bool {
+    disk.missing_since.is_none() && !disk.drained
+}
+
+/// The zones of the `members`, each given as its name in the records, its address and its zone. A member is left out
+/// unless its own record confirms the zone.
+fn zones<'a>(records: &Records, members: impl Iterator<Item = (String, &'a str, &'a str)>) -> BTreeMap<String, Zone> {
+    let live = records.values().filter(|disk| is_live(disk));
+    let by_member: BTreeMap<&str, &Disk> = live.map(|disk| (&*disk.member, disk)).collect();
+    let zone = |(name, address, zone): (String, &str, &str)| {
+        let history = by_member
+            .get(&*name)?
+            .history
+            .as_ref()
+            .filter(|history| history.zone == zone)?;
+        Some((address.to_owned(), Zone::new(zone.to_owned(), history.zoned_since?)))
+    };
+    members.filter_map(zone).collect()
+}
+
+/// The zones of a consensus ring's members, by address; none while two copies may share a zone.
+pub(super) fn zones_of_document(records: &Records, document: &Document) -> BTreeMap<String, Zone> {
+    let names = document.active().map(|member| &member.zone);
+    let is_zoned = names.collect::<std::collections::BTreeSet<_>>().len() >= document.replication_factor as usize;
+    let members = document.present().filter(|_| is_zoned);
+    zones(
+        records,
+        members.map(|member| (member.id.to_string(), &*member.address, &*member.zone)),
+    )
+}
+
+/// The newest sample time that disks outside the ring, or repairs that rely on the bucket, account for.
+fn departed_until(records: &Records) -> Option<Timestamp> {
+    let until = |disk: &Disk| match disk.missing_since {
+        Some(since) => disk.repaired.then(|| since.saturating_add(AHEAD_MS)),
+        None if disk.drained => {
+            let own = disk.history.as_ref().and_then(|history| history.drained_until);
+            Some(own.unwrap_or(disk.version.saturating_add(AHEAD_MS)))
+        }
+        None => None,
+    };
+    records.values().filter_map(until).max()
+}
+
+impl Membership {
+    /// This disk's account under `placement`, in which it is called `member`.
+    pub(super) fn history(&self, placement: &Placement, member: &str) -> History {
+        let document = self.document();
+        let in_document = document.as_ref().and_then(|document| document.find(member));
+        let in_file = || placement.nodes().iter().find(|node| node.address == member);
+        let zone = in_document.map(|own| &own.zone).or_else(|| Some(&in_file()?.zone));
+        // A released version may send two copies to one zone.
+        let is_released = |disk: &Disk| is_live(disk) && disk.history.is_none() && disk.member != member;
+        let is_zoned = placement.is_zoned() && !self.gossip.disks.read().records.values().any(is_released);
+        let before = self.gossip.own().and_then(|disk| disk.history);
+        let (zone, now) = (zone.map_or("", |zone| zone), self.env.clock.now());
+        History::next(before.as_ref(), zone, is_zoned, self.ingester.newest(), now)
+    }
+
+    /// The zones of the members by address, as far as readers may rely on them.
+    pub(crate) fn zones(&self) -> BTreeMap<String, Zone> {
+        let (document, placement) = (self.document(), self.replicator.placement());
+        let records = &self.gossip.disks.read().records;
+        if let Some(document) = document {
+            return zones_of_document(records, &document);
+        }
+        let nodes = placement.iter().filter(|of| of.is_zoned()).flat_map(|of| of.nodes());
+        zones(
+            records,
+            nodes.map(|node| (node.address.clone(), &*node.address, &*node.zone)),
+        )
+    }
+
+    /// The time from which the current members hold all copies that the ring acknowledged, apart from those that
+    /// they have uploaded and deleted themselves. Older samples may need the bucket.
+    pub fn held_since(&self) -> Timestamp {
+        let document = self.document().filter(|document| self.is_thin_repaired(document));
+        let repaired = document.and_then(|document| Some(document.thin?.until_ms));
+        let departed = departed_until(&self.gossip.disks.read().records);
+        repaired
+            .max(departed)
+            .map_or(Timestamp::MIN, |until| until.saturating_add(1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_from_before_the_ring_had_its_zones_are_not_zoned() {
+        let mut before = None;
+        // The zone, whether the ring is zoned, the newest sample, the time, and the result.
+        let steps = [
+            ("a", false, None, 0, None),
+            ("a", true, None, 10, Some(Timestamp::MIN)),
+            ("a", true, Some(20), 20, Some(Timestamp::MIN)),
+            ("b", true, Some(35), 30, Some(35 + SETTLE_MS)),
+            ("b", true, Some(40), 40, Some(35 + SETTLE_MS)),
+            ("b", false, Some(50), 50, None),
+            ("b", true, Some(50), 60, Some(60 + SETTLE_MS)),
+        ];
+        for (zone, is_zoned, newest, now, expected) in steps {
+            let next = History::next(before.as_ref(), zone, is_zoned, newest, now);
+            assert_eq!(next.zoned_since, expected, "at {now}");
+            before = Some(next);
+        }
+    }
+
+    #[test]
+    fn only_members_that_confirm_their_zone_have_one() {
+        let disk = |member: &str, zone: Option<&str>| Disk {
+            member: member.to_owned(),
+            history: zone.map(|zone| History::next(None, zone, true, None, 0)),
+            ..Disk::default()
+        };
+        let records = [disk("new", Some("a")), disk("moved", Some("b")), disk("released", None)];
+        let members = ["new", "moved", "released", "silent"].map(|name| (name.to_owned(), name, "a"));
+        let found = zones(&(0..).zip(records).collect(), members.into_iter());
+        assert_eq!(
+            found,
+            [("new".to_owned(), Zone::new("a".to_owned(), Timestamp::MIN))].into()
+        );
+    }
+
+    #[test]
+    fn drained_and_repaired_disks_leave_their_samples_to_the_bucket() {
+        let until = |disk: Disk| departed_until(&[(1, disk)].into());
+        let drained = |history| Disk {
+            version: 9,
+            drained: true,
+            history,
+            ..Disk::default()
+        };
+        let lost = |repaired| Disk {
+            missing_since: Some(5),
+            repaired,
+            ..Disk::default()
+        };
+        assert_eq!(until(Disk::default()), None);
+        assert_eq!(until(drained(Some(History::default().drained(Some(7))))), Some(7));
+        assert_eq!(until(drained(None)), Some(9 + AHEAD_MS));
+        assert_eq!(until(lost(true)), Some(5 + AHEAD_MS));
+        assert_eq!(until(lost(false)), None);
+    }
+}

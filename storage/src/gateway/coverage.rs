@@ -1,0 +1,173 @@
+//! Decides whether a read needs the bucket, given what the process holds on its own disk.
+//!
+//! Each ring member decides this for the samples that it was sent. If all that respond cover a time range, the write
+//! quorum makes their union complete, as it does for samples that were never uploaded.
+
+use super::{
+    Gateway, Shared,
+    remote::RemoteBlock,
+    state::{AsideBlock, Provenance, State},
+};
+use crate::external::rewrite_matchers;
+use model::{
+    label::Labels,
+    matcher::Matcher,
+    tenant::Tenant,
+    time::{TimeRange, Timestamp},
+};
+use std::sync::Arc;
+use ulid::Ulid;
+
+const HOUR_MS: i64 = 3_600_000;
+
+/// Samples that are this much older than the last listing are never covered. Local blocks do not last longer.
+const BEFORE_LISTING_MS: i64 = 4 * HOUR_MS;
+
+/// What the receiver in this process holds of one tenant.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct LocalData {
+    /// It still holds every sample from this time on that it was sent.
+    pub since: Timestamp,
+    /// The visible external labels of its blocks.
+    pub labels: Labels,
+    /// Its intact blocks in the queried range that are not about to be deleted.
+    pub blocks: Vec<Ulid>,
+}
+
+/// Returns `None` while the receiver cannot be read.
+pub(super) type LocalCheck = Box<dyn Fn(&Tenant, TimeRange) -> Option<LocalData> + Send + Sync>;
+
+/// The times on which coverage depends.
+#[derive(Debug, Clone, Copy)]
+struct Times {
+    now: Timestamp,
+    /// When a process first ran on this disk.
+    first_start: Timestamp,
+    /// When one last listed the bucket.
+    listed: Option<Timestamp>,
+    /// See [`LocalData::since`].
+    local: Timestamp,
+    /// Whether another writer, such as a sidecar, has recently uploaded blocks that the query could match.
+    has_other_writer: bool,
+}
+
+impl Times {
+    /// The time from which blocks that are missing from the listing do not matter.
+    fn covered_since(self) -> Timestamp {
+        let known = match self.listed {
+            // The listing shows what was there before this disk, so that a young node covers a lookback window.
+            Some(listed) => (self.first_start.saturating_sub(HOUR_MS)).max(listed.saturating_sub(BEFORE_LISTING_MS)),
+            // An earlier disk may have uploaded samples up to the moment at which this one replaced it.
+            None => self.first_start,
+        };
+        // Prometheus and receivers cut a block an hour after its end.
+        let uncut = self.has_other_writer.then(|| self.now.saturating_sub(HOUR_MS));
+        known.max(self.local).max(uncut.unwrap_or(Timestamp::MIN))
+    }
+}
+
+/// One read of the gateway.
+pub(super) struct Read<'a> {
+    pub(super) tenant: &'a Tenant,
+    pub(super) matchers: &'a [Matcher],
+    pub(super) range: TimeRange,
+    /// Why the listing is overdue, if it is.
+    pub(super) overdue: Option<String>,
+    /// Whether the receiver's blocks are read as well, so that their copies in the bucket need not be.
+    pub(super) reads_local_blocks: bool,
+}
+
+impl Gateway {
+    /// Tells the gateway what the receiver in this process holds. Every read of the gateway must then include that
+    /// receiver, since the gateway leaves out what it covers.
+    pub fn set_local_data(&self, check: impl Fn(&Tenant, TimeRange) -> Option<LocalData> + Send + Sync + 'static) {
+        self.shared.local.get_or_init(|| Box::new(check));
+    }
+}
+
+impl Shared {
+    /// Whether the bucket responds and its listing is recent.
+    pub(super) fn is_current(&self, state: &State) -> bool {
+        let is_overdue = self.freshness.warning(self.env.clock.monotonic()).is_some();
+        let is_failing = self.freshness.has_failed() || self.reads.is_unresponsive();
+        !is_overdue && !is_failing && state.listing_warning().is_none()
+    }
+
+    /// Removes the `blocks` that local data makes unnecessary, and returns why the rest may be incomplete.
+    pub(super) fn narrow(&self, state: &State, read: &Read<'_>, blocks: &mut Vec<Arc<RemoteBlock>>) -> Vec<String> {
+        let (tenant, range) = (read.tenant, read.range);
+        let is_current = self.is_current(state);
+        let is_asked = !is_current || !blocks.is_empty() || !state.aside.is_empty();
+        let local = self.local.get().filter(|_| is_asked);
+        let all_warnings = || state.warnings(tenant, range).into_iter().chain(read.overdue.clone());
+        let Some(local) = local.and_then(|check| check(tenant, range)) else {
+            return all_warnings().collect();
+        };
+        let is_held = |block: &RemoteBlock| {
+            let is_same = block.visible == local.labels && block.meta().resolution() == 0;
+            is_same && block.sources.iter().all(|source| local.blocks.contains(source))
+        };
+        if read.reads_local_blocks {
+            blocks.retain(|block| !is_held(block));
+        }
+        let history = self.history.lock().clone();
+        let is_own = |provenance: &Provenance| provenance.is_of(&local.labels, history.first_start);
+        let is_covered = |block: &RemoteBlock| is_held(block) || is_own(&Provenance::of(block));
+        let known = history.recalled.as_deref().unwrap_or(state);
+        let matching = |range: TimeRange| {
+            let blocks = known.overlapping(tenant, range).into_iter();
+            blocks.filter(|block| rewrite_matchers(read.matchers, &block.visible).is_some())
+        };
+        let last_day = TimeRange::new(history.listed.unwrap_or(0).saturating_sub(24 * HOUR_MS), Timestamp::MAX);
+        let times = || Times {
+            now: self.env.clock.now(),
+            first_start: history.first_start,
+            listed: history.listed,
+            local: local.since,
+            has_other_writer: matching(last_day).any(|block| block.visible != local.labels),
+        };
+        let is_troubled = !is_current || state.aside.values().any(|block| block.transient);
+        // Recalled blocks are not served, because their deletion requests are unknown.
+        let lacks_recalled = || history.recalled.is_some() && !matching(range).all(|block| is_covered(&block));
+        if !is_troubled || range.min < times().covered_since() || lacks_recalled() {
+            return all_warnings().collect();
+        }
+        if !is_current {
+            blocks.retain(|block| !is_covered(block));
+        }
+        // A block whose description could not be fetched is like one that was not listed.
+        let is_needless = |block: &AsideBlock| {
+            block.transient && (block.tenant.is_none() || block.provenance.as_ref().is_some_and(is_own))
+        };
+        state.block_warnings(tenant, range, is_needless)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn coverage_begins_where_the_disk_and_the_listing_leave_no_doubt() {
+        // In hours: the first start, the last listing, the oldest local sample, another writer, and the result.
+        let cases = [
+            ("young node", 100, Some(100), -1000, false, 99),
+            ("never listed", 100, None, -1000, false, 100),
+            ("blocks were deleted locally", 0, Some(100), 98, false, 98),
+            ("long outage", 0, Some(80), 77, false, 77),
+            ("idle node", 0, Some(100), -1000, false, 96),
+            ("beside a sidecar", 0, Some(80), 77, true, 100),
+        ];
+        for (name, first_start, listed, local, has_other_writer, expected) in cases {
+            let times = Times {
+                now: 101 * HOUR_MS,
+                first_start: first_start * HOUR_MS,
+                listed: listed.map(|listed: i64| listed * HOUR_MS),
+                local: local * HOUR_MS,
+                has_other_writer,
+            };
+            assert_eq!(times.covered_since(), expected * HOUR_MS, "{name}");
+        }
+    }
+}

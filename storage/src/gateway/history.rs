@@ -1,0 +1,91 @@
+//! Remembers across restarts since when this disk is in use and when the bucket was last listed.
+
+use super::{Shared, cache_file::Copy, state::State};
+use model::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use ulid::Ulid;
+use xxhash_rust::xxh3::Xxh3;
+
+/// The file in the cache directory. Losing it only shortens the times that count as covered.
+const FILE: &str = "listed.json";
+
+/// The file is rewritten this often while the blocks stay the same.
+const REFRESH_MS: i64 = 600_000;
+
+#[derive(Clone)]
+pub(super) struct History {
+    /// When a process first ran on this disk, or else this one.
+    pub(super) first_start: Timestamp,
+    /// When the bucket was last listed with all descriptions, by this process or an earlier one.
+    pub(super) listed: Option<Timestamp>,
+    /// What an earlier process listed, until this one knows better.
+    pub(super) recalled: Option<Arc<State>>,
+    saved: Option<Saved>,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Saved {
+    first_start: Timestamp,
+    listed: Timestamp,
+    /// A hash of the blocks that were listed. After a power loss the cached descriptions may be of another listing.
+    blocks: u64,
+}
+
+impl History {
+    pub(super) fn new(now: Timestamp) -> Self {
+        Self {
+            first_start: now,
+            listed: None,
+            recalled: None,
+            saved: None,
+        }
+    }
+}
+
+fn hash(blocks: &[Ulid]) -> u64 {
+    let mut hasher = Xxh3::new();
+    blocks.iter().for_each(|ulid| hasher.update(&ulid.to_bytes()));
+    hasher.digest()
+}
+
+impl Shared {
+    /// Reads the file. `state` is made of the cached descriptions of `blocks`.
+    pub(super) fn recall_history(&self, blocks: &[Ulid], state: impl FnOnce() -> State) {
+        let bytes = self.env.fs.read(&self.settings.cache_dir.join(FILE)).ok();
+        let saved = bytes.and_then(|bytes| serde_json::from_slice::<Saved>(&bytes).ok());
+        if let Some(saved) = saved.filter(|saved| saved.blocks == hash(blocks)) {
+            let recalled = Some(Arc::new(state()));
+            let mut history = self.history.lock();
+            history.first_start = history.first_start.min(saved.first_start);
+            (history.listed, history.recalled, history.saved) = (Some(saved.listed), recalled, Some(saved));
+        }
+    }
+
+    /// Records a listing that began at `listed` and found `blocks`.
+    pub(super) fn record_listing(&self, listed: Timestamp, blocks: &[Ulid]) {
+        let (saved, before) = {
+            let mut history = self.history.lock();
+            history.listed = Some(listed);
+            let saved = Saved {
+                first_start: history.first_start,
+                listed,
+                blocks: hash(blocks),
+            };
+            (saved, history.saved)
+        };
+        let is_recent = |before: Saved| before.blocks == saved.blocks && listed < before.listed + REFRESH_MS;
+        if self.local.get().is_none() || before.is_some_and(is_recent) {
+            return;
+        }
+        let path = self.settings.cache_dir.join(FILE);
+        let written = Copy::begin(self, &path).and_then(|mut copy| {
+            copy.append(&serde_json::to_vec(&saved)?)?;
+            copy.finish()
+        });
+        match written {
+            Ok(()) => self.history.lock().saved = Some(saved),
+            Err(error) => tracing::debug!(%error, "cannot record the time of the bucket's listing"),
+        }
+    }
+}
