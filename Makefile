@@ -15,7 +15,7 @@ RELEASED := 35140cd
 # Tests compile in a quarter of the time so. Cargo keeps our crates apart from those of other verbs, which compile them once more.
 QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 
-.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard protocols speed gate model crash s3s buckets fuzz parsers soak overload scale repair sim planted
+.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard protocols speed gate model crash s3s buckets fuzz parsers soak overload scale repair sim outages rules-differential planted
 
 help: ## list the verbs
 	@grep -hE '^[a-z0-9]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9]+):.*## /\1\t/' | expand -t 10
@@ -49,7 +49,7 @@ e2e: peers build ## only the tests that start the binary
 	$(CARGO) test --release -p loadtest -- --nocapture
 
 cluster: build ## the long forms of the ring's tests: fifty kills, long stops, under full load (about an hour)
-	$(CARGO) test --release -p loadtest --test suite cluster:: -- --include-ignored --skip upgrade:: --nocapture --test-threads 1
+	$(CARGO) test --release -p loadtest --test suite cluster:: -- --include-ignored --skip upgrade:: --skip outages:: --nocapture --test-threads 1
 
 upgrade: build ## a rolling upgrade under load from the released version, which is built from the git history
 	mkdir -p $(TARGET)/released && git archive $(RELEASED) | tar -x -C $(TARGET)/released
@@ -126,6 +126,12 @@ ifdef SEED
 else
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-1000} $(CARGO) test --release -p sim --test simulation -- --nocapture
 endif
+
+outages: build ## six members lose the bucket for ten minutes and then a zone, while alerts must arrive (a quarter of an hour)
+	$(CARGO) test --release -p loadtest --test suite cluster::outages:: -- --ignored --nocapture
+
+rules-differential: ## ten seeds of generated rule groups on Narthex and Prometheus (eight minutes)
+	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-10} $(CARGO) test --release -p loadtest --test suite rules_differential::
 
 planted: ## checks that the simulation catches bugs planted in a copy of the source
 	CARGO=$(CARGO) ./loadtest/sim/plant-bugs $(TARGET)/planted

@@ -15,6 +15,7 @@ pub use owners::{Node, NodeIndex, OWNERS_MAX, Owners};
 
 use model::tenant::Tenant;
 use placement::Ring;
+use spread::Zoning;
 use thanos::Rings;
 
 /// Where series go.
@@ -115,12 +116,20 @@ impl TenantPlacement<'_> {
     }
 
     /// The owners for a write while some nodes are not `usable`: each of those is replaced, at its place in the list, by the next usable
-    /// node whose zone has the fewest copies. A place that nobody can take keeps its owner. In a
-    /// [zoned](Placement::is_zoned) ring, no zone gets a second copy.
+    /// node whose zone has the fewest copies. A place that nobody can take keeps its owner.
     pub fn owners_among(&self, hash: u64, usable: impl Fn(NodeIndex) -> bool) -> Owners {
         match self {
             TenantPlacement::Document(view) => view.owners_among(hash, usable),
             TenantPlacement::File(view) => view.owners_among(hash, usable),
+        }
+    }
+
+    /// The owners that a write is sent to: as [`Self::owners_among`], but in a [zoned](Placement::is_zoned) ring no zone
+    /// gets a second copy.
+    pub fn write_owners(&self, hash: u64, usable: impl Fn(NodeIndex) -> bool) -> Owners {
+        match self {
+            TenantPlacement::Document(view) => view.substituted(hash, Zoning::Keep, usable),
+            TenantPlacement::File(view) => view.substituted(hash, Zoning::Keep, usable),
         }
     }
 }

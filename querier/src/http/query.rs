@@ -109,6 +109,7 @@ async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) 
         asked.flag("source_stats", false)? && stats != Stats::None,
         SourceTimes::new(),
     );
+    let has_layouts = !matches!(times, Times::Range { .. }) && asked.flag("histogram_layout", false)?;
     let serve = async {
         if let Times::Range { start, end, .. } = times
             && let Some(frontend) = querier.frontend.get()
@@ -154,7 +155,7 @@ async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) 
     tail.raw("}");
     tail.out.extend(Answer::tail(&mut result.warnings, &mut result.infos));
     let mut json = Answer::new().json;
-    let writer = ValueWriter::new(&mut json, result.value, tail.out);
+    let writer = ValueWriter::new(&mut json, result.value, tail.out).with_layouts(has_layouts);
     Ok(respond(
         querier,
         json,

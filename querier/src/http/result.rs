@@ -21,6 +21,7 @@ pub(super) struct ValueWriter {
     rest: Rest,
     /// What follows the value.
     tail: Option<Vec<u8>>,
+    has_layouts: bool,
 }
 
 enum Rest {
@@ -49,7 +50,16 @@ impl ValueWriter {
             Value::Vector(samples) => Rest::Vector(samples.into_iter()),
             Value::Matrix(series) => Rest::Matrix(series.into_iter()),
         };
-        Self { rest, tail: Some(tail) }
+        Self {
+            rest,
+            tail: Some(tail),
+            has_layouts: false,
+        }
+    }
+
+    /// Adds the layout to each histogram of a vector, so that a client can rebuild it exactly.
+    pub(super) fn with_layouts(self, has_layouts: bool) -> Self {
+        Self { has_layouts, ..self }
     }
 
     /// Appends the next piece; false when nothing was left.
@@ -57,7 +67,9 @@ impl ValueWriter {
         let end = json.out.len() + PIECE_BYTES;
         while json.out.len() < end {
             let more = match &mut self.rest {
-                Rest::Vector(samples) => samples.next().map(|sample| write_sample(json, &sample)),
+                Rest::Vector(samples) => samples
+                    .next()
+                    .map(|sample| write_sample(json, &sample, self.has_layouts)),
                 Rest::Matrix(series) => series.next().map(|series| write_series(json, &series)),
                 Rest::Done => None,
             };
@@ -89,7 +101,7 @@ impl ValueWriter {
     }
 }
 
-fn write_sample(json: &mut Json, sample: &VectorSample) {
+fn write_sample(json: &mut Json, sample: &VectorSample, has_layout: bool) {
     give_way_at_times();
     json.raw("{\"metric\":").labels(&sample.labels);
     match &sample.value {
@@ -100,6 +112,17 @@ fn write_sample(json: &mut Json, sample: &VectorSample) {
         Point::Histogram(histogram) => {
             json.raw(",\"histogram\":");
             write_histogram_point(json, sample.at, histogram);
+            if has_layout {
+                json.raw(",\"layout\":{").int_member("schema", histogram.schema.into());
+                json.key("zeroThreshold").value(histogram.zero_threshold);
+                let is_gauge = histogram.reset_hint == model::histogram::ResetHint::Gauge;
+                json.key("gauge").raw(if is_gauge { "true" } else { "false" });
+                json.key("customValues").raw("[");
+                for bound in histogram.custom_values.iter() {
+                    json.comma().value(*bound);
+                }
+                json.raw("]}");
+            }
         }
     }
     json.raw("}");

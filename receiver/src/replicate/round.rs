@@ -439,7 +439,7 @@ impl<'a> Round<'a> {
             let substitutes = self.substitutes.get(&index);
             first.contains(node) || substitutes.is_some_and(|nodes| nodes.contains(node))
         };
-        let now = self.placement.owners_among(hash, free);
+        let now = self.placement.write_owners(hash, free);
         let may_take = |node: &NodeIndex| self.takes_any[*node as usize] || self.placement.owners(hash).contains(node);
         let fresh = now.iter().copied().filter(|node| free(*node) && !asked(node));
         // A slow node may still vote, and a zone has one vote.
@@ -556,12 +556,12 @@ fn fault() -> PushError {
 #[inline]
 fn owners_now(placement: &TenantPlacement<'_>, hash: u64, usable: &[bool], late: &[bool]) -> Owners {
     let is_usable = |node: NodeIndex| usable[node as usize];
-    let owners = placement.owners_among(hash, is_usable);
+    let owners = placement.write_owners(hash, is_usable);
     if !owners.iter().any(|owner| late[*owner as usize]) {
         return owners;
     }
     let is_prompt = |node: NodeIndex| usable[node as usize] && !late[node as usize];
-    let prompt = placement.owners_among(hash, is_prompt);
+    let prompt = placement.write_owners(hash, is_prompt);
     let usable_owners = owners.iter().filter(|owner| is_usable(**owner)).count();
     match prompt.iter().filter(|owner| is_prompt(**owner)).count() >= usable_owners {
         true => prompt,

@@ -48,7 +48,7 @@ fn measure(placement: &TenantPlacement<'_>, own: NodeIndex, away: &[NodeIndex]) 
         let hash = u64::from(hashes).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         hits += u32::from(
             placement
-                .owners_among(hash, |node| !away.contains(&node))
+                .write_owners(hash, |node| !away.contains(&node))
                 .contains(&own),
         );
     }

@@ -11,7 +11,7 @@ use super::{
     circle::Circle,
     owners::{Node, NodeIndex, OWNERS_MAX, Owners},
     series_hash::SeriesHasher,
-    spread::{Subset, Zones},
+    spread::{Subset, Zones, Zoning},
 };
 use cluster::{
     document::Document,
@@ -151,12 +151,16 @@ impl TenantRing<'_> {
     /// member on the way whose zone has the fewest copies. It may lie outside the tenant's shard when nobody inside is left, since a
     /// reader asks every member. A place that nobody can take keeps its owner.
     pub fn owners_among(&self, hash: u64, usable: impl Fn(NodeIndex) -> bool) -> Owners {
+        self.substituted(hash, Zoning::Prefer, usable)
+    }
+
+    pub(super) fn substituted(&self, hash: u64, zoning: Zoning, usable: impl Fn(NodeIndex) -> bool) -> Owners {
         let mut owners = self.owners(hash);
         if !owners.iter().all(|&owner| usable(owner)) {
             let way = self.ring.circle.walk(self.ring.circle.find(hash));
             self.ring
                 .zones
-                .replace(&mut owners, way, usable, |node| self.contains(node));
+                .replace(&mut owners, zoning, way, usable, |node| self.contains(node));
         }
         owners
     }

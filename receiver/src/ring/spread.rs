@@ -10,6 +10,15 @@ use std::collections::BTreeSet;
 /// With fewer copies a write quorum is one member, so no zone can be spared.
 pub(super) const ZONED_COPIES_MIN: usize = 3;
 
+/// Whether a substitute may share a zone with another owner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Zoning {
+    /// It may, if no other zone has a usable node.
+    Prefer,
+    /// It may not, which lets readers do without a whole zone.
+    Keep,
+}
+
 /// Counts by zone; a ring seldom has more zones than fit without allocating.
 type ZoneCounts = SmallVec<[u32; 16]>;
 
@@ -97,15 +106,16 @@ impl Zones {
 
     /// Replaces each owner that is not `usable`, at its place, by the first usable node on the `way` that is no owner and whose zone has
     /// the fewest copies on usable owners; by one that is `preferred` as long as there is one. A place that nobody can take keeps its
-    /// owner. Owners that are [apart](Self::are_apart) stay so, which lets readers do without a whole zone.
+    /// owner. With [`Zoning::Keep`], owners that are [apart](Self::are_apart) stay so.
     pub(super) fn replace(
         &self,
         owners: &mut Owners,
+        zoning: Zoning,
         way: impl Iterator<Item = NodeIndex> + Clone,
         usable: impl Fn(NodeIndex) -> bool,
         preferred: impl Fn(NodeIndex) -> bool,
     ) {
-        let stay_apart = self.are_apart(owners);
+        let stay_apart = zoning == Zoning::Keep && self.are_apart(owners);
         for place in 0..owners.len() {
             if usable(owners[place]) {
                 continue;

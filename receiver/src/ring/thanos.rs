@@ -14,7 +14,7 @@ pub mod split;
 
 use super::{
     owners::{Node, NodeIndex, Owners},
-    spread::Zones,
+    spread::{Zones, Zoning},
 };
 use file::{Endpoint, FileError};
 use ketama::Ketama;
@@ -339,6 +339,10 @@ impl TenantRing<'_> {
     /// node of the ring whose zone has the fewest copies, one of the tenant's shard if there is one. A place that nobody can take keeps
     /// its owner.
     pub fn owners_among(&self, hash: u64, usable: impl Fn(NodeIndex) -> bool) -> Owners {
+        self.substituted(hash, Zoning::Prefer, usable)
+    }
+
+    pub(super) fn substituted(&self, hash: u64, zoning: Zoning, usable: impl Fn(NodeIndex) -> bool) -> Owners {
         let mut owners = self.owners(hash);
         if owners.iter().all(|&owner| usable(owner)) {
             return owners;
@@ -349,11 +353,11 @@ impl TenantRing<'_> {
             Method::Ketama(ring) => self
                 .rings
                 .zones
-                .replace(&mut owners, ring.walk(hash), in_ring, in_shard),
+                .replace(&mut owners, zoning, ring.walk(hash), in_ring, in_shard),
             Method::Hashmod(nodes) => {
                 let (before, behind) = nodes.split_at((hash % nodes.len() as u64) as usize);
                 let way = behind.iter().chain(before).copied();
-                self.rings.zones.replace(&mut owners, way, in_ring, in_shard);
+                self.rings.zones.replace(&mut owners, zoning, way, in_ring, in_shard);
             }
         }
         owners

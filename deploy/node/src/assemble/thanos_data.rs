@@ -23,7 +23,8 @@ use ulid::Ulid;
 const STATE_DIR: &str = "imported-from-thanos";
 
 /// Names that Narthex writes to, or clears, in its data directory.
-const OWN_NAMES: [&str; 10] = [
+const OWN_NAMES: [&str; 11] = [
+    "rule-groups",
     "wal",
     "blocks",
     "chunks",

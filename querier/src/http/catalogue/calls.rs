@@ -5,8 +5,8 @@ use super::{
     Verb::{Get, Post, Put},
     cluster,
     parameters::{
-        AT, DEDUP, END, LIMIT, LOOKBACK, MATCH, METRIC, NO_EXAMPLE, PARTIAL, QUERY, REPLICA_LABELS, RESOLUTION,
-        SOURCE_STATS, START, STATS, STEP, TIMEOUT, parameter, repeated, required,
+        AT, DEDUP, END, HISTOGRAM_LAYOUT, LIMIT, LOOKBACK, MATCH, METRIC, NO_EXAMPLE, PARTIAL, QUERY, REPLICA_LABELS,
+        RESOLUTION, SOURCE_STATS, START, STATS, STEP, TIMEOUT, parameter, repeated, required,
     },
     search,
     shapes::{self, Shape},
@@ -32,6 +32,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
             DEDUP,
             REPLICA_LABELS,
             RESOLUTION,
+            HISTOGRAM_LAYOUT,
         ],
         answer: Answered::Data(shapes::VALUE),
     },

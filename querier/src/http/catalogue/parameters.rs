@@ -82,6 +82,12 @@ pub(super) const PARTIAL: Parameter = parameter(
     "Whether a failing source gives a warning instead of an error.",
     "true",
 );
+pub(super) const HISTOGRAM_LAYOUT: Parameter = parameter(
+    "histogram_layout",
+    Kind::Flag,
+    "Whether each native histogram of a vector comes with its schema, zero threshold and custom bounds.",
+    "false",
+);
 pub(super) const DEDUP: Parameter = parameter(
     "dedup",
     Kind::Flag,

@@ -173,7 +173,7 @@ impl Membership {
         for tenant in polled.keys() {
             let Ok(view) = placement.tenant(tenant) else { continue };
             let hash = xxhash_rust::xxh3::xxh3_64(tenant.as_str().as_bytes());
-            let owners = view.owners_among(hash, |node| is_up.get(address(node)) == Some(&true));
+            let owners = view.write_owners(hash, |node| is_up.get(address(node)) == Some(&true));
             by_owner
                 .entry(address(owners[0]).clone())
                 .or_default()

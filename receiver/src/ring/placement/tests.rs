@@ -237,6 +237,32 @@ fn a_dead_zone_is_replaced_by_what_is_left() {
 }
 
 #[test]
+fn a_write_never_has_two_copies_in_one_of_enough_zones() {
+    for (zones, is_zoned) in [
+        (&["a", "b", "c"][..], true),
+        (&["a", "b", "c", "d"], true),
+        (&["a", "b"], false),
+    ] {
+        let ring = Ring::new(document(3, &members(1, 8, zones)));
+        assert_eq!(ring.is_zoned(), is_zoned);
+        for (hash, dead) in hashes().zip(0..256_u32) {
+            let alive = |node: NodeIndex| dead >> node & 1 == 0;
+            let zone = |node: NodeIndex| &ring.nodes()[node as usize].zone;
+            let owners = everyone(&ring).substituted(hash, Zoning::Keep, alive);
+            let asked = Vec::from_iter(owners.iter().copied().filter(|owner| alive(*owner)));
+            let live_zones: HashSet<_> = (0..8).filter(|node| alive(*node)).map(zone).collect();
+            let possible = if is_zoned {
+                live_zones.len()
+            } else {
+                8 - dead.count_ones() as usize
+            };
+            assert_eq!(asked.len(), possible.min(3));
+            assert!(!is_zoned || asked.iter().copied().map(zone).collect::<HashSet<_>>().len() == asked.len());
+        }
+    }
+}
+
+#[test]
 fn an_owner_that_nobody_can_replace_keeps_its_place() {
     let ring = Ring::new(document(3, &members(1, 4, &[""])));
     for hash in hashes().take(200) {
