@@ -187,6 +187,23 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: critical}
             exp_annotations: {summary: bad fails to evaluate rules, runbook: "docs/runbook.md#narthexrulesfailing"}
+  - name: NarthexRulerSilent
+    interval: 1m
+    input_series:
+      - {series: 'narthex_rule_watchdog_last_firing_timestamp_seconds{job="bad", instance="a"}', values: 0+60x5 300x85}
+      - {series: 'narthex_rule_watchdogs_loaded{job="bad", instance="a"}', values: 1x90}
+      - {series: 'narthex_rule_watchdog_last_firing_timestamp_seconds{job="good", instance="a"}', values: 0x90}
+      - {series: 'narthex_rule_watchdog_last_firing_timestamp_seconds{job="good", instance="b"}', values: 0+60x90}
+      - {series: 'narthex_rule_watchdogs_loaded{job="good", instance="a"}', values: 1x90}
+      - {series: 'narthex_rule_watchdog_last_firing_timestamp_seconds{job="unwatched", instance="a"}', values: 0x90}
+      - {series: 'narthex_rule_watchdogs_loaded{job="unwatched", instance="a"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexRulerSilent, eval_time: 10m}
+      - alertname: NarthexRulerSilent
+        eval_time: 13m
+        exp_alerts:
+          - exp_labels: {job: bad, severity: critical}
+            exp_annotations: {summary: No ruler of bad can evaluate rules on fresh data, runbook: "docs/runbook.md#narthexrulersilent"}
   - name: NarthexAlertsNotDelivered
     interval: 1m
     input_series:

@@ -81,6 +81,13 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} fails to evaluate rules", runbook: "docs/runbook.md#narthexrulesfailing"}
+      - alert: NarthexRulerSilent
+        expr: >-
+          time() - max by (job) (narthex_rule_watchdog_last_firing_timestamp_seconds) > 180
+          and max by (job) (narthex_rule_watchdogs_loaded) > 0
+        for: 3m
+        labels: {severity: critical}
+        annotations: {summary: "No ruler of {{ $labels.job }} can evaluate rules on fresh data", runbook: "docs/runbook.md#narthexrulersilent"}
       - alert: NarthexAlertsNotDelivered
         expr: sum by (job, instance) (increase(narthex_notifier_errors_total[5m])) > 0
         for: 10m

@@ -20,4 +20,5 @@ mod recover;
 mod gaps;
 mod repair;
 mod backfill;
+mod outages;
 mod cost;

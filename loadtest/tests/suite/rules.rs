@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-const ALERTMANAGER: &str = "/usr/bin/prometheus-alertmanager";
+pub(crate) const ALERTMANAGER: &str = "/usr/bin/prometheus-alertmanager";
 const TIMEOUT: Duration = Duration::from_secs(45);
 
 const ALERTS: &str = r#"
@@ -32,17 +32,17 @@ groups:
       hosts: '{{ range printf "load{job=%q}" $labels.job | query }}{{ .Labels.instance | stripPort }}{{ end }}'
 "#;
 
-fn home(dir: &Path, name: &str) -> PathBuf {
+pub(crate) fn home(dir: &Path, name: &str) -> PathBuf {
     std::fs::create_dir_all(dir.join(name)).unwrap();
     dir.join(name)
 }
 
-fn file(dir: &Path, name: &str, text: &str) -> String {
+pub(crate) fn file(dir: &Path, name: &str, text: &str) -> String {
     std::fs::write(dir.join(name), text).unwrap();
     dir.join(name).display().to_string()
 }
 
-fn call(server: &Server, method: &str, path: &str, headers: &str, body: &str) -> Response {
+pub(crate) fn call(server: &Server, method: &str, path: &str, headers: &str, body: &str) -> Response {
     Client::new(&server.launch().url, &[], TIMEOUT)
         .send(method, path, headers, body.as_bytes())
         .unwrap()
@@ -73,7 +73,7 @@ fn metric(server: &Server, name: &str) -> f64 {
         .unwrap()
 }
 
-fn wait(what: &str, mut holds: impl FnMut() -> bool) -> anyhow::Result<()> {
+pub(crate) fn wait(what: &str, mut holds: impl FnMut() -> bool) -> anyhow::Result<()> {
     let begun = Instant::now();
     while !holds() {
         ensure!(begun.elapsed() < TIMEOUT, "timed out waiting until {what}");
@@ -97,7 +97,7 @@ fn is_gapless(server: &Server, name: &str, count: usize) -> bool {
         && times[times.len() - 1] * 1000.0 > (now_ms() - 3000) as f64
 }
 
-fn alertmanager(dir: &Path) -> anyhow::Result<Launch> {
+pub(crate) fn alertmanager(dir: &Path) -> anyhow::Result<Launch> {
     let launch = Launch::node_exporter(dir)?;
     let config = file(
         dir,
@@ -117,7 +117,7 @@ fn alertmanager(dir: &Path) -> anyhow::Result<Launch> {
 }
 
 /// The labels and annotations of the alerts that an Alertmanager considers firing.
-fn firing(alertmanager: &Server) -> Vec<Value> {
+pub(crate) fn firing(alertmanager: &Server) -> Vec<Value> {
     let alerts: Vec<Value> = serde_json::from_slice(&call(alertmanager, "GET", "/api/v2/alerts", "", "").body).unwrap();
     let mut alerts: Vec<_> = alerts
         .iter()

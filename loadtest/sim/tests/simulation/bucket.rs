@@ -23,6 +23,8 @@ pub(crate) struct Faults {
     /// Half of the failed requests take effect.
     pub(crate) error_percent: u64,
     pub(crate) extra_delay_ms: u64,
+    /// Requests wait until the fault is over.
+    pub(crate) hangs: bool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -43,6 +45,9 @@ impl Bucket {
     }
 
     async fn call<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
+        while self.faults.lock().hangs {
+            world::sleep_ms(200..400).await;
+        }
         let faults = *self.faults.lock();
         let fails = world::percent(faults.error_percent);
         world::sleep_ms(1..20 + faults.extra_delay_ms).await;
@@ -60,14 +65,14 @@ impl Bucket {
         })
     }
 
-    /// The `compaction` part of every `meta.json`.
+    /// Every `meta.json`.
     pub(crate) async fn blocks(&self) -> BTreeMap<Path, Value> {
         let listed: Vec<_> = self.objects.list(None).try_collect().await.unwrap();
         let mut blocks = BTreeMap::new();
         for object in listed.into_iter().filter(|object| is_meta(&object.location)) {
             let bytes = self.objects.get(&object.location).await.unwrap().bytes().await.unwrap();
             let meta: Value = serde_json::from_slice(&bytes).unwrap();
-            blocks.insert(object.location, meta["compaction"].clone());
+            blocks.insert(object.location, meta);
         }
         blocks
     }
@@ -76,8 +81,12 @@ impl Bucket {
     async fn check_block_deletion(&self, meta: &Path) {
         let mut blocks = self.blocks().await;
         let Some(deleted) = blocks.remove(meta) else { return };
-        let sources = |block: &Value| block["sources"].as_array().unwrap().clone();
-        let kept = Vec::from_iter(blocks.values().flat_map(sources));
+        let sources = |block: &Value| block["compaction"]["sources"].as_array().unwrap().clone();
+        let resolution = |block: &Value| block["thanos"]["downsample"]["resolution"].as_u64();
+        let alike = blocks
+            .values()
+            .filter(|block| resolution(block) <= resolution(&deleted));
+        let kept = Vec::from_iter(alike.flat_map(sources));
         let is_replaced = sources(&deleted).iter().all(|source| kept.contains(source));
         assert!(is_replaced, "{meta} is deleted, but no other block has its samples");
         world::trace("block_deleted", meta);

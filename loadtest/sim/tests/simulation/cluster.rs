@@ -15,6 +15,9 @@ const RING_FILE: &str = "/etc/ring.json";
 
 const RULES: &str = "groups: [{name: all, interval: 10s, rules: [{record: recorded, expr: max(m)}]}]";
 
+const ALERTS: &str =
+    "groups: [{name: hot, interval: 4s, rules: [{alert: Hot, expr: 'max_over_time(temperature[10m]) > 50'}]}]";
+
 /// Delays in wall time are [`world::WALL_SPEED`] times shorter on the timers' scale.
 const COMMON_FLAGS: &str = "--objstore.config=simulated --store.sync-interval=2s --store.ignore-deletion-marks-delay=20m \
     --consistency-delay=10m --delete-delay=45m --wait-interval=5s --query.timeout=15s";
@@ -26,6 +29,17 @@ const RECEIVER_FLAGS: &str =
 enum Switch {
     Off(Crash),
     On,
+    /// Replaces the guest of a machine that is off.
+    Guest(Option<Rc<Machine>>),
+}
+
+/// What differs between the clusters of two seeds.
+#[derive(Clone, Copy)]
+pub(crate) struct Layout {
+    pub(crate) has_ring_file: bool,
+    pub(crate) has_zones: bool,
+    /// Six members for [drills](crate::drill), instead of three and a spare receiver.
+    pub(crate) is_drilled: bool,
 }
 
 pub(crate) struct Cluster {
@@ -35,24 +49,38 @@ pub(crate) struct Cluster {
     /// The receivers that the operator wants in the ring.
     pub(crate) members: RefCell<Vec<Rc<Machine>>>,
     pub(crate) has_ring_file: bool,
+    pub(crate) is_drilled: bool,
+    /// A machine that never runs, so that a guest can have a new address.
+    pub(crate) vacant: Rc<Machine>,
     pub(crate) bucket: Bucket,
     switches: RefCell<Vec<(Rc<Machine>, Switch)>>,
 }
 
 impl Cluster {
-    /// Four receivers, of which three are members at first.
-    pub(crate) fn new(has_ring_file: bool) -> Self {
+    pub(crate) fn new(layout: Layout) -> Self {
+        let Layout {
+            has_ring_file,
+            has_zones,
+            is_drilled,
+        } = layout;
+        let (numbers, members) = if is_drilled { (1..=6, 6) } else { (1..=4, 3) };
         // A range reserved for documentation. The simulated runtimes cannot open real sockets.
         let ip = |number| IpAddr::from([192, 0, 2, number]);
         let list = |numbers: &[u8]| Vec::from_iter(numbers.iter().map(|&n| grpc_address(ip(n)).to_string())).join(",");
         let (ring, querier) = match has_ring_file {
             true => (
                 format!("--ring.file={RING_FILE}"),
-                [1, 2, 3, 4, 6].map(|n| format!("--endpoint={}", list(&[n]))).join(" "),
+                Vec::from_iter(
+                    numbers
+                        .clone()
+                        .chain([11])
+                        .map(|n| format!("--endpoint={}", list(&[n]))),
+                )
+                .join(" "),
             ),
             false => {
                 let join = format!("--cluster.join={}", list(&[1, 2, 3]));
-                (join.clone(), format!("{join} --endpoint={}", list(&[6])))
+                (join.clone(), format!("{join} --endpoint={}", list(&[11])))
             }
         };
         let bucket = Bucket::default();
@@ -60,25 +88,36 @@ impl Cluster {
             let flags = format!("{COMMON_FLAGS} {flags}");
             let is_used = |flag: &&str| role != Some(Role::Query) || !flag.starts_with("--objstore");
             let flags = flags.split_whitespace().filter(is_used).map(str::to_owned).collect();
-            Rc::new(Machine::new(ip(number), role, flags, bucket.connect()))
+            Machine::new(ip(number), role, flags, bucket.connect())
         };
-        let receiver = |number| machine(number, Some(Role::Receive), &format!("{RECEIVER_FLAGS} {ring}"));
-        let receivers = Vec::from([1, 2, 3, 4].map(receiver));
+        let receiver = |number: u8| {
+            let zone = if has_zones {
+                ["c", "a", "b"][usize::from(number % 3)]
+            } else {
+                ""
+            };
+            Rc::new(machine(number, Some(Role::Receive), &format!("{RECEIVER_FLAGS} {ring}")).in_zone(zone))
+        };
+        let receivers = Vec::from_iter(numbers.map(receiver));
         let others = [
-            machine(5, Some(Role::Query), &querier),
-            machine(6, Some(Role::Store), ""),
-            machine(7, None, ""),
-        ];
+            machine(10, Some(Role::Query), &querier),
+            machine(11, Some(Role::Store), ""),
+            machine(12, None, ""),
+        ]
+        .map(Rc::new);
+        let vacant = Rc::new(machine(20, None, ""));
         let cluster = Self {
             machines: receivers.iter().cloned().chain(others).collect(),
-            members: RefCell::new(receivers[..3].to_vec()),
+            members: RefCell::new(receivers[..members].to_vec()),
             receivers,
             has_ring_file,
+            is_drilled,
+            vacant,
             bucket,
             switches: RefCell::default(),
         };
         // With a ring file the fourth receiver is a router until it is listed.
-        cluster.receivers[3].is_parked.set(!has_ring_file);
+        cluster.receivers[3].is_parked.set(!has_ring_file && !is_drilled);
         for machine in &cluster.machines {
             machine.is_on.set(!machine.is_parked.get());
             cluster.configure(machine);
@@ -88,11 +127,15 @@ impl Cluster {
 
     /// Writes the current configuration to a machine.
     pub(crate) fn configure(&self, machine: &Machine) {
-        let members = Vec::from_iter(self.members.borrow().iter().map(|member| grpc_address(member.ip)));
+        let endpoint = |member: &Rc<Machine>| json!({"address": grpc_address(member.ip), "az": member.zone});
+        let members = Vec::from_iter(self.members.borrow().iter().map(endpoint));
         let ring = json!([{"hashring": "default", "algorithm": "ketama", "endpoints": members}]);
         machine.configure(RING_FILE, &ring.to_string());
         for tenant in TENANTS {
             machine.configure(&format!("/etc/rules/{tenant}/rules.yml"), RULES);
+            if self.is_drilled {
+                machine.configure(&format!("/etc/rules/{tenant}/alerts.yml"), ALERTS);
+            }
         }
     }
 
@@ -120,13 +163,31 @@ impl Cluster {
         }
     }
 
+    /// Lets `guest` run at the address of `host`, which is off, until the host starts or gets another guest.
+    pub(crate) fn set_guest(&self, host: &Rc<Machine>, guest: Option<Rc<Machine>>) {
+        guest.iter().for_each(|guest| guest.is_on.set(true));
+        self.switches.borrow_mut().push((host.clone(), Switch::Guest(guest)));
+    }
+
+    /// The receivers of one zone.
+    pub(crate) fn zone(&self, zone: &str) -> Vec<Rc<Machine>> {
+        Vec::from_iter(self.receivers.iter().filter(|machine| machine.zone == zone).cloned())
+    }
+
     pub(crate) fn apply_switches(&self, sim: &mut turmoil::Sim<'_>) -> std::io::Result<()> {
         for (machine, switch) in self.switches.take() {
+            if let Some(guest) = machine.guest.take() {
+                guest.crash(Crash::DiskLoss, || sim.crash(machine.ip))?;
+            }
             match switch {
                 Switch::On => sim.bounce(machine.ip),
                 Switch::Off(crash) => {
                     machine.crash(crash, || sim.crash(machine.ip))?;
                     self.configure(&machine);
+                }
+                Switch::Guest(guest) => {
+                    machine.guest.replace(guest);
+                    sim.bounce(machine.ip);
                 }
             }
         }

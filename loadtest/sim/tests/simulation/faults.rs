@@ -1,11 +1,13 @@
 //! Transient faults. They overlap at random, and each ends by itself.
 
 use crate::{
-    bucket::Faults,
-    cluster::Cluster,
+    bucket::{Bucket, Faults},
+    cluster::{Cluster, TENANTS},
     machine::{Crash, Machine},
+    wire::{Series, write_request},
     world::{self, MINUTE},
 };
+use node::role::Role;
 use std::{rc::Rc, sync::atomic::Ordering};
 
 /// Below `--write.future-max` and the delays of the compactor.
@@ -21,7 +23,7 @@ pub(crate) async fn inject(cluster: &Cluster) {
     } else {
         &cluster.machines
     });
-    match world::between(0..12) {
+    match world::between(0..14) {
         0 => restart(cluster, std::slice::from_ref(machine), Crash::Kill).await,
         1 => restart(cluster, std::slice::from_ref(machine), Crash::PowerLoss).await,
         2 => restart(cluster, &cluster.machines, Crash::PowerLoss).await,
@@ -32,6 +34,8 @@ pub(crate) async fn inject(cluster: &Cluster) {
         8 => skew_clock(machine),
         9 => disturb_bucket(&cluster.machines).await,
         10 => disturb_bucket(std::slice::from_ref(machine)).await,
+        11 => restart(cluster, &cluster.zone(machine.zone)[..], Crash::Kill).await,
+        12 => reuse_address(cluster, machine).await,
         _ => delay(cluster, machine).await,
     }
 }
@@ -44,6 +48,28 @@ async fn restart(cluster: &Cluster, machines: &[Rc<Machine>], crash: Crash) {
         cluster.start(machine);
     });
     futures::future::join_all(restarts).await;
+}
+
+async fn reuse_address(cluster: &Cluster, machine: &Rc<Machine>) {
+    if machine.is_on.get() && machine.role == Some(Role::Receive) {
+        tokio::join!(intrude(cluster, machine), last());
+        cluster.start(machine);
+    }
+}
+
+/// Kills a member, and starts a node of another ring at its address. That node is empty or has foreign samples.
+pub(crate) async fn intrude(cluster: &Cluster, machine: &Rc<Machine>) {
+    cluster.crash(machine, Crash::Kill);
+    let role = world::pick(&[Role::Receive, Role::All]);
+    world::trace("address_reused", format_args!("{} {role:?}", machine.ip));
+    let flags = vec!["--objstore.config=other".to_owned()];
+    let guest = Rc::new(Machine::new(machine.ip, Some(role), flags, Bucket::default()));
+    cluster.set_guest(machine, Some(guest.clone()));
+    world::sleep_ms(1000..2000).await;
+    for tenant in TENANTS.into_iter().filter(|_| world::percent(70)) {
+        let series = Series::float("m", ("series", "999".to_owned()), vec![(world::now(), 1.0)]);
+        guest.call(write_request(tenant, &[series])).await;
+    }
 }
 
 /// Blocking work runs in one piece, so only the disk can interrupt it.
@@ -119,17 +145,19 @@ async fn disturb_bucket(machines: &[Rc<Machine>]) {
     let faults = Faults {
         error_percent: world::pick(&[0, 10, 50, 100]),
         extra_delay_ms: world::pick(&[0, 300]),
+        hangs: world::percent(15),
     };
     world::trace(
         "bucket_fault",
         format_args!("{} {} {faults:?}", machines[0].ip, machines.len()),
     );
-    let set = |faults| {
-        machines
-            .iter()
-            .for_each(|machine| *machine.bucket.faults.lock() = faults)
-    };
-    set(faults);
+    set_bucket_faults(machines, faults);
     last().await;
-    set(Faults::default());
+    set_bucket_faults(machines, Faults::default());
+}
+
+pub(crate) fn set_bucket_faults(machines: &[Rc<Machine>], faults: Faults) {
+    for machine in machines {
+        *machine.bucket.faults.lock() = faults;
+    }
 }

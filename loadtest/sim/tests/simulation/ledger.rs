@@ -1,6 +1,6 @@
 //! The oracle: what one tenant has sent and deleted, and whether a query result is consistent with that.
 
-use crate::world::EPOCH;
+use crate::{wire::histogram_count, world::EPOCH};
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 use std::{
@@ -97,6 +97,17 @@ impl Ledger {
 
     /// Checks a matrix of all raw samples. Returns how many of them the ruler recorded.
     pub(crate) fn check_samples(&self, matrix: &[Value], started: Duration, warns: bool) -> Result<usize> {
+        self.check_samples_after(i64::MIN, matrix, started, warns)
+    }
+
+    /// The same for the samples that are newer than `after`.
+    pub(crate) fn check_samples_after(
+        &self,
+        after: i64,
+        matrix: &[Value],
+        started: Duration,
+        warns: bool,
+    ) -> Result<usize> {
         let (mut returned, mut recorded) = (BTreeSet::new(), 0);
         for series in matrix {
             let labels = &series["metric"];
@@ -113,7 +124,7 @@ impl Ledger {
                 ensure!(returned.insert(sample), "sample {sample:?} is returned twice");
             }
         }
-        for (sample, duty) in self.duties(started).filter(|_| !warns) {
+        for (sample, duty) in self.duties(started).filter(|((_, at), _)| !warns && *at > after) {
             match (duty, returned.contains(&sample)) {
                 (Duty::Include, false) => {
                     let when = self.sent[&sample].unwrap_or_default();
@@ -153,12 +164,18 @@ impl Ledger {
     }
 }
 
-fn points(series: &Value) -> Result<Vec<(i64, f64)>> {
+/// The floats of a series, or the sums of its histograms.
+pub(crate) fn points(series: &Value) -> Result<Vec<(i64, f64)>> {
+    let number = |text: &Value| text.as_str()?.parse::<f64>().ok();
     let point = |point: &Value| {
-        let at = (point[0].as_f64()? * 1000.0).round() as i64;
-        Some((at, point[1].as_str()?.parse().ok()?))
+        let (at, value) = ((point[0].as_f64()? * 1000.0).round() as i64, &point[1]);
+        let Some(sum) = value.get("sum").and_then(number) else {
+            return Some((at, number(value)?));
+        };
+        let count = Some(histogram_count(sum) as f64);
+        (number(&value["count"]) == count && number(&value["buckets"][0][3]) == count).then_some((at, sum))
     };
-    let values = series["values"].as_array();
+    let values = series["values"].as_array().or(series["histograms"].as_array());
     let points = values.and_then(|values| values.iter().map(point).collect());
     points.with_context(|| format!("malformed series {series}"))
 }

@@ -14,6 +14,7 @@ use std::{
     cell::{Cell, RefCell},
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
+    rc::Rc,
     sync::{Arc, atomic::AtomicI64},
     time::Duration,
 };
@@ -42,7 +43,13 @@ pub(crate) struct Machine {
     pub(crate) ip: IpAddr,
     /// `None` for the compactor.
     pub(crate) role: Option<Role>,
+    /// Empty in a ring without zones.
+    pub(crate) zone: &'static str,
     flags: Vec<String>,
+    /// Also a real directory below the working directory, because sled bypasses the simulated disk.
+    data_dir: RefCell<PathBuf>,
+    /// Another process that has this address while the machine is off.
+    pub(crate) guest: RefCell<Option<Rc<Machine>>>,
     pub(crate) fs: RefCell<MemoryFs>,
     pub(crate) skew: Arc<AtomicI64>,
     pub(crate) bucket: Bucket,
@@ -64,7 +71,10 @@ impl Machine {
         Self {
             ip,
             role,
+            zone: "",
             flags,
+            data_dir: RefCell::new(format!("disk-{:016x}", world::random()).into()),
+            guest: RefCell::default(),
             fs: RefCell::default(),
             skew: Arc::default(),
             bucket,
@@ -75,9 +85,35 @@ impl Machine {
         }
     }
 
-    /// Also a real directory below the working directory, because sled bypasses the simulated disk.
+    pub(crate) fn in_zone(mut self, zone: &'static str) -> Self {
+        self.flags
+            .extend((!zone.is_empty()).then(|| format!("--cluster.zone={zone}")));
+        Self { zone, ..self }
+    }
+
     fn data_dir(&self) -> PathBuf {
-        self.ip.to_string().into()
+        self.data_dir.borrow().clone()
+    }
+
+    /// Exchanges the disks of two machines that are off.
+    pub(crate) fn swap_disks(&self, other: &Machine) {
+        self.fs.swap(&other.fs);
+        self.data_dir.swap(&other.data_dir);
+    }
+
+    /// A machine at `ip` with the flags of this one, which is off, and a copy of its data directory.
+    pub(crate) fn clone_to(&self, ip: IpAddr) -> std::io::Result<Self> {
+        let clone = Self::new(ip, self.role, self.flags.clone(), self.bucket.connect());
+        let (from, to) = (self.data_dir(), clone.data_dir());
+        copy_dir((&self.fs.borrow(), &from), (&clone.fs.borrow(), &to))?;
+        let mut files = Vec::new();
+        if from.join("ring").exists() {
+            read_files(&from.join("ring"), &mut files)?;
+        }
+        for (path, bytes) in files {
+            write_file(&to.join(path.strip_prefix(&from).unwrap()), &bytes)?;
+        }
+        Ok(clone)
     }
 
     /// Writes a configuration file durably, whatever the faults of the disk.
@@ -110,14 +146,17 @@ impl Machine {
             std::fs::remove_dir_all(&ring)?;
         }
         for (path, bytes) in files {
-            std::fs::create_dir_all(path.parent().unwrap())?;
-            std::fs::write(path, bytes)?;
+            write_file(&path, &bytes)?;
         }
         Ok(())
     }
 
     /// Runs the process until it crashes, unless it cannot start.
     pub(crate) async fn run(&self) {
+        let guest = self.guest.borrow().clone();
+        if let Some(guest) = guest {
+            return Box::pin(guest.run()).await;
+        }
         if self.is_on.get()
             && let Err(error) = self.serve(&CancellationToken::new()).await
         {
@@ -160,6 +199,10 @@ impl Machine {
         }
     }
 
+    pub(crate) async fn get(&self, path: &str) -> Option<Response> {
+        self.call(Request::get(path).body(Body::empty()).unwrap()).await
+    }
+
     /// `None` if the process is down, crashes meanwhile or does not respond in time.
     pub(crate) async fn call(&self, request: Request) -> Option<Response> {
         let (client, response) = oneshot::channel();
@@ -186,6 +229,23 @@ fn read_files(dir: &Path, files: &mut Vec<(PathBuf, Vec<u8>)>) -> std::io::Resul
         match path.is_dir() {
             true => read_files(&path, files)?,
             false => files.push((path.clone(), std::fs::read(path)?)),
+        }
+    }
+    Ok(())
+}
+
+fn write_file(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    std::fs::create_dir_all(path.parent().unwrap())?;
+    std::fs::write(path, bytes)
+}
+
+fn copy_dir((from_fs, from): (&MemoryFs, &Path), (to_fs, to): (&MemoryFs, &Path)) -> std::io::Result<()> {
+    to_fs.create_dir(to)?;
+    for entry in from_fs.list(from)? {
+        let (from, to) = (from.join(&entry.name), to.join(&entry.name));
+        match entry.is_dir {
+            true => copy_dir((from_fs, &from), (to_fs, &to))?,
+            false => to_fs.create(&to)?.append(&from_fs.read(&from)?)?,
         }
     }
     Ok(())

@@ -13,10 +13,13 @@ mod bucket;
 mod env;
 mod machine;
 mod cluster;
+mod wire;
 mod ledger;
+mod history;
 mod workload;
 mod faults;
 mod operator;
+mod drill;
 mod scenario;
 
 use std::{

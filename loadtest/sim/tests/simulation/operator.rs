@@ -89,7 +89,7 @@ impl Operator<'_> {
         }
     }
 
-    async fn cut(&self, member: &Machine) {
+    pub(crate) async fn cut(&self, member: &Machine) {
         world::trace("early_cut", member.ip);
         let request = Request::post("/api/v1/admin/cut").body(axum::body::Body::empty());
         member.call(request.unwrap()).await;

@@ -1,16 +1,15 @@
 //! One run: load, faults and ring changes, and then the check that the cluster recovers.
 
 use crate::{
-    cluster::{Cluster, TENANTS},
-    env, faults,
-    machine::Crash,
+    cluster::{Cluster, Layout, TENANTS},
+    drill, env, faults,
+    machine::{Crash, Machine},
     operator::Operator,
     system,
-    workload::{Outcome, Tenant, repeat},
+    workload::{Outcome, Query, Tenant, repeat},
     world,
 };
 use anyhow::{Result, anyhow, ensure};
-use axum::{body::Body, extract::Request};
 use futures::future::try_join_all;
 use node::role::Role;
 use serde_json::Value;
@@ -21,6 +20,9 @@ const TICK: Duration = Duration::from_millis(20);
 
 /// Faults and ring changes begin until this time.
 const FAULTS_END: Duration = Duration::from_secs(120);
+
+/// Drills begin until this time, so that the load outlasts the last one.
+const DRILLS_END: Duration = Duration::from_secs(85);
 
 /// The cluster must have recovered by this time.
 const DEADLINE: Duration = Duration::from_secs(400);
@@ -41,8 +43,12 @@ pub(crate) fn run(seed: u64) -> Result<String> {
         .tcp_capacity(4096)
         .enable_random_order()
         .build();
-    let cluster = Rc::new(Cluster::new(seed % 3 == 2));
-    for machine in cluster.machines.iter().cloned() {
+    let cluster = Rc::new(Cluster::new(Layout {
+        has_ring_file: seed % 3 == 2,
+        has_zones: seed % 2 == 1,
+        is_drilled: seed % 4 == 3,
+    }));
+    for machine in cluster.machines.iter().chain([&cluster.vacant]).cloned() {
         sim.host(machine.ip, move || {
             let machine = machine.clone();
             async move {
@@ -55,7 +61,7 @@ pub(crate) fn run(seed: u64) -> Result<String> {
     sim.client(std::net::IpAddr::from([192, 0, 2, 100]), async move {
         let operator = Operator {
             cluster: &driven,
-            is_reckless: seed % 5 == 4,
+            is_reckless: seed % 5 == 4 && !driven.is_drilled,
             last_response: Default::default(),
         };
         let outcome = tokio::select! {
@@ -108,48 +114,87 @@ async fn drive(operator: &Operator<'_>) -> Result<()> {
     let (cluster, is_reckless) = (operator.cluster, operator.is_reckless);
     let tenants = Vec::from_iter((0..TENANTS.len()).map(|number| Tenant::new(cluster, number)));
     let pause_max = world::pick(&[6000, 15_000, 40_000]);
-    tokio::try_join!(
-        try_join_all(tenants.iter().map(|tenant| tenant.run(FAULTS_END))),
-        repeat(0..pause_max, FAULTS_END, async || {
+    let trouble = async {
+        if cluster.is_drilled {
+            return drill::run(operator, &tenants, DRILLS_END).await;
+        }
+        let inject = async || {
             faults::inject(cluster).await;
             Ok(())
-        }),
-        async {
-            operator.run(FAULTS_END).await;
-            Ok(())
-        },
+        };
+        let (injected, ()) = tokio::join!(repeat(0..pause_max, FAULTS_END, inject), operator.run(FAULTS_END));
+        injected
+    };
+    tokio::try_join!(
+        try_join_all(tenants.iter().map(|tenant| tenant.run(FAULTS_END))),
+        trouble
     )?;
     operator.wait_for_redundancy().await;
     for machine in cluster.with_role(&[Role::Receive, Role::Query]) {
-        for (tenant, counts) in tenants.iter().flat_map(|tenant| [(tenant, false), (tenant, true)]) {
-            let deadline = world::elapsed() + Duration::from_secs(45);
-            loop {
-                match tenant.query(&machine, counts).await? {
-                    Outcome::Complete { recorded } => break ensure!(counts || recorded > 0, "no rule was recorded"),
-                    Outcome::Incomplete(reason) if is_reckless && reason.contains("disk") => break,
-                    Outcome::Incomplete(reason) => {
-                        ensure!(world::elapsed() < deadline, "{} does not recover: {reason}", machine.ip);
-                    }
-                }
-                world::sleep_ms(500..501).await;
-            }
-        }
-        let metrics = machine.call(Request::get("/metrics").body(Body::empty())?).await;
-        let hits = metrics.iter().flat_map(|(_, text)| text.lines());
-        if hits
-            .filter_map(|line| line.strip_prefix(CACHE_HITS))
-            .any(|count| count != "0")
-        {
-            world::trace("node_with_cache_hits", machine.ip);
+        for kind in [Query::Samples, Query::Counts] {
+            try_join_all(
+                tenants
+                    .iter()
+                    .map(|tenant| expect_complete(operator, tenant, &machine, kind)),
+            )
+            .await?;
         }
     }
     // A run that has not come this far would prove little.
-    operator.last_response.replace("waiting for compaction".to_owned());
-    let is_compacted = |block: &Value| block["level"].as_u64() > Some(1);
-    while !cluster.bucket.blocks().await.values().any(is_compacted) || world::count("block_deleted") == 0 {
+    operator
+        .last_response
+        .replace("waiting for compaction and downsampling".to_owned());
+    let is_compacted = |block: &Value| block["compaction"]["level"].as_u64() > Some(1);
+    let is_downsampled = |block: &Value| block["thanos"]["downsample"]["resolution"] == 3_600_000;
+    loop {
+        let blocks = cluster.bucket.blocks().await;
+        // Two lost disks may have had the only copies of the history.
+        let has_history = is_reckless || blocks.values().any(is_downsampled);
+        if has_history && blocks.values().any(is_compacted) && world::count("block_deleted") > 0 {
+            break;
+        }
         world::sleep_ms(2000..2001).await;
         let machine = world::pick(&cluster.with_role(&[Role::Receive, Role::Query]));
-        try_join_all(tenants.iter().map(|tenant| tenant.query(&machine, false))).await?;
+        try_join_all(tenants.iter().map(|tenant| tenant.query(&machine, Query::Samples))).await?;
+    }
+    operator
+        .last_response
+        .replace("waiting for a hit in the result cache".to_owned());
+    let machine = world::pick(&cluster.members.borrow());
+    for round in 0.. {
+        try_join_all(
+            tenants
+                .iter()
+                .map(|tenant| expect_complete(operator, tenant, &machine, Query::History)),
+        )
+        .await?;
+        let metrics = machine.get("/metrics").await;
+        let lines = metrics.iter().flat_map(|(_, text)| text.lines());
+        let has_hit = lines
+            .filter_map(|line| line.strip_prefix(CACHE_HITS))
+            .any(|count| count != "0");
+        if round >= 3 && (has_hit || is_reckless) {
+            break;
+        }
+        world::sleep_ms(500..501).await;
     }
     Ok(())
+}
+
+/// Repeats a query until it has no warning, except about the disks that a reckless operator has lost.
+async fn expect_complete(operator: &Operator<'_>, tenant: &Tenant<'_>, machine: &Machine, kind: Query) -> Result<()> {
+    let deadline = world::elapsed() + Duration::from_secs(45);
+    loop {
+        match tenant.query(machine, kind).await? {
+            Outcome::Complete { recorded } => {
+                ensure!(kind != Query::Samples || recorded > 0, "no rule was recorded");
+                return Ok(());
+            }
+            Outcome::Incomplete(reason) if operator.is_reckless && reason.contains("disk") => return Ok(()),
+            Outcome::Incomplete(reason) => {
+                ensure!(world::elapsed() < deadline, "{} does not recover: {reason}", machine.ip);
+            }
+        }
+        world::sleep_ms(500..501).await;
+    }
 }

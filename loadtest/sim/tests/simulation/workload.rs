@@ -2,14 +2,15 @@
 
 use crate::{
     cluster::{Cluster, TENANTS},
+    history::History,
     ledger::{Ledger, Sample},
     machine::Machine,
+    wire::{Series, form_request, seconds, write_request},
     world::{self, EPOCH, MINUTE},
 };
 use anyhow::{Context as _, Result, ensure};
-use axum::{body::Body, extract::Request, http::StatusCode};
+use axum::http::StatusCode;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use loadtest::workload::wire::{AnySeries, encode_v1};
 use node::role::Role;
 use serde_json::Value;
 use std::{cell::RefCell, time::Duration};
@@ -27,6 +28,21 @@ const DELETION_AGE: i64 = 60 * MINUTE;
 /// Short enough that a run has many cells in the result cache.
 const COUNT_STEP: i64 = 2 * MINUTE;
 
+/// How far back a [`Query::Recent`] reads.
+const RECENT: i64 = 10 * MINUTE;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Query {
+    /// All raw samples of the run.
+    Samples,
+    /// Their counts by a range query, which the result cache may serve.
+    Counts,
+    /// The newest samples, without partial responses.
+    Recent,
+    /// The [`History`], at a random resolution.
+    History,
+}
+
 /// The result of a query that is consistent with the ledger.
 #[derive(Debug)]
 pub(crate) enum Outcome {
@@ -36,8 +52,9 @@ pub(crate) enum Outcome {
 
 pub(crate) struct Tenant<'a> {
     cluster: &'a Cluster,
-    name: &'static str,
+    pub(crate) name: &'static str,
     ledger: RefCell<Ledger>,
+    history: History,
 }
 
 /// Starts `work` after each pause until `end`, without waiting for earlier ones.
@@ -62,6 +79,7 @@ impl<'a> Tenant<'a> {
             cluster,
             name: TENANTS[number],
             ledger: RefCell::new(Ledger::new(number)),
+            history: History::new(number),
         }
     }
 
@@ -69,27 +87,20 @@ impl<'a> Tenant<'a> {
         let step = async || {
             self.write().await?;
             let machine = world::pick(&self.cluster.with_role(&[Role::Receive, Role::Query]));
-            self.query(&machine, world::percent(30)).await.map(drop)
+            let query = match world::between(0..10) {
+                0..3 => Query::Counts,
+                3 => Query::Recent,
+                4 => Query::History,
+                _ => Query::Samples,
+            };
+            self.query(&machine, query).await.map(drop)
         };
         tokio::try_join!(
+            self.history.write(self.cluster),
             repeat(500..3000, end, step),
             repeat(15_000..60_000, end, async || self.delete().await),
         )
         .map(drop)
-    }
-
-    fn post(&self, path: &str) -> axum::http::request::Builder {
-        Request::post(path).header("x-scope-orgid", self.name)
-    }
-
-    fn form(&self, path: &str, fields: &[(&str, String)]) -> Request {
-        let body = form_urlencoded::Serializer::new(String::new())
-            .extend_pairs(fields)
-            .finish();
-        let request = self
-            .post(path)
-            .header("content-type", "application/x-www-form-urlencoded");
-        request.body(body.into()).unwrap()
     }
 
     /// Sends one scrape. Retries arrive out of order, and some repeat an acknowledged request.
@@ -99,14 +110,17 @@ impl<'a> Tenant<'a> {
         let series = samples.iter().map(|&sample| {
             let mut ledger = self.ledger.borrow_mut();
             ledger.send(sample);
-            let labels = [("__name__", "m"), ("series", &sample.0.to_string())];
-            AnySeries::new(&labels, &[(at, ledger.value(sample))])
+            let series = Series::float("m", ("series", sample.0.to_string()), vec![(at, ledger.value(sample))]);
+            if sample.0.is_multiple_of(3) {
+                series.into_histograms()
+            } else {
+                series
+            }
         });
-        let body = encode_v1(&series.collect::<Vec<_>>());
+        let series = Vec::from_iter(series);
         while world::elapsed() < deadline {
             let machine = world::pick(&self.cluster.with_role(&[Role::Receive]));
-            let request = self.post("/api/v1/write").header("content-encoding", "identity");
-            match machine.call(request.body(Body::from(body.clone()))?).await {
+            match machine.call(write_request(self.name, &series)).await {
                 Some((StatusCode::NO_CONTENT, _)) => {
                     world::trace("write_acknowledged", format_args!("{} {} {at}", machine.ip, self.name));
                     let mut ledger = self.ledger.borrow_mut();
@@ -143,7 +157,7 @@ impl<'a> Tenant<'a> {
         for _ in 0..20 {
             let machine = world::pick(&self.cluster.with_role(&[Role::Receive]));
             world::trace("deletion_sent", format_args!("{} {} {fields:?}", machine.ip, self.name));
-            let response = machine.call(self.form("/api/v1/admin/tsdb/delete_series", &fields));
+            let response = machine.call(form_request(self.name, "/api/v1/admin/tsdb/delete_series", &fields));
             if let Some((StatusCode::NO_CONTENT, _)) = response.await {
                 world::trace("deletion_confirmed", format_args!("{} {fields:?}", self.name));
                 self.ledger.borrow_mut().confirm_deletion(number, world::elapsed());
@@ -154,16 +168,31 @@ impl<'a> Tenant<'a> {
         Ok(())
     }
 
-    /// Reads all raw samples, or counts them by a range query, which the result cache may serve. Fails on a violation.
-    pub(crate) async fn query(&self, machine: &Machine, counts: bool) -> Result<Outcome> {
+    /// Fails on a violation.
+    pub(crate) async fn query(&self, machine: &Machine, kind: Query) -> Result<Outcome> {
         let (started, end) = (world::elapsed(), world::now() + 10 * MINUTE);
-        let request = if counts {
-            let query = ("query", format!("sum(count_over_time(m[{COUNT_STEP}ms]))"));
-            let (start, step) = (("start", seconds(EPOCH)), ("step", seconds(COUNT_STEP)));
-            self.form("/api/v1/query_range", &[query, start, ("end", seconds(end)), step])
-        } else {
-            let query = ("query", r#"{__name__=~".+"}[1d]"#.to_owned());
-            self.form("/api/v1/query", &[query, ("time", seconds(end))])
+        let instant = |query: String, partial: bool| {
+            let fields = [
+                ("query", query),
+                ("time", seconds(end)),
+                ("partial_response", partial.to_string()),
+            ];
+            form_request(self.name, "/api/v1/query", &fields)
+        };
+        let after = world::now() - RECENT;
+        let request = match kind {
+            Query::Counts => {
+                let query = ("query", format!("sum(count_over_time(m[{COUNT_STEP}ms]))"));
+                let (start, step) = (("start", seconds(EPOCH)), ("step", seconds(COUNT_STEP)));
+                form_request(
+                    self.name,
+                    "/api/v1/query_range",
+                    &[query, start, ("end", seconds(end)), step],
+                )
+            }
+            Query::Samples => instant(r#"{__name__=~"m|recorded"}[1d]"#.to_owned(), true),
+            Query::Recent => instant(format!("m[{}ms]", end - after), false),
+            Query::History => self.history.request(),
         };
         let body = match machine.call(request).await {
             Some((StatusCode::OK, body)) => serde_json::from_str::<Value>(&body)?,
@@ -174,11 +203,14 @@ impl<'a> Tenant<'a> {
         };
         let matrix = body["data"]["result"].as_array().context("a response has no result")?;
         let (ledger, warnings) = (self.ledger.borrow(), body.get("warnings"));
-        let checked = match counts {
-            true => (ledger.check_counts(matrix, (COUNT_STEP, end), started, warnings.is_some())).map(|()| 0),
-            false => ledger.check_samples(matrix, started, warnings.is_some()),
+        let warns = warnings.is_some();
+        let checked = match kind {
+            Query::Counts => (ledger.check_counts(matrix, (COUNT_STEP, end), started, warns)).map(|()| 0),
+            Query::Samples => ledger.check_samples(matrix, started, warns),
+            Query::Recent => ledger.check_samples_after(after, matrix, started, warns),
+            Query::History => self.history.check(matrix, started, warns).map(|()| 0),
         };
-        let query = format!("query of {} at {} from {started:?}", self.name, machine.ip);
+        let query = format!("{kind:?} query of {} at {} from {started:?}", self.name, machine.ip);
         let recorded = checked.context(query.clone())?;
         Ok(match warnings {
             Some(warnings) => {
@@ -191,8 +223,4 @@ impl<'a> Tenant<'a> {
             }
         })
     }
-}
-
-fn seconds(milliseconds: i64) -> String {
-    format!("{}.{:03}", milliseconds / 1000, milliseconds % 1000)
 }
