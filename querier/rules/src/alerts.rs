@@ -1,6 +1,9 @@
 //! The state machine of one alerting rule: pending, firing and resolved alerts. It does no I/O.
 
-use crate::{backend::float, spec::AlertingSpec};
+use crate::{
+    backend::float,
+    spec::{AlertingSpec, RuleSpec},
+};
 use model::{
     label::{Labels, METRIC_NAME},
     rules::{Alert, AlertState},
@@ -16,6 +19,15 @@ const RESOLVED_RETENTION_MS: i64 = 15 * 60_000;
 
 /// A firing alert must outlast a takeover by another node, however short its interval.
 const VALIDITY_MIN_MS: i64 = 60_000;
+
+/// The names of the series that a rule writes.
+pub(crate) fn metric_names(rule: &RuleSpec) -> impl Iterator<Item = &str> {
+    let names = match rule.alerting {
+        Some(_) => [Some("ALERTS"), Some(FOR_STATE)],
+        None => [Some(rule.name.as_str()), None],
+    };
+    names.into_iter().flatten()
+}
 
 /// An alert as Alertmanager gets it.
 #[derive(Debug, Clone, PartialEq)]
@@ -63,7 +75,7 @@ impl Alerts {
                 }
                 (AlertState::Firing, false) => {
                     if at - *alert.keep_firing_since.get_or_insert(at) >= spec.keep_firing_ms {
-                        (alert.state, tracked.resolved_at) = (AlertState::Inactive, Some(at));
+                        (alert.state, tracked.resolved_at, tracked.sent_at) = (AlertState::Inactive, Some(at), None);
                     }
                 }
             }
@@ -106,6 +118,19 @@ impl Alerts {
         self.all().filter(|alert| alert.state != AlertState::Inactive)
     }
 
+    /// The start of an active alert.
+    pub(crate) fn active_at(&self, labels: &Labels) -> Option<Timestamp> {
+        let alert = &self.tracked.get(labels)?.alert;
+        (alert.state != AlertState::Inactive).then_some(alert.active_at)
+    }
+
+    /// Corrects the start of an alert. Its state follows at the next update.
+    pub(crate) fn set_active_at(&mut self, labels: &Labels, active_at: Timestamp) {
+        if let Some(tracked) = self.tracked.get_mut(labels) {
+            tracked.alert.active_at = active_at;
+        }
+    }
+
     /// The series `ALERTS` and `ALERTS_FOR_STATE`.
     pub(crate) fn samples(&self, at: Timestamp) -> Vec<VectorSample> {
         let both = |alert: &Alert| {
@@ -131,9 +156,7 @@ impl Alerts {
         link: impl Fn() -> String,
     ) -> Vec<Notification> {
         let is_due = |tracked: &&mut Tracked| {
-            let is_stale = tracked
-                .sent_at
-                .is_none_or(|sent| tracked.resolved_at > Some(sent) || sent + resend_ms < at);
+            let is_stale = tracked.sent_at.is_none_or(|sent| sent + resend_ms < at);
             tracked.alert.state != AlertState::Pending && is_stale
         };
         let send = |tracked: &mut Tracked| {

@@ -2,8 +2,7 @@
 
 use crate::{
     ruler::Ruler,
-    spec,
-    store::{self, GROUP_BYTES_MAX, RuleStore},
+    store::{self, GROUP_BYTES_MAX, INTERVAL_MIN_MS, RuleStore, TENANT_GROUPS_MAX, in_time},
 };
 use axum::{
     Json, Router,
@@ -29,10 +28,8 @@ pub const PATHS: [&str; 3] = [
 /// Reloads the rule files.
 pub const RELOAD_PATH: &str = "/-/reload";
 
-const TENANT_GROUPS_MAX: usize = 1000;
 /// A name in base64 must fit a file name.
 const NAME_BYTES_MAX: usize = 160;
-const INTERVAL_MIN_MS: i64 = 1000;
 
 /// The routes.
 pub fn routes(ruler: Arc<Ruler>) -> Router {
@@ -110,8 +107,7 @@ fn yaml(text: String) -> Response {
     ([(CONTENT_TYPE, "application/yaml")], text).into_response()
 }
 
-async fn accepted(ruler: &Arc<Ruler>) -> Result<Response, Refusal> {
-    ruler.sync_bucket().await;
+fn accepted() -> Result<Response, Refusal> {
     Ok((
         StatusCode::ACCEPTED,
         Json(json!({"status": "success", "data": null, "errorType": "", "error": ""})),
@@ -127,14 +123,13 @@ async fn list(
     let namespace = namespace.as_deref();
     let (store, tenant) = open(&ruler, &headers, namespace.as_slice())?;
     let (mut text, mut current) = (String::new(), None);
-    for object in store
-        .list(&store::path(&[&[tenant.as_str()], namespace.as_slice()].concat()))
-        .await?
-    {
-        let group = store
-            .read(&object.location)
-            .await?
-            .and_then(|text| Node::parse(&text).ok());
+    let (clock, prefix) = (
+        &*ruler.env.clock,
+        store::path(&[&[tenant.as_str()], namespace.as_slice()].concat()),
+    );
+    for object in in_time(clock, store.list(&prefix)).await? {
+        let group = in_time(clock, store.read(&object.location)).await?;
+        let group = group.and_then(|text| Node::parse(&text).ok());
         let (Some([_, namespace, _]), Some(group)) = (store::names(&object.location), group) else {
             continue;
         };
@@ -156,8 +151,8 @@ async fn show(
     Path((namespace, group)): Path<(String, String)>,
 ) -> Result<Response, Refusal> {
     let (store, tenant) = open(&ruler, &headers, &[&namespace, &group])?;
-    store
-        .read(&store::path(&[tenant.as_str(), &namespace, &group]))
+    let path = store::path(&[tenant.as_str(), &namespace, &group]);
+    in_time(&*ruler.env.clock, store.read(&path))
         .await?
         .map(yaml)
         .ok_or_else(not_found)
@@ -171,9 +166,8 @@ async fn set(
 ) -> Result<Response, Refusal> {
     open(&ruler, &headers, &[])?;
     let text = config::decode_text(&body).map_err(invalid)?;
-    let group = Node::parse(&text)
-        .and_then(|node| spec::parse_group(&namespace, &node, ruler.parser))
-        .map_err(invalid)?;
+    let group = store::parse(&ruler.env, namespace.clone(), text.clone(), ruler.parser).await;
+    let (group, clock) = (group.map_err(invalid)?, &*ruler.env.clock);
     let (store, tenant) = open(&ruler, &headers, &[&namespace, &group.name])?;
     if group.interval_ms.is_some_and(|interval| interval < INTERVAL_MIN_MS) || text.len() > GROUP_BYTES_MAX {
         return Err(invalid(format_args!(
@@ -181,14 +175,15 @@ async fn set(
         )));
     }
     let path = store::path(&[tenant.as_str(), &namespace, &group.name]);
-    let existing = store.list(&store::path(&[tenant.as_str()])).await?;
+    let existing = in_time(clock, store.list(&store::path(&[tenant.as_str()]))).await?;
     if existing.len() >= TENANT_GROUPS_MAX && existing.iter().all(|object| object.location != path) {
         return Err(invalid(format_args!(
             "the tenant has reached the limit of {TENANT_GROUPS_MAX} rule groups"
         )));
     }
-    store.0.put(&path, text.into()).await?;
-    accepted(&ruler).await
+    in_time(clock, store.0.put(&path, text.clone().into())).await?;
+    ruler.apply(vec![(path, Some(text))]).await;
+    accepted()
 }
 
 /// Deletes a namespace or one of its groups.
@@ -199,19 +194,23 @@ async fn delete(
 ) -> Result<Response, Refusal> {
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let (store, tenant) = open(&ruler, &headers, &names)?;
-    let mut objects = store.list(&store::path(&[tenant.as_str(), names[0]])).await?;
+    let clock = &*ruler.env.clock;
+    let mut objects = in_time(clock, store.list(&store::path(&[tenant.as_str(), names[0]]))).await?;
     let selected = store::path(&[&[tenant.as_str()], &names[..]].concat());
     objects.retain(|object| object.location.prefix_matches(&selected));
     if objects.is_empty() {
         return Err(not_found());
     }
-    for object in objects {
-        match store.0.delete(&object.location).await {
+    for object in &objects {
+        match in_time(clock, store.0.delete(&object.location)).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    accepted(&ruler).await
+    ruler
+        .apply(objects.into_iter().map(|object| (object.location, None)).collect())
+        .await;
+    accepted()
 }
 
 async fn reload(State(ruler): State<Arc<Ruler>>) -> Result<(), Refusal> {

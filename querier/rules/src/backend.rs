@@ -12,11 +12,11 @@ use promql::{
     engine::{Query, QueryError, Times},
     value::{Point, Value, VectorSample},
 };
-use proto::remote_write::encode::{Points, V1Encoder};
+use proto::remote_write::encode::{Points, V1Encoder, V2Encoder};
 use querier::Querier;
 
 /// Series per remote write request.
-const REQUEST_SERIES_MAX: usize = 2000;
+pub(crate) const REQUEST_SERIES_MAX: usize = 2000;
 
 /// Why a query or a write failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -65,12 +65,28 @@ pub trait Source: Send + Sync {
     ) -> BoxFuture<'a, Result<Value, Failure>> {
         self.query(tenant, expr, at, partial)
     }
+
+    /// Like [`Self::query`], for a result that is stored: it fails unless native histograms have their true layout.
+    fn query_exact<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        expr: &'a str,
+        at: Timestamp,
+        partial: bool,
+    ) -> BoxFuture<'a, Result<Value, Failure>> {
+        self.query(tenant, expr, at, partial)
+    }
 }
 
 /// Stores the output of rules.
 pub trait Sink: Send + Sync {
     /// Stores the samples durably. Repeating a write is safe.
     fn write<'a>(&'a self, tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>>;
+
+    /// Completes once the earlier writes of `tenant` have reached their storage, or fails if that is failing.
+    fn delivered<'a>(&'a self, _tenant: &'a Tenant) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async { Ok(()) })
+    }
 }
 
 impl Source for Querier {
@@ -124,37 +140,43 @@ pub(crate) fn float(labels: Labels, at: Timestamp, value: f64) -> VectorSample {
 
 /// The samples as uncompressed remote write 1.0 requests.
 pub fn requests(samples: &[VectorSample]) -> impl Iterator<Item = Vec<u8>> + Send {
-    samples.chunks(REQUEST_SERIES_MAX).map(|samples| {
-        let mut encoder = V1Encoder::default();
-        for VectorSample { labels, at, value } in samples {
-            let (at, start) = (*at, 0);
-            let (floats, histograms) = match value {
-                Point::Float(value) => (
-                    Some(FloatSample {
-                        at,
-                        start,
-                        value: *value,
-                    }),
-                    None,
-                ),
-                Point::Histogram(histogram) => (
-                    None,
-                    Some(HistogramSample {
-                        at,
-                        start,
-                        histogram: histogram.clone(),
-                    }),
-                ),
-            };
-            encoder.series(
-                labels.iter(),
-                Points {
-                    floats: floats.as_slice(),
-                    histograms: histograms.as_slice(),
-                    exemplars: &[],
-                },
-            );
+    samples
+        .chunks(REQUEST_SERIES_MAX)
+        .map(|samples| request(samples, false))
+}
+
+/// One uncompressed request of remote write 1.0 or 2.0.
+pub(crate) fn request(samples: &[VectorSample], is_v2: bool) -> Vec<u8> {
+    let (mut v1, mut v2) = (V1Encoder::default(), V2Encoder::default());
+    for VectorSample { labels, at, value } in samples {
+        let (at, start) = (*at, 0);
+        let (floats, histograms) = match value {
+            Point::Float(value) => (
+                Some(FloatSample {
+                    at,
+                    start,
+                    value: *value,
+                }),
+                None,
+            ),
+            Point::Histogram(histogram) => (
+                None,
+                Some(HistogramSample {
+                    at,
+                    start,
+                    histogram: histogram.clone(),
+                }),
+            ),
+        };
+        let points = Points {
+            floats: floats.as_slice(),
+            histograms: histograms.as_slice(),
+            exemplars: &[],
+        };
+        match is_v2 {
+            true => v2.series(labels.iter(), points, None),
+            false => v1.series(labels.iter(), points),
         }
-        encoder.finish()
-    })
+    }
+    if is_v2 { v2.finish() } else { v1.finish() }
 }

@@ -2,12 +2,20 @@
 
 use anyhow::{Context as _, bail, ensure};
 use config::{Node, Secret};
-use model::{env::Env, tenant::Tenant, time::parse_duration};
+use model::{
+    env::Env,
+    tenant::{TENANT_HEADERS, Tenant},
+    time::parse_duration,
+};
 use objstore::TlsConfig;
 use querier::endpoint::discovery::{Discovery, Resolve, Targets};
-use reqwest::{RequestBuilder, Response, Url, redirect::Policy};
+use reqwest::{
+    RequestBuilder, Response, Url,
+    header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue},
+    redirect::Policy,
+};
 use serde::Deserialize;
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 /// The most bytes of an error response that are read.
 const ERROR_BYTES_MAX: usize = 1024;
@@ -21,15 +29,27 @@ pub struct HttpConfig {
     bearer_token: Secret,
     bearer_token_file: String,
     proxy_url: Secret,
+    no_proxy: String,
+    proxy_from_environment: bool,
+    proxy_connect_header: BTreeMap<String, Vec<Secret>>,
+    follow_redirects: bool,
+    enable_http2: Option<bool>,
+    http_headers: BTreeMap<String, HeaderValues>,
     tls_config: TlsConfig,
 }
 
-pub(crate) const HTTP_KEYS: [&str; 6] = [
+pub(crate) const HTTP_KEYS: [&str; 12] = [
     "basic_auth",
     "authorization",
     "bearer_token",
     "bearer_token_file",
     "proxy_url",
+    "no_proxy",
+    "proxy_from_environment",
+    "proxy_connect_header",
+    "follow_redirects",
+    "enable_http2",
+    "http_headers",
     "tls_config",
 ];
 
@@ -37,13 +57,23 @@ pub(crate) const HTTP_KEYS: [&str; 6] = [
 #[serde(default)]
 struct BasicAuth {
     username: String,
+    username_file: String,
     password: Secret,
     password_file: String,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
+struct HeaderValues {
+    values: Vec<String>,
+    secrets: Vec<Secret>,
+    files: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
 struct Authorization {
+    r#type: String,
     credentials: Secret,
     credentials_file: String,
 }
@@ -55,6 +85,22 @@ pub struct Client {
     env: Env,
 }
 
+fn add_header(headers: &mut HeaderMap, name: &str, value: &str) -> anyhow::Result<()> {
+    let header = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
+    let (name, mut value) = header.with_context(|| format!("the header {name:?} is invalid"))?;
+    value.set_sensitive(true);
+    headers.append(name, value);
+    Ok(())
+}
+
+/// Follows only redirects that keep the method. Others would turn a write into a GET, whose success means nothing.
+fn follow(attempt: reqwest::redirect::Attempt<'_>) -> reqwest::redirect::Action {
+    match attempt.previous().len() <= 10 && [307, 308].contains(&attempt.status().as_u16()) {
+        true => attempt.follow(),
+        false => attempt.stop(),
+    }
+}
+
 impl Client {
     /// Loads the certificates and checks the credentials.
     pub fn new(config: HttpConfig, timeout: Duration, env: &Env) -> anyhow::Result<Self> {
@@ -62,10 +108,35 @@ impl Client {
         let builder = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
             .timeout(timeout)
-            .redirect(Policy::none());
-        let builder = match config.proxy_url.expose() {
-            "" => builder.no_proxy(),
-            url => builder.proxy(reqwest::Proxy::all(url).ok().context("invalid proxy_url")?),
+            .redirect(if config.follow_redirects {
+                Policy::custom(follow)
+            } else {
+                Policy::none()
+            });
+        if config.enable_http2 == Some(true) {
+            tracing::warn!("enable_http2 has no effect: requests use HTTP/1.1");
+        }
+        let builder = match (config.proxy_url.expose(), config.proxy_from_environment) {
+            ("", _) if !config.no_proxy.is_empty() || !config.proxy_connect_header.is_empty() => {
+                bail!("no_proxy and proxy_connect_header need proxy_url")
+            }
+            ("", true) => builder,
+            ("", false) => builder.no_proxy(),
+            (_, true) => bail!("give only one of proxy_url and proxy_from_environment"),
+            (url, false) => {
+                let mut headers = HeaderMap::new();
+                for (name, values) in &config.proxy_connect_header {
+                    values
+                        .iter()
+                        .try_for_each(|value| add_header(&mut headers, name, value.expose()))?;
+                }
+                let proxy = reqwest::Proxy::all(url).ok().context("invalid proxy_url")?;
+                builder.proxy(
+                    proxy
+                        .no_proxy(reqwest::NoProxy::from_string(&config.no_proxy))
+                        .headers(headers),
+                )
+            }
         };
         let client = Self {
             http: builder.build()?,
@@ -95,12 +166,33 @@ impl Client {
             secret(bearer_token, bearer_token_file)?,
             secret(&authorization.credentials, &authorization.credentials_file)?,
         ];
-        Ok(match (&*basic_auth.username, &*password, &*tokens[0], &*tokens[1]) {
+        let username = secret(&basic_auth.username.clone().into(), &basic_auth.username_file)?;
+        let mut headers = HeaderMap::new();
+        for (name, HeaderValues { values, secrets, files }) in &self.config.http_headers {
+            let inline = values
+                .iter()
+                .map(String::as_str)
+                .chain(secrets.iter().map(Secret::expose));
+            inline
+                .into_iter()
+                .try_for_each(|value| add_header(&mut headers, name, value))?;
+            (files.iter()).try_for_each(|file| add_header(&mut headers, name, &secret(&Secret::default(), file)?))?;
+        }
+        let request = match (&*username, &*password, &*tokens[0], &*tokens[1]) {
             ("", "", "", "") => request,
+            ("", "", "", token) if !authorization.r#type.is_empty() => {
+                add_header(
+                    &mut headers,
+                    AUTHORIZATION.as_str(),
+                    &format!("{} {token}", authorization.r#type),
+                )?;
+                request
+            }
             ("", "", token, "") | ("", "", "", token) => request.bearer_auth(token),
             (user, password, "", "") => request.basic_auth(user, Some(password)),
             _ => bail!("give only one of basic_auth, authorization and bearer_token"),
-        })
+        };
+        Ok(request.headers(headers))
     }
 
     /// Sends a GET. The error never has the URL.
@@ -125,10 +217,10 @@ impl Client {
         let mut request = self
             .authenticate(self.http.post(url))
             .map_err(|error| format!("{error:#}"))?;
-        if let Some(tenant) = tenant {
-            request = request
-                .header("X-Scope-OrgID", tenant.as_str())
-                .header("THANOS-TENANT", tenant.as_str());
+        if let Some(tenant) = tenant.and_then(|tenant| HeaderValue::try_from(tenant.as_str()).ok()) {
+            // These replace any of `http_headers`.
+            let named = TENANT_HEADERS.map(|name| (HeaderName::from_static(name), tenant.clone()));
+            request = request.headers(named.into_iter().collect());
         }
         build(request).send().await.map_err(describe)
     }
@@ -337,4 +429,17 @@ pub(crate) fn spawn(
         name,
         Box::pin(async move { stop.run_until_cancelled(task).await.unwrap_or_default() }),
     );
+}
+
+/// The output of `work`, unless it takes longer than `limit`.
+pub(crate) async fn within<T>(
+    clock: &dyn model::env::Clock,
+    limit: Duration,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    tokio::select! {
+        biased;
+        output = work => Some(output),
+        () = async { clock.sleep(limit).await } => None,
+    }
 }

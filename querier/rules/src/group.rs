@@ -1,35 +1,42 @@
 //! Evaluates one rule group, rule by rule, with the semantics of Prometheus.
 
 mod memory;
-mod recovery;
+mod stored;
+mod backlog;
+mod restore;
+mod rule;
+mod catch_up;
+mod retire;
 #[cfg(test)]
 mod tests;
 
 pub use crate::alerts::Notification;
+pub(crate) use restore::GAP_MIN_MS;
 
 use crate::{
-    alerts::Alerts,
     backend::{self, Failure, Sink, Source, float},
-    spec::{AlertingSpec, GroupSpec, Pairs, RuleSpec, labels_of},
-    template::{Scope, Template, expression_link},
+    client,
+    reads::Reads,
+    spec::{GroupSpec, RuleSpec},
+    template::Expander,
 };
-use memory::{RuleMemory, alert_bytes, series_bytes};
 use model::{
-    env::Clock,
-    label::{Labels, METRIC_NAME},
-    quota::Quota,
-    rules::{Alert, AlertingStatus, GroupStatus, RuleStatus},
+    admission::Gate,
+    env::{Clock, Spawn},
+    label::Labels,
+    quota::{Lease, Quota, offload},
+    rules::GroupStatus,
     sample::STALE_NAN,
     tenant::Tenant,
     time::Timestamp,
 };
-use promql::value::{Point, VectorSample};
-use recovery::Restored;
-use std::{
-    collections::{BTreeMap, HashSet},
-    sync::Arc,
-    time::Duration,
-};
+use parking_lot::{Mutex, RwLock};
+use promql::value::VectorSample;
+use rule::Rule;
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+/// An evaluation that takes longer than this dates its notifications by the clock.
+const SLOW: Duration = Duration::from_secs(10);
 
 /// Settings that apply to all groups.
 #[derive(Debug, Clone)]
@@ -84,6 +91,20 @@ pub struct Context {
     pub options: Options,
 }
 
+/// What a ruler gives its groups besides the [`Context`]. The default has no limits.
+#[derive(Default)]
+pub(crate) struct Services {
+    /// Charged for alerts and outputs. A rule that does not fit fails, and keeps its earlier alerts.
+    pub(crate) quota: Option<Arc<Quota>>,
+    pub(crate) expander: Option<Arc<Expander>>,
+    pub(crate) spawn: Option<Arc<dyn Spawn>>,
+    pub(crate) catch_up_slots: Option<Gate>,
+    /// Labels that storage adds to output or removes from it.
+    pub(crate) ignored_labels: Vec<String>,
+    /// The longest interval of the loaded rules by tenant, name and whether they alert.
+    pub(crate) intervals: RwLock<HashMap<(Tenant, String, bool), i64>>,
+}
+
 /// What one run of a group did.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
@@ -101,33 +122,24 @@ pub struct Group {
     rules: Vec<Rule>,
     /// The series of removed rules, which get stale markers at the next evaluation.
     orphans: Vec<Labels>,
-    /// Remaining attempts to read state from storage; 0 once that is done.
-    recoveries: u8,
+    /// Whether the group continues stored output, and has not been evaluated yet.
+    is_resuming: bool,
+    /// The first evaluation of such a group, until the gap before it is known.
+    resumed: Arc<Mutex<Option<Timestamp>>>,
+    /// Whether the rules know what they read.
+    is_analysed: bool,
+    /// The time that the last evaluation was for.
+    scheduled: Option<Timestamp>,
     last_evaluation: Option<Timestamp>,
     evaluation_time: Duration,
 }
 
+#[derive(Clone)]
 struct Inputs {
     tenant: Tenant,
     spec: Arc<GroupSpec>,
     context: Arc<Context>,
-    quota: Option<Arc<Quota>>,
-}
-
-struct Rule {
-    spec: Arc<RuleSpec>,
-    labels: Vec<(String, Template)>,
-    annotations: Vec<(String, Template)>,
-    alerts: Alerts,
-    restored: Restored,
-    memory: RuleMemory,
-    /// The series of the last output.
-    previous: HashSet<Labels>,
-    /// The newest evaluation of a recording rule that need not be repeated.
-    done: Option<Timestamp>,
-    last_error: Option<Failure>,
-    last_evaluation: Option<Timestamp>,
-    evaluation_time: Duration,
+    services: Arc<Services>,
 }
 
 fn milliseconds(duration: Duration) -> i64 {
@@ -143,10 +155,13 @@ impl Group {
                 tenant,
                 spec,
                 context,
-                quota: None,
+                services: Arc::default(),
             },
             orphans: Vec::new(),
-            recoveries: 0,
+            is_resuming: false,
+            resumed: Arc::default(),
+            is_analysed: false,
+            scheduled: None,
             last_evaluation: None,
             evaluation_time: Duration::ZERO,
         }
@@ -154,16 +169,20 @@ impl Group {
 
     /// A group that continues from what an earlier process or another node stored.
     pub fn resume(tenant: Tenant, spec: Arc<GroupSpec>, context: Arc<Context>) -> Self {
-        Self {
-            recoveries: recovery::ATTEMPTS,
-            ..Self::new(tenant, spec, context)
-        }
+        let mut group = Self::new(tenant, spec, context);
+        group.is_resuming = true;
+        group.rules.iter_mut().for_each(|rule| rule.interrupt(false));
+        group
     }
 
-    /// Charges alerts and outputs to `quota`. A rule that does not fit fails, and keeps its earlier alerts.
-    pub(crate) fn within(mut self, quota: Arc<Quota>) -> Self {
-        self.inputs.quota = Some(quota);
+    pub(crate) fn served_by(mut self, services: Arc<Services>) -> Self {
+        self.inputs.services = services;
         self
+    }
+
+    /// Notes that the process stood still: another may have evaluated the group, and samples are late.
+    pub(crate) fn continue_after_pause(&mut self) {
+        self.rules.iter_mut().for_each(|rule| rule.interrupt(true));
     }
 
     /// The time between evaluations, in milliseconds.
@@ -175,62 +194,93 @@ impl Group {
     pub fn redefine(&mut self, spec: Arc<GroupSpec>) {
         let mut old = std::mem::replace(&mut self.rules, spec.rules.iter().cloned().map(Rule::new).collect());
         for rule in &mut self.rules {
-            let key = |spec: &RuleSpec| (spec.name.clone(), spec.labels.clone(), spec.alerting.is_some());
-            if let Some(index) = old.iter().position(|old| key(&old.spec) == key(&rule.spec)) {
-                let old = old.remove(index);
-                (rule.alerts, rule.restored, rule.previous) = (old.alerts, old.restored, old.previous);
-                rule.memory = old.memory;
-                rule.done = old.done.filter(|_| spec.interval_ms == self.inputs.spec.interval_ms);
+            let is_same = |a: &RuleSpec, b: &RuleSpec| {
+                (&a.name, &a.labels, a.alerting.is_some()) == (&b.name, &b.labels, b.alerting.is_some())
+            };
+            match old.iter().position(|old| is_same(&old.spec, &rule.spec)) {
+                Some(index) => rule.inherit(old.remove(index), spec.interval_ms == self.inputs.spec.interval_ms),
+                None if self.is_resuming => rule.interrupt(false),
+                None => {}
             }
         }
         self.orphans.extend(old.into_iter().flat_map(|rule| rule.previous));
-        self.inputs.spec = spec;
+        (self.inputs.spec, self.is_analysed) = (spec, false);
     }
 
-    /// Marks all series of the group as stale, since it was removed.
-    pub async fn retire(mut self, at: Timestamp) {
-        self.orphans.extend(self.rules.drain(..).flat_map(|rule| rule.previous));
-        self.mark_orphans(at).await;
-    }
-
-    /// Repeats missed evaluations of recording rules, then evaluates every rule at `at`.
+    /// Evaluates every rule at `at`, then repeats missed evaluations of recording rules.
     pub async fn evaluate(&mut self, at: Timestamp) -> Counts {
-        let clock = self.inputs.context.clock.clone();
-        let (begun, mut counts) = (clock.monotonic(), Counts::default());
-        self.last_evaluation = Some(clock.now());
-        let recovered = self.recover(at).await;
-        if recovered.is_ok() {
-            self.catch_up(at, &mut counts).await;
+        let mut counts = self.evaluate_present(at).await;
+        if let Some(catch_up) = self.catch_up() {
+            let repeated = catch_up.run(at).await;
+            counts.evaluations += repeated.evaluations;
+            counts.missed += repeated.missed;
         }
-        // Recording rules whose output is missing for a temporary reason.
-        let mut behind: Vec<(Arc<RuleSpec>, Failure)> = Vec::new();
+        counts
+    }
+
+    /// Evaluates every rule at `at`, and leaves what was missed to [`Self::catch_up`].
+    pub(crate) async fn evaluate_present(&mut self, at: Timestamp) -> Counts {
+        let clock = self.inputs.context.clock.clone();
+        let (begun, mut counts, mut timeouts) = (clock.monotonic(), Counts::default(), 0);
+        (self.last_evaluation, self.scheduled) = (Some(clock.now()), Some(at));
+        if std::mem::take(&mut self.is_resuming) {
+            *self.resumed.lock() = Some(at);
+        }
+        self.analyse().await;
+        let (inputs, mut outputs) = (&self.inputs, Outputs::default());
         for rule in &mut self.rules {
             let started = clock.monotonic();
             rule.last_evaluation = Some(clock.now());
-            let input = behind.iter().find(|(input, _)| rule.spec.reads(input));
-            let outcome = match (&recovered, input, &rule.last_error) {
-                (Err(failure), ..) => Err(failure.clone()),
-                (_, Some((input, failure)), _) => Err(Failure::Temporary(format!(
-                    "its input {} failed: {failure}",
-                    input.name
-                ))),
-                (_, _, Some(failure @ Failure::Temporary(_))) if rule.is_behind(at, &self.inputs) => {
-                    Err(failure.clone())
-                }
-                _ => rule.evaluate(&self.inputs, at).await,
+            let outcome = match outputs.await_inputs(&rule.reads, inputs, at).await {
+                Ok(()) => rule.evaluate(inputs, at, &mut timeouts).await,
+                Err(failure) => Err(failure),
             };
-            if let (Err(failure @ Failure::Temporary(_)), None) = (&outcome, &rule.spec.alerting) {
-                rule.done.get_or_insert(at - self.inputs.interval_ms());
-                behind.push((rule.spec.clone(), failure.clone()));
+            match &outcome {
+                Ok(true) => outputs.in_transit.push((rule.spec.clone(), rule.previous.len())),
+                Err(failure @ Failure::Temporary(_)) if rule.spec.alerting.is_none() => {
+                    outputs.missing.push((rule.spec.clone(), failure.clone()))
+                }
+                _ => {}
             }
-            rule.report(outcome, &self.inputs, &mut counts);
+            rule.report(outcome.err(), at, inputs, &mut counts);
             rule.evaluation_time = clock.monotonic().saturating_sub(started);
             // Also after a failure: Alertmanager would otherwise expire the alerts.
-            rule.notify(&self.inputs, at);
+            let delay = Some(clock.monotonic().saturating_sub(begun)).filter(|delay| *delay > SLOW);
+            rule::notify(inputs, &rule.spec, &rule.alerts, at + delay.map_or(0, milliseconds));
         }
         self.mark_orphans(at).await;
         self.evaluation_time = clock.monotonic().saturating_sub(begun);
         counts
+    }
+
+    /// Sends the firing alerts again for as long as it is polled, so that they outlast a slow evaluation.
+    pub(crate) fn keep_alerts_alive(&self) -> impl Future<Output = ()> + Send + use<> {
+        let (inputs, alerting) = (
+            self.inputs.clone(),
+            self.rules.iter().filter(|rule| rule.spec.alerting.is_some()),
+        );
+        let rules: Vec<_> = alerting.map(|rule| (rule.spec.clone(), rule.alerts.clone())).collect();
+        async move {
+            loop {
+                inputs.context.clock.sleep(SLOW).await;
+                let now = inputs.context.clock.now();
+                (rules.iter()).for_each(|(spec, alerts)| rule::notify(&inputs, spec, alerts, now));
+            }
+        }
+    }
+
+    /// Parses the expressions, off the query threads since regular expressions can take long to compile.
+    async fn analyse(&mut self) {
+        if std::mem::replace(&mut self.is_analysed, true) {
+            return;
+        }
+        let spec = self.inputs.spec.clone();
+        let work = move || spec.rules.iter().map(|rule| Reads::of(&rule.expr)).collect::<Vec<_>>();
+        let all = match &self.inputs.services.spawn {
+            Some(spawn) => offload(&**spawn, "rule-analysis", work).await.unwrap_or_default(),
+            None => work(),
+        };
+        (self.rules.iter_mut().zip(all)).for_each(|(rule, reads)| rule.reads = Arc::new(reads));
     }
 
     async fn mark_orphans(&mut self, at: Timestamp) {
@@ -255,7 +305,58 @@ impl Group {
     }
 }
 
+/// The output of the earlier rules of one evaluation that later rules cannot read.
+#[derive(Default)]
+struct Outputs {
+    /// Written but perhaps not delivered, with the number of series.
+    in_transit: Vec<(Arc<RuleSpec>, usize)>,
+    /// Missing for a temporary reason.
+    missing: Vec<(Arc<RuleSpec>, Failure)>,
+}
+
+impl Outputs {
+    /// Waits until a query sees all earlier output that it `reads`.
+    async fn await_inputs(&mut self, reads: &Reads, inputs: &Inputs, at: Timestamp) -> Result<(), Failure> {
+        loop {
+            if let Some((input, failure)) = self.missing.iter().find(|(input, _)| reads.includes(input)) {
+                return Err(Failure::Temporary(format!(
+                    "its input {} failed: {failure}",
+                    input.name
+                )));
+            }
+            if !self.in_transit.is_empty() && inputs.is_delivered() {
+                self.in_transit.clear();
+            }
+            let Some(index) = self.in_transit.iter().rposition(|(input, _)| reads.includes(input)) else {
+                return Ok(());
+            };
+            let (input, series) = self.in_transit.remove(index);
+            if let Err(failure) = inputs.await_output(&input, series, at).await {
+                // The queue is in order, so waiting for the others would fail too.
+                let stuck = [input]
+                    .into_iter()
+                    .chain(self.in_transit.drain(index..).map(|(spec, _)| spec));
+                self.missing.extend(stuck.map(|spec| (spec, failure.clone())));
+            }
+        }
+    }
+}
+
 impl Inputs {
+    fn lease(&self) -> Option<Arc<Lease>> {
+        self.services.quota.as_ref().map(|quota| quota.lease(&self.tenant))
+    }
+
+    /// The longest interval of the tenant's loaded rules of that name.
+    fn interval_of(&self, name: &str, is_alert: bool) -> Option<i64> {
+        let key = (self.tenant.clone(), name.to_owned(), is_alert);
+        self.services.intervals.read().get(&key).copied()
+    }
+
+    async fn within<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+        client::within(&*self.context.clock, limit, work).await
+    }
+
     fn interval_ms(&self) -> i64 {
         self.spec
             .interval_ms
@@ -309,190 +410,6 @@ impl Inputs {
                 "exceeded limit of {limit} with {count} {what}"
             ))),
             _ => Ok(()),
-        }
-    }
-}
-
-impl Rule {
-    fn new(spec: Arc<RuleSpec>) -> Self {
-        let parse = |pairs: &Pairs| {
-            let template = |text: &String| Template::parse(text).expect("templates were validated with the file");
-            pairs
-                .iter()
-                .map(|(name, text)| (name.clone(), template(text)))
-                .collect()
-        };
-        let templates = spec
-            .alerting
-            .as_ref()
-            .map(|alerting| (parse(&spec.labels), parse(&alerting.annotations)));
-        let (labels, annotations) = templates.unwrap_or_default();
-        Self {
-            spec,
-            labels,
-            annotations,
-            alerts: Alerts::default(),
-            restored: Restored::default(),
-            memory: RuleMemory::default(),
-            previous: HashSet::new(),
-            done: None,
-            last_error: None,
-            last_evaluation: None,
-            evaluation_time: Duration::ZERO,
-        }
-    }
-
-    fn is_behind(&self, at: Timestamp, inputs: &Inputs) -> bool {
-        self.done.is_some_and(|done| done + inputs.interval_ms() < at)
-    }
-
-    async fn evaluate(&mut self, inputs: &Inputs, at: Timestamp) -> Result<(), Failure> {
-        if self.memory.lease.is_none() {
-            self.memory.lease = inputs.quota.as_ref().map(|quota| quota.lease(&inputs.tenant));
-        }
-        let outcome = self.evaluate_and_write(inputs, at).await;
-        let alerts = self
-            .alerts
-            .all()
-            .map(|alert| alert_bytes(&alert.labels, &alert.annotations));
-        self.memory
-            .settle(alerts.chain(self.previous.iter().map(series_bytes)).sum());
-        if self.spec.alerting.is_none() && !matches!(outcome, Err(Failure::Temporary(_))) {
-            self.done = Some(at);
-        }
-        outcome
-    }
-
-    async fn evaluate_and_write(&mut self, inputs: &Inputs, at: Timestamp) -> Result<(), Failure> {
-        let spec = self.spec.clone();
-        let mut samples = inputs.vector(&spec.expr, inputs.data_time(at)).await?;
-        // The result, and the output with the rule's labels.
-        let added = spec.name.len()
-            + spec
-                .labels
-                .iter()
-                .map(|(name, value)| name.len() + value.len())
-                .sum::<usize>();
-        (self.memory).grow(
-            samples
-                .iter()
-                .map(|sample| 2 * series_bytes(&sample.labels) + added)
-                .sum(),
-        )?;
-        match &spec.alerting {
-            Some(alerting) => samples = self.alert(inputs, alerting, &samples, at).await?,
-            None => {
-                for sample in &mut samples {
-                    let named = sample.labels.with(METRIC_NAME, &spec.name);
-                    sample.labels = spec
-                        .labels
-                        .iter()
-                        .fold(named, |labels, (name, value)| labels.with(name, value));
-                }
-                inputs.check_limit(samples.len(), "series")?;
-            }
-        }
-        let current: HashSet<Labels> = samples.iter().map(|sample| sample.labels.clone()).collect();
-        if current.len() < samples.len() {
-            return Err(Failure::Permanent(
-                "vector contains metrics with the same labelset after applying rule labels".to_owned(),
-            ));
-        }
-        let written = inputs.write(&samples).await;
-        if !matches!(written, Err(Failure::Temporary(_))) {
-            inputs
-                .mark_stale(self.previous.difference(&current).cloned().collect(), at)
-                .await;
-            self.previous = current;
-        }
-        written
-    }
-
-    /// Updates the alerts, and returns their series.
-    async fn alert(
-        &mut self,
-        inputs: &Inputs,
-        spec: &AlertingSpec,
-        samples: &[VectorSample],
-        at: Timestamp,
-    ) -> Result<Vec<VectorSample>, Failure> {
-        let options = &inputs.context.options;
-        let mut scope = Scope::new(at, options.external_labels.clone(), options.external_url.clone());
-        let query = |expr: String| async move { inputs.vector(&expr, at).await };
-        let mut found = BTreeMap::new();
-        for sample in samples {
-            let (mut labels, mut annotations) = (sample.labels.without(|name| name == METRIC_NAME), Labels::empty());
-            for (name, template) in &self.labels {
-                labels = labels.with(name, &template.expand(sample, &mut scope, query).await);
-            }
-            for (name, template) in &self.annotations {
-                annotations = annotations.with(name, &template.expand(sample, &mut scope, query).await);
-            }
-            let labels = labels.with("alertname", &self.spec.name);
-            // With its series `ALERTS` and `ALERTS_FOR_STATE`.
-            self.memory
-                .grow(alert_bytes(&labels, &annotations) + 2 * series_bytes(&labels))?;
-            let alert = Alert {
-                active_at: self.restored.active_at(&labels, spec, inputs, at),
-                labels: labels.clone(),
-                annotations,
-                value: if let Point::Float(value) = sample.value {
-                    value
-                } else {
-                    0.0
-                },
-                ..Alert::default()
-            };
-            if found.insert(labels, alert).is_some() {
-                return Err(Failure::Permanent(
-                    "vector contains metrics with the same labelset after applying alert labels".to_owned(),
-                ));
-            }
-        }
-        self.restored.expire(spec, at);
-        self.alerts.update(spec, found, at);
-        let count = self.alerts.active().count();
-        inputs
-            .check_limit(count, "alerts")
-            .inspect_err(|_| self.alerts = Alerts::default())?;
-        Ok(self.alerts.samples(inputs.data_time(at)))
-    }
-
-    fn notify(&mut self, inputs: &Inputs, at: Timestamp) {
-        let resend_ms = milliseconds(inputs.context.options.resend_delay);
-        let due = self.alerts.due(at, resend_ms, inputs.interval_ms(), || {
-            expression_link(&self.spec.formatted, 1)
-        });
-        if !due.is_empty() {
-            (inputs.context.notify)(&inputs.tenant, due);
-        }
-    }
-
-    /// Records an outcome. A failure is logged when it first occurs.
-    fn report(&mut self, outcome: Result<(), Failure>, inputs: &Inputs, counts: &mut Counts) {
-        counts.evaluations += 1;
-        counts.failures += u64::from(outcome.is_err());
-        if let (Err(error), None) = (&outcome, &self.last_error) {
-            let (tenant, file, group, rule) = (&inputs.tenant, &inputs.spec.file, &inputs.spec.name, &self.spec.name);
-            tracing::warn!(%tenant, ?file, ?group, ?rule, ?error, "rule evaluation failed");
-        }
-        self.last_error = outcome.err();
-    }
-
-    fn status(&self) -> RuleStatus {
-        RuleStatus {
-            name: self.spec.name.clone(),
-            query: self.spec.formatted.clone(),
-            labels: labels_of(&self.spec.labels),
-            last_error: self.last_error.as_ref().map(ToString::to_string),
-            last_evaluation: self.last_evaluation,
-            evaluation_time: self.evaluation_time,
-            alerting: self.spec.alerting.as_ref().map(|spec| AlertingStatus {
-                hold: Duration::from_millis(spec.hold_ms as u64),
-                keep_firing_for: Duration::from_millis(spec.keep_firing_ms as u64),
-                annotations: labels_of(&spec.annotations),
-                alerts: self.alerts.active().cloned().collect(),
-            }),
         }
     }
 }

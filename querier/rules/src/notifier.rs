@@ -1,13 +1,14 @@
 //! Sends alerts to every Alertmanager through API v2.
 //!
-//! Each Alertmanager has one bounded queue per tenant and serves them in turn, so neither a slow Alertmanager nor a tenant
-//! that it refuses delays the others. A queue holds only the newest state of each alert.
+//! Each Alertmanager has one bounded queue and one sender per tenant, so neither a slow Alertmanager nor a tenant whose
+//! requests fail or hang delays the others. A queue holds only the newest state of each alert.
 
 use crate::{
     alerts::Notification,
     client::{self, Client, DISCOVERY_INTERVAL, Endpoints},
 };
 use model::{
+    admission::{Bounds, Gate},
     env::Env,
     external::TENANT_LABEL,
     label::Labels,
@@ -25,21 +26,28 @@ use prometheus_client::{
 use serde_json::{Value, json};
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
-    sync::Arc,
+    sync::{Arc, Weak},
 };
-use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 /// Alerts queued per Alertmanager and tenant. The oldest are dropped first.
 const QUEUE_MAX: usize = 100_000;
 const BATCH_MAX: usize = 256;
 
+/// Concurrent requests to one Alertmanager. A tenant sends one at a time.
+const REQUESTS: Bounds = Bounds {
+    running: 64,
+    tenant_running: 1,
+    waiting: usize::MAX,
+};
+
 /// How alerts are changed before they are sent, in this order.
 #[derive(Default)]
 pub struct NotifierSettings {
     /// Added where an alert has no label of that name.
     pub external_labels: Labels,
-    /// The alerts of any other tenant get the label `tenant_id`, so that Alertmanager keeps them apart.
+    /// The alerts of any other tenant get the label `tenant_id`, so that Alertmanager keeps them apart. Another
+    /// value that they had there moves to `exported_tenant_id`.
     pub default_tenant: Tenant,
     /// Labels to remove.
     pub drop_labels: Vec<String>,
@@ -56,6 +64,7 @@ pub struct Notifier {
     metrics: Metrics,
     quota: Arc<Quota>,
     env: Env,
+    this: Weak<Self>,
 }
 
 #[derive(Default)]
@@ -68,8 +77,11 @@ struct Metrics {
 }
 
 struct Target {
+    url: String,
+    client: Arc<Client>,
+    /// Each has a sender, which removes it once it is empty.
     queues: Mutex<HashMap<Tenant, Queue>>,
-    filled: Notify,
+    slots: Gate,
     stop: CancellationToken,
 }
 
@@ -142,6 +154,18 @@ impl Queue {
     }
 }
 
+/// No rule can give its alert to another tenant, and alerts that differ in their own label stay apart.
+fn with_tenant(labels: &Labels, tenant: &Tenant) -> Labels {
+    let (mut name, marked) = (TENANT_LABEL.to_owned(), labels.with(TENANT_LABEL, tenant.as_str()));
+    let Some(own) = labels.get(TENANT_LABEL).filter(|own| *own != tenant.as_str()) else {
+        return marked;
+    };
+    while labels.get(&name).is_some() {
+        name.insert_str(0, "exported_");
+    }
+    marked.with(&name, own)
+}
+
 fn object(labels: &Labels) -> Value {
     labels.iter().collect()
 }
@@ -180,7 +204,8 @@ impl Notifier {
             metrics.queued.clone(),
         );
         registry.register("alertmanagers", "Alertmanagers discovered", metrics.discovered.clone());
-        let notifier = Arc::new(Self {
+        let notifier = Arc::new_cyclic(|this| Self {
+            this: this.clone(),
             settings,
             targets: Mutex::default(),
             metrics,
@@ -198,25 +223,20 @@ impl Notifier {
         notifier
     }
 
-    async fn refresh(self: &Arc<Self>, endpoints: &mut [Endpoints], stop: &CancellationToken) {
+    async fn refresh(&self, endpoints: &mut [Endpoints], stop: &CancellationToken) {
         let found = client::discover(endpoints, "/api/v2/alerts").await;
         let mut targets = self.targets.lock();
         let gone = targets.extract_if(.., |url, _| found.iter().all(|(other, _)| other != url));
         gone.for_each(|(_, target)| target.stop.cancel());
         for (url, client) in found {
             targets.entry(url.clone()).or_insert_with(|| {
-                let target = Arc::new(Target {
+                Arc::new(Target {
+                    url,
+                    client,
                     queues: Mutex::default(),
-                    filled: Notify::new(),
+                    slots: Gate::new("alert", REQUESTS, |_, _| {}),
                     stop: stop.child_token(),
-                });
-                client::spawn(
-                    &self.env,
-                    "alertmanager",
-                    target.stop.clone(),
-                    self.clone().deliver(url, client, target.clone()),
-                );
-                target
+                })
             });
         }
         self.metrics.discovered.set(targets.len() as i64);
@@ -243,10 +263,11 @@ impl Notifier {
     pub fn send(&self, tenant: &Tenant, alerts: Vec<Notification>) {
         let settings = &self.settings;
         let targets: Vec<_> = self.targets.lock().values().cloned().collect();
+        let mut idle = Vec::new();
         for alert in alerts {
             let mut labels = settings.external_labels.overridden_by(&alert.labels);
-            if *tenant != settings.default_tenant || labels.get(TENANT_LABEL).is_some() {
-                labels = labels.with(TENANT_LABEL, tenant.as_str());
+            if *tenant != settings.default_tenant {
+                labels = with_tenant(&labels, tenant);
             }
             let labels = labels.without(|name| settings.drop_labels.iter().any(|dropped| dropped == name));
             let Some(labels) = settings.relabel.apply(labels) else {
@@ -261,36 +282,46 @@ impl Notifier {
             }));
             for target in &targets {
                 let mut queues = target.queues.lock();
-                let queue = queues.entry(tenant.clone()).or_default();
-                queue.lease.get_or_insert_with(|| self.quota.lease(tenant));
+                let queue = queues.entry(tenant.clone()).or_insert_with(|| {
+                    idle.push(target.clone());
+                    Queue {
+                        lease: Some(self.quota.lease(tenant)),
+                        ..Queue::default()
+                    }
+                });
                 self.metrics.dropped.inc_by(queue.push(labels.clone(), body.clone()));
             }
         }
-        targets.iter().for_each(|target| target.filled.notify_one());
+        let Some(this) = self.this.upgrade() else { return };
+        for target in idle {
+            let stop = target.stop.clone();
+            client::spawn(
+                &self.env,
+                "alertmanager",
+                stop,
+                this.clone().deliver(target, tenant.clone()),
+            );
+        }
     }
 
-    async fn deliver(self: Arc<Self>, url: String, client: Arc<Client>, target: Arc<Target>) {
+    /// Sends the queue of a tenant until it is empty.
+    async fn deliver(self: Arc<Self>, target: Arc<Target>, tenant: Tenant) {
         let mut failures = 0;
         loop {
-            target.queues.lock().retain(|_, queue| !queue.order.is_empty());
-            let batches: Vec<_> = target
-                .queues
-                .lock()
-                .iter()
-                .map(|(tenant, queue)| (tenant.clone(), queue.batch()))
-                .collect();
-            if batches.is_empty() {
-                target.filled.notified().await;
-                continue;
-            }
-            let mut progressed = false;
-            for (tenant, batch) in batches {
-                if self.post(&url, &client, &tenant, &batch, failures == 0).await {
-                    target.queues.lock().entry(tenant).or_default().confirm(&batch);
-                    progressed = true;
+            let slot = target.slots.enter(&tenant).await;
+            let batch = {
+                let mut queues = target.queues.lock();
+                match queues.get(&tenant).map(Queue::batch).filter(|batch| !batch.is_empty()) {
+                    Some(batch) => batch,
+                    None => return drop(queues.remove(&tenant)),
                 }
-            }
-            if progressed {
+            };
+            let is_finished = self
+                .post(&target.url, &target.client, &tenant, &batch, failures == 0)
+                .await;
+            drop(slot);
+            if is_finished {
+                (target.queues.lock().get_mut(&tenant).into_iter()).for_each(|queue| queue.confirm(&batch));
                 failures = 0;
             } else {
                 self.env.clock.sleep(client::backoff(failures)).await;
@@ -338,6 +369,20 @@ mod tests {
 
     fn key(number: usize) -> Labels {
         Labels::empty().with("n", &number.to_string())
+    }
+
+    #[test]
+    fn an_alert_keeps_its_own_tenant_label_beside_that_of_its_tenant() {
+        let marked =
+            |own: &[(&str, &str)]| with_tenant(&Labels::new(own.to_vec()).unwrap(), &Tenant::new("a").unwrap());
+        let own = Labels::empty().with("tenant_id", "a");
+        assert_eq!([marked(&[]), marked(&[("tenant_id", "a")])], [own.clone(), own.clone()]);
+        assert_eq!(marked(&[("tenant_id", "b")]), own.with("exported_tenant_id", "b"));
+        assert_eq!(
+            marked(&[("exported_tenant_id", "c"), ("tenant_id", "b")]),
+            own.with("exported_tenant_id", "c")
+                .with("exported_exported_tenant_id", "b")
+        );
     }
 
     #[test]

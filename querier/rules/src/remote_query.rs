@@ -1,13 +1,18 @@
 //! Evaluates rules through the Prometheus HTTP API of other processes.
 
+mod histogram;
+mod layout;
+#[cfg(test)]
+mod tests;
+
 use crate::{
     backend::{Failure, Source},
     client::{self, Client, DISCOVERY_INTERVAL, Endpoints},
 };
 use futures::future::BoxFuture;
+use histogram::{Buckets, Certainty, Decoded, Layout};
 use model::{
     env::Env,
-    histogram::{CUSTOM_BUCKETS_SCHEMA, Histogram, Span},
     label::Labels,
     memory::Consumer,
     quota::{Lease, Quota},
@@ -67,17 +72,36 @@ struct Series {
     metric: BTreeMap<String, String>,
     value: Option<(f64, String)>,
     histogram: Option<(f64, Buckets)>,
+    layout: Option<Layout>,
     #[serde(default)]
     values: Vec<(f64, String)>,
 }
 
-#[derive(Deserialize)]
-struct Buckets {
-    count: String,
-    sum: String,
-    /// Boundary rule, lower bound, upper bound and count, ascending.
-    #[serde(default)]
-    buckets: Vec<(u8, String, String, String)>,
+/// Thanos and Prometheus respond with 422 to a failed store as to a wrong expression. These words tell them apart.
+fn is_storage_failure(error: &str) -> bool {
+    const LIMITS: [&str; 3] = ["ResourceExhausted", "limit", "too many samples"];
+    const FAILURES: [&str; 8] = [
+        "rpc error",
+        "receive series from",
+        "proxy Series()",
+        "No StoreAPIs",
+        "remote_read",
+        "connection re",
+        "deadline exceeded",
+        "failed to receive any data",
+    ];
+    let has_any = |words: &[&str]| words.iter().any(|word| error.contains(word));
+    has_any(&FAILURES) && (error.contains("code = Unavailable") || !has_any(&LIMITS))
+}
+
+/// The outcome of a query on one server.
+enum Attempt {
+    /// Another server would give the same.
+    Final(Result<Data, Failure>),
+    /// Another server may do better. The outcomes are in descending order of use.
+    Partial(Data),
+    Refused(String),
+    Unavailable(String),
 }
 
 impl RemoteQuery {
@@ -113,35 +137,60 @@ impl RemoteQuery {
         expr: &str,
         at: Timestamp,
         partial: bool,
-    ) -> Result<Value, Failure> {
+    ) -> Attempt {
         let form = [
             ("query", expr),
             ("time", &format!("{:.3}", at as f64 / 1000.0)),
             ("partial_response", &partial.to_string()),
+            ("histogram_layout", "true"),
         ];
         let lease = self.quota.lease(tenant);
         let tenant = Some(tenant).filter(|tenant| **tenant != self.default_tenant);
-        let temporary = |error| Failure::Temporary(format!("{url}: {error}"));
-        let response = client
-            .post(url, tenant, |request| request.form(&form))
-            .await
-            .map_err(temporary)?;
-        match response.status().as_u16() {
-            200 => {}
-            400 | 422 => return Err(Failure::Permanent(client::refusal(response).await)),
-            _ => return Err(temporary(client::refusal(response).await)),
-        }
-        let body = receive(response, url, &lease).await?;
-        let response: Response = serde_json::from_slice(&body).map_err(|error| temporary(error.to_string()))?;
+        let unavailable = |error: String| Attempt::Unavailable(format!("{url}: {error}"));
+        let response = match client.post(url, tenant, |request| request.form(&form)).await {
+            Ok(response) if response.status() == 200 => response,
+            Ok(response) => {
+                return match (response.status().as_u16(), client::refusal(response).await) {
+                    (400, error) => Attempt::Final(Err(Failure::Permanent(error))),
+                    (422, error) if !is_storage_failure(&error) => Attempt::Refused(error),
+                    (_, error) => unavailable(error),
+                };
+            }
+            Err(error) => return unavailable(error),
+        };
+        let response = match receive(response, url, &lease).await {
+            Ok(body) => serde_json::from_slice::<Response>(&body),
+            Err(Failure::Temporary(error)) => return Attempt::Unavailable(error),
+            Err(failure) => return Attempt::Final(Err(failure)),
+        };
+        let Response { data, warnings } = match response {
+            Ok(response) => response,
+            Err(error) => return unavailable(error.to_string()),
+        };
         // A server that does not know `partial_response` reports missing data as a warning.
-        if let Some(warning) = response
-            .warnings
-            .iter()
-            .find(|warning| !partial && !warning.starts_with("PromQL "))
-        {
-            return Err(temporary(warning.clone()));
+        match warnings.into_iter().find(|warning| !warning.starts_with("PromQL ")) {
+            None => Attempt::Final(Ok(data)),
+            Some(_) if partial => Attempt::Partial(data),
+            Some(warning) => unavailable(warning),
         }
-        value(response.data, at).ok_or_else(|| Failure::Permanent(format!("{url}: invalid query result")))
+    }
+
+    /// Tries the servers until one has a complete result, and prefers that one from then on.
+    async fn query_any(&self, tenant: &Tenant, expr: &str, at: Timestamp, partial: bool) -> Result<Data, Failure> {
+        let (servers, first) = (self.servers.read().clone(), self.preferred.load(Ordering::Relaxed));
+        let mut best = Err(Failure::Temporary("no query endpoint is known".to_owned()));
+        for index in (first..first + servers.len()).map(|index| index % servers.len()) {
+            best = match (self.query_one(&servers[index], tenant, expr, at, partial).await, best) {
+                (Attempt::Final(outcome), _) => {
+                    self.preferred.store(index, Ordering::Relaxed);
+                    return outcome;
+                }
+                (_, Ok(data)) | (Attempt::Partial(data), _) => Ok(data),
+                (Attempt::Refused(error), _) | (_, Err(Failure::Permanent(error))) => Err(Failure::Permanent(error)),
+                (Attempt::Unavailable(error), _) => Err(Failure::Temporary(error)),
+            };
+        }
+        best
     }
 }
 
@@ -153,17 +202,29 @@ impl Source for RemoteQuery {
         at: Timestamp,
         partial: bool,
     ) -> BoxFuture<'a, Result<Value, Failure>> {
-        Box::pin(async move {
-            let (servers, first) = (self.servers.read().clone(), self.preferred.load(Ordering::Relaxed));
-            let mut outcome = Err(Failure::Temporary("no query endpoint is known".to_owned()));
-            for index in (first..first + servers.len()).map(|index| index % servers.len()) {
-                outcome = self.query_one(&servers[index], tenant, expr, at, partial).await;
-                if !matches!(outcome, Err(Failure::Temporary(_))) {
-                    self.preferred.store(index, Ordering::Relaxed);
-                    break;
-                }
+        Box::pin(async move { value(self.query_any(tenant, expr, at, partial).await?, at) })
+    }
+
+    fn query_exact<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        expr: &'a str,
+        at: Timestamp,
+        partial: bool,
+    ) -> BoxFuture<'a, Result<Value, Failure>> {
+        let further = move |expr: String| async move {
+            match self.query_any(tenant, &expr, at, partial).await? {
+                Data::Vector(series) => vector(series, at),
+                _ => Err(invalid()),
             }
-            outcome
+        };
+        Box::pin(async move {
+            match self.query_any(tenant, expr, at, partial).await? {
+                Data::Vector(series) => layout::complete(expr, vector(series, at)?, further)
+                    .await
+                    .map(Value::Vector),
+                data => value(data, at),
+            }
         })
     }
 }
@@ -190,18 +251,33 @@ async fn receive(mut response: reqwest::Response, url: &str, lease: &Lease) -> R
     Ok(body)
 }
 
-fn value(data: Data, at: Timestamp) -> Option<Value> {
-    let sample = |series: Series| {
-        let value = match (series.value, series.histogram) {
-            (Some((_, value)), _) => Point::Float(value.parse().ok()?),
-            (_, histogram) => Point::Histogram(Arc::new(rebuild(&histogram?.1)?)),
-        };
-        Some(VectorSample {
-            labels: Labels::new(series.metric).ok()?,
-            at,
-            value,
-        })
+fn decode(series: Series, at: Timestamp) -> Option<Decoded> {
+    let (value, certainty) = match (series.value, series.histogram) {
+        (Some((_, value)), _) => (Point::Float(value.parse().ok()?), Certainty::Reported),
+        (_, json) => {
+            let (histogram, certainty) = histogram::rebuild(&json?.1, series.layout.as_ref())?;
+            (Point::Histogram(Arc::new(histogram)), certainty)
+        }
     };
+    let labels = Labels::new(series.metric).ok()?;
+    Some(Decoded {
+        sample: VectorSample { labels, at, value },
+        certainty,
+    })
+}
+
+fn invalid() -> Failure {
+    Failure::Permanent("the querier returned an invalid result".to_owned())
+}
+
+fn vector(series: Vec<Series>, at: Timestamp) -> Result<Vec<Decoded>, Failure> {
+    series
+        .into_iter()
+        .map(|series| decode(series, at).ok_or_else(invalid))
+        .collect()
+}
+
+fn value(data: Data, at: Timestamp) -> Result<Value, Failure> {
     let range = |series: Series| {
         let floats = series
             .values
@@ -213,127 +289,19 @@ fn value(data: Data, at: Timestamp) -> Option<Value> {
             histograms: Vec::new(),
         })
     };
-    Some(match data {
-        Data::Vector(series) => Value::Vector(series.into_iter().map(sample).collect::<Option<_>>()?),
-        Data::Matrix(series) => Value::Matrix(series.into_iter().map(range).collect::<Option<_>>()?),
+    Ok(match data {
+        Data::Vector(series) => Value::Vector(vector(series, at)?.into_iter().map(|decoded| decoded.sample).collect()),
+        Data::Matrix(series) => Value::Matrix(
+            series
+                .into_iter()
+                .map(range)
+                .collect::<Option<_>>()
+                .ok_or_else(invalid)?,
+        ),
         Data::Scalar((_, value)) => Value::Scalar {
             at,
-            value: value.parse().ok()?,
+            value: value.parse().map_err(|_| invalid())?,
         },
         Data::String((_, text)) => Value::String { at, text },
     })
-}
-
-/// A native histogram from its JSON form, which has neither the schema nor the empty buckets.
-fn rebuild(json: &Buckets) -> Option<Histogram> {
-    let parse = |(_, lower, upper, count): &(u8, String, String, String)| {
-        Some([lower.parse().ok()?, upper.parse().ok()?, count.parse().ok()?])
-    };
-    let buckets: Vec<[f64; 3]> = json.buckets.iter().map(parse).collect::<Option<_>>()?;
-    let totals = Histogram {
-        count: json.count.parse().ok()?,
-        sum: json.sum.parse().ok()?,
-        ..Histogram::default()
-    };
-    (-4..=8)
-        .find_map(|schema| {
-            exponential(
-                &buckets,
-                Histogram {
-                    schema,
-                    ..totals.clone()
-                },
-            )
-        })
-        .or_else(|| custom(&buckets, totals))
-}
-
-/// `None` unless all buckets fit the schema of `histogram`.
-fn exponential(buckets: &[[f64; 3]], mut histogram: Histogram) -> Option<Histogram> {
-    let index = |bound: f64| {
-        let exact = bound.abs().log2() * 2f64.powi(histogram.schema);
-        ((exact - exact.round()).abs() < 1e-6).then_some(exact.round() as i32)
-    };
-    if let Some([_, upper, count]) = buckets.iter().find(|[lower, upper, _]| *lower == -upper) {
-        (histogram.zero_threshold, histogram.zero_count) = (*upper, *count);
-    }
-    let (mut positive, mut negative) = (BTreeMap::new(), BTreeMap::new());
-    for &[lower, upper, count] in buckets.iter().filter(|[lower, upper, _]| *lower != -upper) {
-        let (side, inner, outer) = if upper > 0.0 {
-            (&mut positive, lower, upper)
-        } else {
-            (&mut negative, upper, lower)
-        };
-        let is_clipped = inner != 0.0 && inner.abs() == histogram.zero_threshold;
-        if !is_clipped && index(inner)? + 1 != index(outer)? {
-            return None;
-        }
-        side.insert(index(outer)?, count);
-    }
-    (histogram.positive_spans, histogram.positive_buckets) = spans(positive);
-    (histogram.negative_spans, histogram.negative_buckets) = spans(negative);
-    Some(histogram)
-}
-
-fn custom(buckets: &[[f64; 3]], mut histogram: Histogram) -> Option<Histogram> {
-    let mut bounds: Vec<f64> = buckets
-        .iter()
-        .flat_map(|[lower, upper, _]| [*lower, *upper])
-        .filter(|bound| bound.is_finite())
-        .collect();
-    bounds.dedup();
-    let counts = buckets
-        .iter()
-        .map(|[_, upper, count]| (bounds.partition_point(|bound| bound < upper) as i32, *count));
-    (histogram.positive_spans, histogram.positive_buckets) = spans(counts.collect());
-    (histogram.schema, histogram.custom_values) = (CUSTOM_BUCKETS_SCHEMA, bounds);
-    histogram.validate().is_ok().then_some(histogram)
-}
-
-fn spans(counts: BTreeMap<i32, f64>) -> (Vec<Span>, Vec<f64>) {
-    let (mut spans, mut next) = (Vec::<Span>::new(), 0);
-    for &index in counts.keys() {
-        match spans.last_mut() {
-            Some(span) if index == next => span.length += 1,
-            _ => spans.push(Span {
-                offset: index - next,
-                length: 1,
-            }),
-        }
-        next = index + 1;
-    }
-    (spans, counts.into_values().collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_response_is_charged_before_it_is_decoded() {
-        let quota = Quota::new(&model::memory::Budget::new(16 << 20), Consumer::Reads, 0);
-        let received = |bytes: usize| {
-            let response = axum::http::Response::new(vec![b' '; bytes]).into();
-            futures::executor::block_on(receive(response, "url", &quota.lease(&Tenant::default())))
-        };
-        assert_eq!(received(500_000).unwrap().len(), 500_000);
-        assert!(matches!(received(2 << 20), Err(Failure::Permanent(text)) if text.starts_with("memory limit reached")));
-    }
-
-    #[test]
-    fn histograms_are_rebuilt_from_json() {
-        let parse = |buckets: &str| {
-            rebuild(&serde_json::from_str(&format!(r#"{{"count":"6","sum":"9","buckets":{buckets}}}"#)).unwrap())
-                .unwrap()
-        };
-        let found =
-            parse(r#"[[1,"-2","-1.414213562373095","1"],[3,"-0.001","0.001","2"],[0,"2","2.82842712474619","3"]]"#);
-        assert_eq!((found.schema, found.zero_threshold, found.zero_count), (1, 0.001, 2.0));
-        assert_eq!((found.negative_spans[0].offset, found.positive_spans[0].offset), (2, 3));
-        let found = parse(r#"[[3,"-Inf","0.1","1"],[0,"0.5","+Inf","5"]]"#);
-        assert_eq!(
-            (found.schema, &found.custom_values[..], &found.positive_buckets[..]),
-            (-53, &[0.1, 0.5][..], &[1.0, 5.0][..])
-        );
-    }
 }

@@ -1,19 +1,20 @@
-//! Sends the output of rules by remote write, through a durable queue.
+//! Sends the output of rules by remote write, through a durable queue for each destination.
 //!
-//! Each request is a file `SEQUENCE.TENANT.request` with the snappy body, synced before the write returns.
-//! Requests are sent in order and retried until the receiver accepts or permanently rejects them.
+//! A write returns once its requests are synced. They are sent in order for each tenant, and retried until the receiver
+//! accepts or permanently rejects them.
 
-use crate::{
-    backend::{self, Failure, Sink},
-    client::{self, Client, HTTP_KEYS},
-};
-use anyhow::{Context as _, ensure};
-use config::{Node, Secret};
-use futures::future::BoxFuture;
+mod destination;
+mod queue;
+#[cfg(test)]
+mod tests;
+
+pub use destination::{Destination, ParseRelabel};
+
+use crate::backend::{Failure, Sink};
+use anyhow::Context as _;
+use futures::future::{BoxFuture, join_all};
 use model::{
-    env::Env,
-    label::Labels,
-    memory::{Charge, Consumer},
+    env::{Env, Fs},
     tenant::Tenant,
 };
 use prometheus_client::{
@@ -21,98 +22,65 @@ use prometheus_client::{
     registry::Registry,
 };
 use promql::value::VectorSample;
-use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
+use queue::{Queue, Shared};
 use std::{
-    collections::{BTreeMap, VecDeque},
     io,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
-use tokio::sync::{Mutex, Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
-/// A full queue fails evaluations, which are caught up later. Each file counts as at least [`FILE_BYTES_MIN`].
-const QUEUE_BYTES_MAX: u64 = 1 << 30;
-const FILE_BYTES_MIN: u64 = 4096;
-
-/// Memory for each queued file. Its content stays on disk.
-const ENTRY_BYTES: usize = 128;
-
-/// The receiver that a `remote_write` document names.
-pub struct Destination {
-    url: Secret,
-    headers: HeaderMap,
-    labels: Labels,
-    client: Client,
+/// How receivers tell tenants apart.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Tenancy {
+    /// Its requests name no tenant.
+    pub default_tenant: Tenant,
+    /// Headers that name the tenant, besides the usual ones.
+    pub headers: Vec<String>,
+    /// A label that names the tenant of its series.
+    pub series_label: Option<String>,
 }
 
-impl Destination {
-    /// Parses the `remote_write` section of a Prometheus configuration, with one entry. Series get the `labels` that they lack.
-    pub fn parse(text: &str, labels: Labels, env: &Env) -> anyhow::Result<Self> {
-        let root = Node::parse(text)?;
-        root.check_keys(&["remote_write"])?;
-        let list = root.get("remote_write");
-        let [entry] = list.items()? else {
-            anyhow::bail!("remote_write must have exactly one entry")
-        };
-        entry.check_keys(
-            &[
-                &HTTP_KEYS[..],
-                &["url", "name", "headers", "remote_timeout", "queue_config"],
-            ]
-            .concat(),
-        )?;
-        if !entry.get("queue_config").is_blank() {
-            tracing::warn!("remote_write.queue_config has no effect: requests are sent one at a time, in order");
-        }
-        let url: Secret = entry.get("url").decode()?;
-        ensure!(
-            reqwest::Url::parse(url.expose()).is_ok_and(|url| url.scheme().starts_with("http")),
-            "remote_write needs an http or https url"
-        );
-        let mut headers = HeaderMap::new();
-        for (name, value) in entry.get("headers").decode::<BTreeMap<String, Secret>>()? {
-            headers.insert(HeaderName::try_from(name)?, HeaderValue::try_from(value.expose())?);
-        }
-        let timeout = crate::spec::duration(&entry.get("remote_timeout"))?
-            .filter(|ms| *ms > 0)
-            .unwrap_or(30_000);
-        let http = HTTP_KEYS
-            .map(|key| format!("{key}: {}", entry.get(key).to_yaml()))
-            .join("\n");
-        let client = Client::new(config::parse(&http)?, Duration::from_millis(timeout as u64), env)?;
-        Ok(Self {
-            url,
-            headers,
-            labels,
-            client,
-        })
-    }
-}
-
-/// The durable queue.
+/// The durable queues.
 pub struct RemoteWrite {
-    dir: PathBuf,
-    labels: Labels,
-    /// Held while a file is written, so that files become durable in order.
-    state: Mutex<State>,
-    filled: Notify,
-    charge: Charge,
-    bytes: Gauge,
-    rejected: Counter,
-    env: Env,
+    queues: Vec<Arc<Queue>>,
+    shared: Arc<Shared>,
+    dropped: Counter,
 }
 
-#[derive(Default)]
-struct State {
-    /// Name, tenant and accounted size.
-    files: VecDeque<(String, Tenant, u64)>,
-    next: u64,
+/// For each of the queues `dirs` in `root`, the directories whose requests it takes over.
+///
+/// The first takes those in `root` itself, where a single queue used to be. If one destination has replaced another, as
+/// when a URL is corrected, it takes over that queue.
+fn inheritance(fs: &dyn Fs, root: &Path, dirs: &[PathBuf]) -> io::Result<Vec<Vec<PathBuf>>> {
+    let existing = fs.list(root)?.into_iter().filter(|entry| entry.is_dir);
+    let existing: Vec<_> = existing.map(|entry| root.join(entry.name)).collect();
+    let mut orphans = Vec::new();
+    for dir in existing.iter().filter(|dir| !dirs.contains(dir)) {
+        match queue::scan(fs, dir)?.is_empty() {
+            true => fs.remove_dir(dir)?,
+            false => orphans.push(dir),
+        }
+    }
+    let new: Vec<_> = dirs.iter().filter(|dir| !existing.contains(dir)).collect();
+    if let ([orphan], [heir]) = (&orphans[..], &new[..]) {
+        fs.rename(orphan, heir)?;
+        orphans.clear();
+    }
+    for dir in orphans {
+        tracing::warn!(
+            "{} holds rule output for a destination that is no longer configured",
+            dir.display()
+        );
+    }
+    Ok((0..dirs.len())
+        .map(|index| Vec::from_iter((index == 0).then(|| root.to_owned())))
+        .collect())
 }
 
 impl RemoteWrite {
-    /// Opens the queue in `dir`, and sends from it in the background until `stop` is cancelled.
+    /// [`Self::start_all`] with one destination.
     pub fn start(
         dir: PathBuf,
         destination: Destination,
@@ -121,167 +89,113 @@ impl RemoteWrite {
         registry: &mut Registry,
         stop: CancellationToken,
     ) -> anyhow::Result<Arc<Self>> {
-        let open = || {
-            env.fs.create_dir(&dir)?;
-            env.fs.sync_dir(dir.parent().unwrap_or(&dir))?;
-            env.fs.list(&dir)
+        let tenancy = Tenancy {
+            default_tenant,
+            ..Tenancy::default()
         };
-        let mut entries = open().with_context(|| format!("open the queue {}", dir.display()))?;
-        entries.sort_by(|a, b| a.name.cmp(&b.name));
-        let (mut state, bytes, rejected) = (State::default(), Gauge::default(), Counter::default());
-        for entry in entries {
-            let parts = entry
-                .name
-                .strip_suffix(".request")
-                .and_then(|name| name.split_once('.'));
-            if let Some((sequence, tenant)) =
-                parts.and_then(|(sequence, tenant)| Some((sequence.parse::<u64>().ok()?, Tenant::new(tenant).ok()?)))
-            {
-                state.next = sequence + 1;
-                bytes.inc_by(entry.size.max(FILE_BYTES_MIN) as i64);
-                state
-                    .files
-                    .push_back((entry.name, tenant, entry.size.max(FILE_BYTES_MIN)));
-            } else if entry.name.ends_with(".tmp") {
-                env.fs.remove_file(&dir.join(entry.name))?;
-            }
-        }
-        registry.register(
-            "narthex_rule_remote_write_queue_bytes",
-            "Bytes of rule output waiting to be sent",
-            bytes.clone(),
-        );
-        registry.register(
-            "narthex_rule_remote_write_rejected",
-            "Requests that the receiver rejected, in whole or in part",
-            rejected.clone(),
-        );
-        let charge = env.memory().charge(Consumer::Rules);
-        charge.set(state.files.len() * ENTRY_BYTES);
-        let queue = Arc::new(Self {
-            dir,
-            labels: destination.labels.clone(),
-            state: Mutex::new(state),
-            filled: Notify::new(),
-            charge,
+        Self::start_all(&dir, vec![destination], tenancy, env, registry, stop)
+    }
+
+    /// Opens the queues in `dir`, and sends from them in the background until `stop` is cancelled.
+    pub fn start_all(
+        dir: &Path,
+        destinations: Vec<Destination>,
+        tenancy: Tenancy,
+        env: &Env,
+        registry: &mut Registry,
+        stop: CancellationToken,
+    ) -> anyhow::Result<Arc<Self>> {
+        let registry = registry.sub_registry_with_prefix("narthex_rule_remote_write");
+        let bytes = Gauge::default();
+        registry.register("queue_bytes", "Bytes of rule output waiting to be sent", bytes.clone());
+        let mut counter = |name, help| {
+            let counter = Counter::default();
+            registry.register(name, help, counter.clone());
+            counter
+        };
+        let shared = Arc::new(Shared {
+            tenancy,
             bytes,
-            rejected,
+            rejected: counter("rejected", "Requests that the receiver rejected, in whole or in part"),
+            errors: counter("errors", "Requests that failed and are retried"),
             env: env.clone(),
-        });
-        client::spawn(
-            env,
-            "rule-remote-write",
             stop,
-            queue.clone().deliver(destination, default_tenant),
+        });
+        let dropped = counter(
+            "dropped",
+            "Writes that a destination with a full queue missed while another got them",
         );
-        Ok(queue)
-    }
-
-    async fn append(&self, tenant: &Tenant, body: Vec<u8>) -> io::Result<()> {
-        let size = (body.len() as u64).max(FILE_BYTES_MIN);
-        let mut state = self.state.lock().await;
-        if self.bytes.get() as u64 + size > QUEUE_BYTES_MAX {
-            return Err(io::Error::other(format!(
-                "it holds the maximum of {QUEUE_BYTES_MAX} bytes"
-            )));
-        }
-        let budget = self.charge.budget();
-        let demand = budget.read_demand(self.charge.bytes());
-        budget.check(demand, ENTRY_BYTES).map_err(io::Error::other)?;
-        let name = format!("{:020}.{tenant}.request", state.next);
-        state.next += 1;
-        let (fs, path, (sender, written)) = (self.env.fs.clone(), self.dir.join(&name), oneshot::channel());
-        let write = move || drop(sender.send(storage::file::replace(&*fs, &path, &body)));
-        self.env.spawn.blocking("rule-queue", Box::new(write)).await;
-        written.await.map_err(io::Error::other)??;
-        state.files.push_back((name, tenant.clone(), size));
-        self.bytes.inc_by(size as i64);
-        self.charge.grow(ENTRY_BYTES);
-        self.filled.notify_one();
-        Ok(())
-    }
-
-    async fn deliver(self: Arc<Self>, destination: Destination, default_tenant: Tenant) {
-        let mut failures = 0;
-        loop {
-            let Some((name, tenant, size)) = self.state.lock().await.files.front().cloned() else {
-                self.filled.notified().await;
-                continue;
-            };
-            let path = self.dir.join(name);
-            match self
-                .send(
-                    &destination,
-                    &path,
-                    Some(&tenant).filter(|tenant| **tenant != default_tenant),
-                )
-                .await
-            {
-                Ok(()) => {}
-                Err(Failure::Permanent(error)) => {
-                    self.rejected.inc();
-                    tracing::warn!(?error, "the receiver rejected rule output");
-                }
-                Err(Failure::Temporary(error)) => {
-                    if failures == 0 {
-                        tracing::warn!(?error, "cannot send rule output; retrying");
-                    }
-                    self.env.clock.sleep(client::backoff(failures)).await;
-                    failures += 1;
-                    continue;
-                }
-            }
-            failures = 0;
-            // A file that stays is sent again after a restart, which is harmless.
-            let _ = self.env.fs.remove_file(&path);
-            self.state.lock().await.files.pop_front();
-            self.bytes.dec_by(size as i64);
-            self.charge.shrink(ENTRY_BYTES);
-        }
-    }
-
-    async fn send(&self, to: &Destination, path: &std::path::Path, tenant: Option<&Tenant>) -> Result<(), Failure> {
-        let body = self.env.fs.read(path).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => Failure::Permanent(format!("{} was removed", path.display())),
-            _ => Failure::Temporary(format!("read {}: {error}", path.display())),
-        })?;
-        let build = |request: reqwest::RequestBuilder| {
-            let request = request
-                .header("Content-Type", "application/x-protobuf")
-                .header("Content-Encoding", "snappy");
-            request
-                .header("X-Prometheus-Remote-Write-Version", "0.1.0")
-                .headers(to.headers.clone())
-                .body(body)
+        let open = || {
+            env.fs.create_dir(dir)?;
+            env.fs.sync_dir(dir.parent().unwrap_or(dir))?;
+            let dirs: Vec<_> = destinations
+                .iter()
+                .map(|to| dir.join(format!("{:016x}", to.id)))
+                .collect();
+            let adopted = inheritance(&*env.fs, dir, &dirs)?;
+            let all = destinations.into_iter().zip(dirs).zip(adopted);
+            all.map(|((to, dir), adopted)| Queue::open(dir, &adopted, to, shared.clone()))
+                .collect::<io::Result<_>>()
         };
-        let response = to
-            .client
-            .post(to.url.expose(), tenant, build)
-            .await
-            .map_err(Failure::Temporary)?;
-        match response.status().as_u16() {
-            200..300 => Ok(()),
-            400 | 409 | 413 | 422 => Err(Failure::Permanent(client::refusal(response).await)),
-            // Wrong credentials or a wrong path can be corrected, so the data is kept.
-            _ => Err(Failure::Temporary(client::refusal(response).await)),
-        }
+        let queues = open().with_context(|| format!("open the queue {}", dir.display()))?;
+        Ok(Arc::new(Self {
+            queues,
+            shared,
+            dropped,
+        }))
+    }
+
+    /// Leaves out the series whose label names another tenant, as local storage does.
+    fn confine(&self, tenant: &Tenant, samples: &mut Vec<VectorSample>) -> Result<(), Failure> {
+        let (Some(name), mut outcome) = (&self.shared.tenancy.series_label, Ok(())) else {
+            return Ok(());
+        };
+        samples.retain(|sample| {
+            let other = sample.labels.get(name).filter(|owner| *owner != tenant.as_str());
+            if let (Some(other), Ok(())) = (other, &outcome) {
+                let metric = sample.labels.metric_name();
+                let text = format!("label {name} of {metric} names tenant {other:?}, but the rule belongs to {tenant}");
+                outcome = Err(Failure::Permanent(text));
+            }
+            other.is_none()
+        });
+        outcome
     }
 }
 
 impl Sink for RemoteWrite {
     fn write<'a>(&'a self, tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            let labelled = |sample: &VectorSample| VectorSample {
-                labels: self.labels.overridden_by(&sample.labels),
-                ..sample.clone()
-            };
-            let samples: Vec<_> = samples.iter().map(labelled).collect();
-            for request in backend::requests(&samples) {
-                let appended = self.append(tenant, proto::compression::snappy(&request)).await;
-                appended
-                    .map_err(|error| Failure::Temporary(format!("cannot write to the remote write queue: {error}")))?;
+            let (mut outcome, mut errors) = (Ok(()), Vec::new());
+            for queue in &self.queues {
+                let mut samples = queue.destination.shape(samples);
+                outcome = outcome.and(self.confine(tenant, &mut samples));
+                for body in queue.destination.bodies(&samples) {
+                    if let Err(error) = queue.append(tenant, body).await {
+                        errors.push((&queue.destination.name, error));
+                        break;
+                    }
+                }
             }
-            Ok(())
+            // A destination that has been down for long must not stop the others.
+            let are_all_full = errors.len() == self.queues.len();
+            let failed = |(_, error): &&(_, io::Error)| are_all_full || error.kind() != io::ErrorKind::QuotaExceeded;
+            if let Some((name, error)) = errors.iter().find(failed) {
+                return Err(Failure::Temporary(format!(
+                    "cannot write to the remote write queue of {name}: {error}"
+                )));
+            }
+            for (destination, error) in errors {
+                if (self.dropped.inc() + 1).is_power_of_two() {
+                    tracing::warn!(destination, %error, "dropped rule output for a destination whose queue is full");
+                }
+            }
+            outcome
         })
+    }
+
+    fn delivered<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<(), Failure>> {
+        let all = join_all(self.queues.iter().map(|queue| queue.delivered(tenant)));
+        Box::pin(async { all.await.into_iter().collect() })
     }
 }

@@ -1,35 +1,42 @@
 //! Loads rule groups from files and the bucket, and runs one task for each group that this process owns.
 
+mod metrics;
+mod schedule;
+mod listing;
+#[cfg(test)]
+mod tests;
+
 use crate::{
     client,
     files::{self, Groups, RuleFiles, Texts},
-    group::{Context, Group},
+    group::{Context, Group, Services},
     notifier::Notifier,
-    sharding::{self, Members, Peers, group_id},
+    sharding::{Members, Peers, group_id},
     spec::GroupSpec,
-    status,
-    store::{Cache, RuleStore},
+    store::{Cache, Known, LocalCopy, RuleStore},
+    template::Expander,
 };
 use anyhow::Context as _;
-use bytes::Bytes;
-use futures::future::BoxFuture;
+use metrics::Metrics;
 use model::{
+    admission::{Bounds, Gate},
     env::Env,
     memory::Consumer,
     quota::Quota,
-    rules::{GroupStatus, RuleSource},
-    select::{Listed, SelectError},
+    rules::GroupStatus,
     tenant::Tenant,
-    time::Timestamp,
 };
 use parking_lot::Mutex;
-use prometheus_client::{
-    metrics::{counter::Counter, gauge::Gauge},
-    registry::Registry,
-};
+use prometheus_client::registry::Registry;
 use promql::ast::ParserOptions;
-use std::{collections::HashMap, sync::Arc, time::Duration};
-use tokio::sync::{Semaphore, watch};
+use schedule::{Pauses, Task};
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// How often files are read and members polled.
@@ -59,6 +66,16 @@ pub struct RulerParts {
     pub ready: watch::Receiver<bool>,
 }
 
+/// Optional settings of a [`Ruler`].
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct RulerOptions {
+    /// Holds a copy of the groups in the bucket, for a start without it.
+    pub groups_dir: Option<PathBuf>,
+    /// Labels that storage adds to output or removes from it. They are ignored when state is restored.
+    pub restore_ignored_labels: Vec<String>,
+}
+
 /// Schedules rule groups.
 pub struct Ruler {
     context: Arc<Context>,
@@ -67,25 +84,27 @@ pub struct Ruler {
     pub(crate) parser: ParserOptions,
     peers: Option<Arc<dyn Peers>>,
     notifier: Arc<Notifier>,
-    slots: Semaphore,
+    slots: Gate,
+    concurrency: usize,
     ready: watch::Receiver<bool>,
     /// Held during a reload.
     texts: tokio::sync::Mutex<Texts>,
     cache: tokio::sync::Mutex<Cache>,
     state: Mutex<State>,
     metrics: Metrics,
-    env: Env,
-    quota: Arc<Quota>,
+    pauses: Mutex<Pauses>,
+    pub(crate) env: Env,
+    services: Arc<Services>,
     stop: CancellationToken,
 }
 
 #[derive(Default)]
 struct State {
     from_files: Groups,
-    from_bucket: Groups,
+    bucket: Known,
     /// `None` until the first poll.
     members: Option<Members>,
-    running: HashMap<u64, Running>,
+    running: BTreeMap<u64, Running>,
 }
 
 struct Running {
@@ -95,36 +114,42 @@ struct Running {
     status: Arc<Mutex<GroupStatus>>,
 }
 
-#[derive(Default)]
-struct Metrics {
-    evaluations: Counter,
-    failures: Counter,
-    missed: Counter,
-    late: Counter,
-    loaded: Gauge,
-    owned: Gauge,
-    reloaded: Gauge,
-    synced: Gauge,
-}
-
 impl State {
     fn loaded(&self) -> impl Iterator<Item = (u64, &Tenant, &Arc<GroupSpec>)> {
-        let groups = self.from_files.iter().chain(&self.from_bucket);
+        let groups = self.from_files.iter().chain(&self.bucket.groups);
         groups.map(|(tenant, spec)| (group_id(tenant, &spec.file, &spec.name), tenant, spec))
     }
 }
 
-/// The first evaluation time of a group after `after`. Groups are spread over their interval, on whole seconds so that
-/// `ALERTS_FOR_STATE` is exact.
-fn next_time(id: u64, interval_ms: i64, after: Timestamp) -> Timestamp {
-    let offset = (id % interval_ms as u64) as i64 / 1000 * 1000;
-    after - (after - offset).rem_euclid(interval_ms) + interval_ms
+/// Each group waits at most once, so the queue needs no limit.
+fn gate(running: usize, report: impl Fn(usize, usize) + Send + Sync + 'static) -> Gate {
+    let bounds = Bounds {
+        running,
+        tenant_running: 0,
+        waiting: usize::MAX,
+    };
+    Gate::new("rule group", bounds, report)
+}
+
+fn catch_up_concurrency(concurrency: usize) -> usize {
+    concurrency.div_ceil(4)
 }
 
 impl Ruler {
     /// Loads the rule files, which must be valid, and runs until `stop` is cancelled.
     pub fn start(
         parts: RulerParts,
+        env: &Env,
+        registry: &mut Registry,
+        stop: CancellationToken,
+    ) -> anyhow::Result<Arc<Self>> {
+        Self::start_with(parts, RulerOptions::default(), env, registry, stop)
+    }
+
+    /// [`Self::start`] with options.
+    pub fn start_with(
+        parts: RulerParts,
+        options: RulerOptions,
         env: &Env,
         registry: &mut Registry,
         stop: CancellationToken,
@@ -141,46 +166,18 @@ impl Ruler {
         } = parts;
         let texts = files.read(&*env.fs)?;
         let from_files = files::parse(&texts, parser)?;
-        let metrics = Metrics::default();
-        metrics.reloaded.set(1);
-        metrics.synced.set(1);
         let registry = registry.sub_registry_with_prefix("narthex_rule");
-        registry.register("evaluations", "Rule evaluations", metrics.evaluations.clone());
-        registry.register(
-            "evaluation_failures",
-            "Rule evaluations that failed",
-            metrics.failures.clone(),
-        );
-        registry.register(
-            "recordings_missed",
-            "Evaluations of recording rules that were missed and not caught up",
-            metrics.missed.clone(),
-        );
-        registry.register(
-            "group_iterations_missed",
-            "Group evaluations skipped because the previous one took too long",
-            metrics.late.clone(),
-        );
-        registry.register(
-            "groups_loaded",
-            "Rule groups that this process has loaded",
-            metrics.loaded.clone(),
-        );
-        registry.register(
-            "groups_owned",
-            "Rule groups that this process evaluates",
-            metrics.owned.clone(),
-        );
-        registry.register(
-            "last_reload_successful",
-            "Whether the last reload of the rule files succeeded",
-            metrics.reloaded.clone(),
-        );
-        registry.register(
-            "last_sync_successful",
-            "Whether the rules in the bucket could be read at the last attempt",
-            metrics.synced.clone(),
-        );
+        let (metrics, quota) = (Metrics::new(registry), Quota::new(env.memory(), Consumer::Rules, 0));
+        let services = Services {
+            expander: Some(Expander::new(env, quota.clone(), registry)),
+            quota: Some(quota),
+            spawn: Some(env.spawn.clone()),
+            catch_up_slots: Some(gate(catch_up_concurrency(concurrency), |_, _| {})),
+            ignored_labels: options.restore_ignored_labels,
+            intervals: Default::default(),
+        };
+        let local = options.groups_dir.map(|dir| LocalCopy { dir, env: env.clone() });
+        let waiting = metrics.waiting.clone();
         let ruler = Arc::new(Self {
             context: Arc::new(context),
             files,
@@ -188,22 +185,27 @@ impl Ruler {
             parser,
             peers,
             notifier,
-            slots: Semaphore::new(concurrency),
+            slots: gate(concurrency, move |_, count| _ = waiting.set(count as i64)),
+            concurrency,
             ready,
             texts: texts.into(),
-            cache: Default::default(),
-            state: Mutex::new(State {
-                from_files,
-                ..State::default()
-            }),
+            cache: Cache::new(local, parser, env).into(),
+            state: Mutex::default(),
             metrics,
             env: env.clone(),
-            quota: Quota::new(env.memory(), Consumer::Rules, 0),
+            pauses: Mutex::default(),
+            services: Arc::new(services),
             stop: stop.clone(),
         });
+        ruler.load(|state| state.from_files = from_files);
         let this = ruler.clone();
         client::spawn(env, "ruler", stop, async move {
-            tokio::join!(this.follow_files(), this.follow_bucket(), this.follow_members());
+            tokio::join!(
+                this.follow_files(),
+                this.follow_bucket(),
+                this.follow_members(),
+                this.follow_pauses()
+            );
         });
         Ok(ruler)
     }
@@ -228,7 +230,7 @@ impl Ruler {
         let (groups, texts) = loaded?;
         tracing::info!(files = texts.len(), groups = groups.len(), "reloaded the rule files");
         *in_use = texts;
-        self.update(|state| state.from_files = groups);
+        self.load(|state| state.from_files = groups);
         Ok(())
     }
 
@@ -249,28 +251,28 @@ impl Ruler {
         }
     }
 
-    /// Reads the groups in the bucket again. After an error the previous ones keep running.
-    pub(crate) async fn sync_bucket(self: &Arc<Self>) {
-        let Some(store) = &self.store else { return };
+    /// Applies a change that the API has made in the bucket; no text is a deletion.
+    pub(crate) async fn apply(self: &Arc<Self>, changes: Vec<(object_store::path::Path, Option<String>)>) {
         let mut cache = self.cache.lock().await;
-        let synced = store.sync(&mut cache, self.parser).await;
-        let was_successful = self.metrics.synced.set(synced.is_ok().into()) == 1;
-        match synced {
-            Ok(problems) => problems
-                .iter()
-                .for_each(|problem| tracing::error!("invalid rule group in the bucket: {problem}")),
-            Err(error) if was_successful => {
-                tracing::error!(%error, "cannot read the rules in the bucket; keeping the previous ones")
-            }
-            Err(_) => {}
-        }
-        self.update(|state| state.from_bucket = cache.groups());
+        cache.apply(changes).await;
+        self.load(|state| state.bucket = cache.known());
     }
 
+    /// Starts with the local copy, since the bucket may hang. After an error the previous groups keep running.
     async fn follow_bucket(self: &Arc<Self>) {
-        while self.store.is_some() {
-            self.sync_bucket().await;
+        let Some(store) = &self.store else { return };
+        let mut cache = self.cache.lock().await;
+        cache.load().await;
+        self.load(|state| state.bucket = cache.known());
+        loop {
+            let synced = cache.sync(store).await;
+            if let (1, Err(error)) = (self.metrics.synced.set(synced.is_ok().into()), synced) {
+                tracing::error!(%error, "cannot read the rules in the bucket; keeping the previous ones");
+            }
+            self.load(|state| state.bucket = cache.known());
+            drop(cache);
             self.env.clock.sleep(BUCKET_INTERVAL).await;
+            cache = self.cache.lock().await;
         }
     }
 
@@ -287,16 +289,6 @@ impl Ruler {
         }
     }
 
-    /// Responds to another member. `request` is what follows [`sharding::REQUEST_PREFIX`].
-    pub fn respond(&self, request: &[u8]) -> Bytes {
-        if let Some(tenant) = str::from_utf8(request).ok().and_then(|id| Tenant::new(id).ok()) {
-            return status::encode(self.own_groups(&tenant)).into();
-        }
-        let state = self.state.lock();
-        let is_able = state.members.is_some() && self.peers.as_ref().is_none_or(|peers| peers.own_address().is_some());
-        sharding::encode(state.loaded().filter(|_| is_able).map(|(id, ..)| id))
-    }
-
     /// Applies `change`, then starts, updates and stops tasks to match.
     fn update(self: &Arc<Self>, change: impl FnOnce(&mut State)) {
         let own = self
@@ -305,7 +297,7 @@ impl Ruler {
             .map_or(Some(String::new()), |peers| peers.own_address());
         let mut state = self.state.lock();
         change(&mut state);
-        let (mut previous, mut running) = (std::mem::take(&mut state.running), HashMap::new());
+        let (mut previous, mut running) = (std::mem::take(&mut state.running), BTreeMap::new());
         for (id, tenant, spec) in state.loaded() {
             let task = previous.remove(&id);
             if state
@@ -326,106 +318,56 @@ impl Ruler {
         }
         self.metrics.loaded.set(state.loaded().count() as i64);
         self.metrics.owned.set(running.len() as i64);
+        self.metrics.invalid.set(state.bucket.problems.len() as i64);
+        self.reserve_slots(running.values().map(|task| &task.tenant).collect::<HashSet<_>>().len());
         state.running = running;
     }
 
+    /// Like [`Self::update`], for a change of the loaded groups.
+    fn load(self: &Arc<Self>, change: impl FnOnce(&mut State)) {
+        let default_ms = self.context.options.interval.as_millis() as i64;
+        self.update(|state| {
+            change(state);
+            let mut intervals = HashMap::new();
+            for (_, tenant, spec) in state.loaded() {
+                for rule in &spec.rules {
+                    let longest = intervals.entry((tenant.clone(), rule.name.clone(), rule.alerting.is_some()));
+                    let longest = longest.or_insert(0);
+                    *longest = spec.interval_ms.unwrap_or(default_ms).max(*longest);
+                }
+            }
+            *self.services.intervals.write() = intervals;
+        });
+    }
+
+    /// Keeps a slot for each further tenant, up to half of all. With the API, another tenant can appear at any time.
+    fn reserve_slots(&self, tenants: usize) {
+        let others = (tenants + usize::from(self.store.is_some())).saturating_sub(1);
+        self.slots.reserve(others.min(self.concurrency / 2));
+        if let Some(slots) = &self.services.catch_up_slots {
+            slots.reserve(others.min(catch_up_concurrency(self.concurrency) / 2));
+        }
+    }
+
     fn spawn(self: &Arc<Self>, id: u64, tenant: &Tenant, spec: &Arc<GroupSpec>) -> Running {
-        let group = Group::resume(tenant.clone(), spec.clone(), self.context.clone()).within(self.quota.clone());
+        let group = Group::resume(tenant.clone(), spec.clone(), self.context.clone()).served_by(self.services.clone());
         let (status, (spec, changes)) = (Arc::new(Mutex::new(group.status())), watch::channel(Some(spec.clone())));
+        let task = Task {
+            id,
+            tenant: tenant.clone(),
+            changes,
+            status: status.clone(),
+        };
         client::spawn(
             &self.env,
             "rule-group",
             self.stop.clone(),
-            self.clone().run(id, group, changes, status.clone()),
+            self.clone().run(group, task),
         );
         Running {
             tenant: tenant.clone(),
             spec,
             status,
         }
-    }
-
-    async fn run(
-        self: Arc<Self>,
-        id: u64,
-        mut group: Group,
-        mut changes: watch::Receiver<Option<Arc<GroupSpec>>>,
-        status: Arc<Mutex<GroupStatus>>,
-    ) {
-        let clock = &self.env.clock;
-        let mut last = clock.now();
-        loop {
-            let interval = group.interval_ms();
-            let (due, now) = (next_time(id, interval, last), clock.now());
-            // Short sleeps follow a clock that is set forward.
-            let wait = Duration::from_millis((due - now).clamp(0, 10_000) as u64);
-            tokio::select! {
-                biased;
-                changed = changes.changed() => {
-                    let spec = changes.borrow_and_update().clone();
-                    match (spec, changed) {
-                        (None, _) => return group.retire(now.max(last + 1)).await,
-                        (Some(spec), Ok(())) => group.redefine(spec),
-                        (Some(_), Err(_)) => return,
-                    }
-                }
-                () = clock.sleep(wait) => {
-                    if clock.now() < due {
-                        continue;
-                    }
-                    let _slot = self.slots.acquire().await;
-                    last = next_time(id, interval, clock.now() - interval).max(due);
-                    self.metrics.late.inc_by(((last - due) / interval) as u64);
-                    let counts = group.evaluate(last).await;
-                    self.metrics.evaluations.inc_by(counts.evaluations);
-                    self.metrics.failures.inc_by(counts.failures);
-                    self.metrics.missed.inc_by(counts.missed);
-                }
-            }
-            *status.lock() = group.status();
-        }
-    }
-}
-
-impl Ruler {
-    /// The groups of `tenant` that this process evaluates, without those of other ring members.
-    pub fn own_groups(&self, tenant: &Tenant) -> Vec<GroupStatus> {
-        let state = self.state.lock();
-        let running = state.running.values().filter(|running| running.tenant == *tenant);
-        running.map(|running| running.status.lock().clone()).collect()
-    }
-}
-
-impl RuleSource for Ruler {
-    fn groups<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Listed<GroupStatus>, SelectError>> {
-        Box::pin(async move {
-            let (mut items, mut warnings) = (self.own_groups(tenant), Vec::new());
-            if let Some(peers) = &self.peers {
-                let members = self
-                    .state
-                    .lock()
-                    .members
-                    .as_ref()
-                    .map(Members::addresses)
-                    .unwrap_or_default();
-                let responses = sharding::broadcast(&**peers, &members, tenant.as_str(), &*self.env.clock).await;
-                for (address, response) in members.iter().zip(responses) {
-                    match response.and_then(|bytes| status::decode(&bytes)) {
-                        Some(groups) => items.extend(groups),
-                        None => warnings.push(format!(
-                            "the rule groups of member {address} are missing: it did not respond"
-                        )),
-                    }
-                }
-            }
-            // During a handover two members report a group.
-            items.sort_by(|a, b| (&a.file, &a.name, b.last_evaluation).cmp(&(&b.file, &b.name, a.last_evaluation)));
-            items.dedup_by(|a, b| (&a.file, &a.name) == (&b.file, &b.name));
-            Ok(Listed { items, warnings })
-        })
-    }
-
-    fn alertmanagers(&self) -> Vec<String> {
-        self.notifier.urls()
     }
 }

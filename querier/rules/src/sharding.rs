@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use model::{env::Clock, tenant::Tenant};
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashSet},
     time::Duration,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -16,6 +16,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// Begins every request to a member. Alone it asks for the groups that the member has loaded; followed by a tenant, for
 /// the state of those that it evaluates.
 pub const REQUEST_PREFIX: &[u8] = b"rule-groups-1:";
+
+/// Among the groups that a member has loaded, this says that it has read the bucket.
+pub(crate) const SYNCED: u64 = 0;
 
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -61,7 +64,7 @@ pub(crate) async fn broadcast(
 
 /// The groups of each member that responded recently, and when it did.
 #[derive(Clone, Default)]
-pub(crate) struct Members(HashMap<String, (Duration, HashSet<u64>)>);
+pub(crate) struct Members(BTreeMap<String, (Duration, HashSet<u64>)>);
 
 impl Members {
     pub(crate) async fn poll(&mut self, peers: &dyn Peers, clock: &dyn Clock) {
@@ -80,6 +83,10 @@ impl Members {
 
     pub(crate) fn addresses(&self) -> Vec<String> {
         self.0.keys().cloned().collect()
+    }
+
+    pub(crate) fn has(&self, group: u64) -> bool {
+        self.0.values().any(|(_, groups)| groups.contains(&group))
     }
 
     pub(crate) fn is_owner(&self, own: &str, group: u64) -> bool {

@@ -1,31 +1,57 @@
 //! Rule groups in the bucket, one object each: `narthex-rules/TENANT/NAMESPACE/GROUP`, with the names in base64.
 
-use crate::{files::Groups, spec};
+mod local;
+mod cache;
+
+pub(crate) use cache::{Cache, Known};
+pub(crate) use local::LocalCopy;
+
+use crate::{
+    client,
+    spec::{self, GroupSpec},
+};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use config::Node;
 use futures::TryStreamExt as _;
-use model::tenant::Tenant;
+use model::{
+    env::{Clock, Env},
+    quota::offload,
+};
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, Result, path::Path};
 use promql::ast::ParserOptions;
-use std::{collections::BTreeMap, sync::Arc};
+use std::{sync::Arc, time::Duration};
 
 const PREFIX: &str = "narthex-rules";
 pub(crate) const GROUP_BYTES_MAX: usize = 1 << 20;
+pub(crate) const TENANT_GROUPS_MAX: usize = 1000;
+pub(crate) const INTERVAL_MIN_MS: i64 = 1000;
+
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Reads and writes the stored groups.
 pub struct RuleStore(pub Arc<dyn ObjectStore>);
 
-/// The last valid version of each object.
-#[derive(Default)]
-pub(crate) struct Cache(BTreeMap<Path, (ObjectMeta, Tenant, Option<Arc<spec::GroupSpec>>)>);
+/// Fails an operation on a bucket that hangs.
+pub(crate) async fn in_time<T>(clock: &dyn Clock, operation: impl Future<Output = Result<T>>) -> Result<T> {
+    let timed_out = || object_store::Error::Generic {
+        store: "rule",
+        source: format!("no response within {TIMEOUT:?}").into(),
+    };
+    client::within(clock, TIMEOUT, operation).await.ok_or_else(timed_out)?
+}
 
-impl Cache {
-    pub(crate) fn groups(&self) -> Groups {
-        self.0
-            .values()
-            .filter_map(|(_, tenant, group)| Some((tenant.clone(), group.clone()?)))
-            .collect()
-    }
+/// Parses a group off the query threads. A panic makes it invalid.
+pub(crate) async fn parse(
+    env: &Env,
+    namespace: String,
+    text: String,
+    options: ParserOptions,
+) -> Result<GroupSpec, String> {
+    let parse = move || Node::parse(&text).and_then(|node| spec::parse_group(&namespace, &node, options));
+    let parsed = offload(&*env.spawn, "rule-group-parsing", parse).await;
+    parsed
+        .ok_or("the group cannot be parsed")?
+        .map_err(|error| error.to_string())
 }
 
 /// The path of a tenant, a namespace or a group.
@@ -61,37 +87,5 @@ impl RuleStore {
             Ok(object) if object.meta.size > GROUP_BYTES_MAX as u64 => Ok(Some(String::new())),
             object => Ok(Some(String::from_utf8_lossy(&object?.bytes().await?).into_owned())),
         }
-    }
-
-    /// Brings `cache` up to date. Returns the problems of groups that this process cannot parse.
-    pub(crate) async fn sync(&self, cache: &mut Cache, options: ParserOptions) -> Result<Vec<String>> {
-        let (objects, mut problems) = (self.list(&path(&[])).await?, Vec::new());
-        let listed: std::collections::HashSet<_> = objects.iter().map(|object| &object.location).collect();
-        cache.0.retain(|path, _| listed.contains(path));
-        for object in objects {
-            let Some([tenant, namespace, name]) = names(&object.location) else {
-                continue;
-            };
-            let (Ok(tenant), known) = (Tenant::new(&tenant), cache.0.get(&object.location)) else {
-                continue;
-            };
-            if known.is_some_and(|(meta, ..)| *meta == object) {
-                continue;
-            }
-            let Some(text) = self.read(&object.location).await? else {
-                continue;
-            };
-            let group = match Node::parse(&text).and_then(|node| spec::parse_group(&namespace, &node, options)) {
-                Ok(group) => Some(Arc::new(group)),
-                Err(error) => {
-                    problems.push(format!(
-                        "tenant {tenant}, namespace {namespace:?}, group {name:?}: {error}"
-                    ));
-                    known.and_then(|(.., group)| group.clone())
-                }
-            };
-            cache.0.insert(object.location.clone(), (object, tenant, group));
-        }
-        Ok(problems)
     }
 }

@@ -19,14 +19,10 @@ mod parse;
 mod evaluate;
 mod worker;
 mod expansion;
-mod inline;
 #[cfg(test)]
 mod tests;
 
-#[allow(unused_imports)]
-pub(crate) use expansion::Expander;
-pub(crate) use expansion::{Expansion, Setting};
-pub(crate) use inline::{Scope, Template};
+pub(crate) use expansion::{Expander, Expansion, Setting};
 pub(crate) use strings::expression_link;
 
 use std::{

@@ -20,8 +20,8 @@ use rules::{
     group::{Context, Options},
     notifier::{Notifier, NotifierSettings},
     remote_query::RemoteQuery,
-    remote_write::{self, RemoteWrite},
-    ruler::{Ruler, RulerParts},
+    remote_write::{Destination, RemoteWrite, Tenancy},
+    ruler::{Ruler, RulerOptions, RulerParts},
     sharding::{Peers, REQUEST_PREFIX},
     store::RuleStore,
 };
@@ -34,7 +34,7 @@ struct Loaded {
     alertmanagers: Vec<Endpoints>,
     relabel: Relabel,
     queriers: Vec<Endpoints>,
-    destination: Option<remote_write::Destination>,
+    destinations: Option<Vec<Destination>>,
 }
 
 fn load(settings: &ServerSettings, env: &Env) -> anyhow::Result<Loaded> {
@@ -65,10 +65,15 @@ fn load(settings: &ServerSettings, env: &Env) -> anyhow::Result<Loaded> {
         .alert_relabel_config_file
         .as_ref()
         .map(|path| relabel_rules(&reload::read(env, path)?));
-    let destination = flags
-        .remote_write_config_file
-        .as_ref()
-        .map(|path| remote_write::Destination::parse(&reload::read(env, path)?, labels::visible(settings)?, env));
+    let write_relabel = |node: &Node| relabel_rules(&node.to_yaml()).map(Into::into);
+    let destinations = (flags.remote_write_config_file.as_ref()).map(|path| {
+        Destination::parse_all(
+            &reload::read(env, path)?,
+            &labels::visible(settings)?,
+            &write_relabel,
+            env,
+        )
+    });
     Ok(Loaded {
         files: RuleFiles {
             patterns: flags.rule_files.clone(),
@@ -82,7 +87,7 @@ fn load(settings: &ServerSettings, env: &Env) -> anyhow::Result<Loaded> {
             .map(Into::into)
             .unwrap_or_default(),
         queriers,
-        destination: destination.transpose().context("--remote-write.config-file")?,
+        destinations: destinations.transpose().context("--remote-write.config-file")?,
     })
 }
 
@@ -135,7 +140,7 @@ impl Build<'_> {
             alertmanagers,
             relabel,
             queriers,
-            destination,
+            destinations,
         } = load(settings, env)?;
         for pattern in &files.patterns {
             if rules::files::expand(&*env.fs, pattern)?.is_empty() {
@@ -169,16 +174,14 @@ impl Build<'_> {
             true => querier,
             false => RemoteQuery::start(queriers, tenant.clone(), env, stop.clone()).await,
         };
-        let sink: Arc<dyn Sink> = match destination {
+        let sink: Arc<dyn Sink> = match destinations {
             None => Arc::new(ReceiverSink(receiver)),
-            Some(to) => RemoteWrite::start(
-                settings.data_dir.join("rule-queue"),
-                to,
-                tenant.clone(),
-                env,
-                registry,
-                stop.clone(),
-            )?,
+            Some(destinations) => {
+                let (dir, mut tenancy) = (settings.data_dir.join("rule-queue"), Tenancy::default());
+                (tenancy.default_tenant, tenancy.headers) = (tenant.clone(), settings.tenancy.headers.clone());
+                tenancy.series_label = settings.tenancy.series_label.clone();
+                RemoteWrite::start_all(&dir, destinations, tenancy, env, registry, stop.clone())?
+            }
         };
         let (sender, store) = (
             notifier.clone(),
@@ -204,7 +207,11 @@ impl Build<'_> {
             concurrency: flags.rule_concurrency,
             ready,
         };
-        let ruler = Ruler::start(parts, env, registry, stop.clone())?;
+        let (mut options, ignored) = (RulerOptions::default(), flags.restore_ignored_labels.iter());
+        options.groups_dir = Some(settings.data_dir.join("rule-groups"));
+        // The receiver removes the label that names the tenant.
+        options.restore_ignored_labels = ignored.chain(&settings.tenancy.series_label).cloned().collect();
+        let ruler = Ruler::start_with(parts, options, env, registry, stop.clone())?;
         let offered = Arc::downgrade(&ruler);
         membership.serve(REQUEST_PREFIX, move |request| {
             offered
@@ -237,7 +244,9 @@ impl Sink for ReceiverSink {
                 let response = self.0.write(request).await;
                 match response.status {
                     StatusCode::NO_CONTENT => {}
-                    StatusCode::SERVICE_UNAVAILABLE => return Err(Failure::Temporary(response.body.trim().to_owned())),
+                    status if status.is_server_error() => {
+                        return Err(Failure::Temporary(response.body.trim().to_owned()));
+                    }
                     _ => outcome = Err(Failure::Permanent(response.body.trim().to_owned())),
                 }
             }

@@ -12,6 +12,7 @@ pub(crate) fn is_rule_flag(name: &str) -> bool {
         "eval-interval",
         "resend-delay",
         "for-",
+        "restore-ignored-label",
         "alert",
         "remote-write.config",
         "query.config",
@@ -53,7 +54,7 @@ pub struct RuleSettings {
     #[arg(long = "rule.catch-up", env = "NARTHEX_RULE_CATCH_UP", value_name = "DURATION", default_value = "1h", value_parser = duration)]
     pub rule_catch_up: Duration,
 
-    /// Maximum rule groups evaluated at once
+    /// Maximum rule groups evaluated on schedule at once, shared fairly among tenants; catching up gets a quarter as many more
     #[arg(long = "rule.concurrency", env = "NARTHEX_RULE_CONCURRENCY", value_name = "COUNT", default_value_t = 8, value_parser = positive)]
     pub rule_concurrency: usize,
 
@@ -64,6 +65,15 @@ pub struct RuleSettings {
     /// After an outage, keep a pending alert pending for at least this long, or for its `for` if that is shorter
     #[arg(long = "for-grace-period", env = "NARTHEX_FOR_GRACE_PERIOD", value_name = "DURATION", default_value = "10m", value_parser = duration)]
     pub for_grace_period: Duration,
+
+    /// Label that the storage of rule output adds, and that is ignored when alert state is restored (repeatable)
+    #[arg(
+        long = "restore-ignored-label",
+        env = "NARTHEX_RESTORE_IGNORED_LABEL",
+        value_name = "NAME",
+        value_delimiter = ','
+    )]
+    pub restore_ignored_labels: Vec<String>,
 
     /// Minimum time before an unchanged alert is sent again
     #[arg(long = "resend-delay", env = "NARTHEX_RESEND_DELAY", value_name = "DURATION", default_value = "1m", value_parser = duration)]
@@ -120,7 +130,7 @@ pub struct RuleSettings {
     #[arg(long = "query.config-file", env = "NARTHEX_QUERY_CONFIG_FILE", value_name = "FILE")]
     pub rule_query_config_file: Option<PathBuf>,
 
-    /// YAML file with a Prometheus remote_write section; rule output is sent there through a durable queue instead of
+    /// YAML file with a Prometheus remote_write section; rule output is sent to each entry through a durable queue instead of
     /// being stored here
     #[arg(
         long = "remote-write.config-file",

@@ -26,6 +26,10 @@ pub(super) struct RuleMemory {
 }
 
 impl RuleMemory {
+    pub(super) fn new(lease: Option<Arc<Lease>>) -> Self {
+        Self { lease, bytes: 0 }
+    }
+
     pub(super) fn grow(&mut self, bytes: usize) -> Result<(), Failure> {
         let held = self.lease.as_ref().map_or(Ok(()), |lease| lease.hold(bytes));
         held.map_err(|refusal| match refusal.is_temporary() {

@@ -4,8 +4,7 @@ use super::*;
 use crate::{spec::parse_file, unit_test::Storage};
 use futures::future::BoxFuture;
 use model::{env::testing::TestClock, rules::AlertState};
-use parking_lot::Mutex;
-use promql::value::Value;
+use promql::value::{Point, Value};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 const MINUTE: i64 = 60_000;
@@ -98,17 +97,17 @@ impl World {
     }
 }
 
+fn states(group: &Group) -> Vec<AlertState> {
+    let alerting = group.status().rules.into_iter().filter_map(|rule| rule.alerting);
+    alerting.flat_map(|rule| rule.alerts).map(|alert| alert.state).collect()
+}
+
 /// Evaluates at each minute, and returns the first at which an alert fires.
 async fn run(group: &mut Group, minutes: std::ops::Range<i64>) -> Option<i64> {
     let mut fired = None;
     for minute in minutes {
         group.evaluate(minute * MINUTE).await;
-        if group
-            .rules
-            .iter()
-            .flat_map(|rule| rule.alerts.active())
-            .any(|alert| alert.state == AlertState::Firing)
-        {
+        if states(group).contains(&AlertState::Firing) {
             fired.get_or_insert(minute);
         }
     }
@@ -252,10 +251,10 @@ async fn a_failing_rule_holds_up_only_those_that_read_it() {
 }
 
 #[tokio::test]
-async fn unreadable_state_delays_a_group_only_briefly() {
+async fn unreadable_state_does_not_delay_a_group() {
     let world = World::new("0x30").await;
     *world.failing.lock() = Some("ALERTS_FOR_STATE");
-    assert_eq!(run(&mut world.start(ALERT), 0..12).await, Some(7));
+    assert_eq!(run(&mut world.start(ALERT), 0..12).await, Some(5));
 }
 
 #[test]
@@ -290,7 +289,11 @@ async fn a_rule_without_memory_reports_it_and_keeps_its_alerts() {
         "{{alert: Down, expr: up == 0, annotations: {{a: {}}}}}",
         "a".repeat(10_000)
     );
-    let mut group = world.start(&big).within(Quota::new(&budget, Consumer::Rules, 0));
+    let services = Services {
+        quota: Some(Quota::new(&budget, Consumer::Rules, 0)),
+        ..Services::default()
+    };
+    let mut group = world.start(&big).served_by(Arc::new(services));
     assert_eq!(run(&mut group, 0..1).await, Some(0));
     assert!(budget.charged(Consumer::Rules) > 10_000);
     let series = budget.charge(Consumer::Series);

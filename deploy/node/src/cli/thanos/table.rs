@@ -175,7 +175,6 @@ pub(super) const ROWS: &[Row] = &[
     Row("rule", "alert.relabel-config", Inline("alert.relabel-config-file")),
     Row("rule", "remote-write.config", Inline("remote-write.config-file")),
     Row("rule", "grpc-query-endpoint", Refuse(&[], "give the HTTP address of the querier to --query")),
-    Row("rule", "restore-ignored-label", Refuse(&[], "the labels of --label are ignored when alerts are restored; give it there")),
     Row("rule", "query.http-method", Refuse(&["POST"], "queries are always sent with POST")),
     Row("rule", "shipper.meta-file-name", Refuse(&["thanos.shipper.json"], "rename the file to thanos.shipper.json and remove the flag")),
     Row("rule upload-blocks", "shipper.upload-compacted?", Unnecessary("all blocks are uploaded")),

@@ -1,0 +1,141 @@
+//! The evaluations that a recording rule has missed. It does no I/O.
+
+use super::{Inputs, milliseconds};
+use model::{quota::Lease, time::Timestamp};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// Memory for each missed evaluation.
+const ENTRY_BYTES: usize = 40;
+
+/// The longest pause between two rounds over evaluations that keep failing.
+const BACKOFF_MAX_MS: i64 = 5 * 60_000;
+
+#[derive(Default)]
+pub(super) struct Backlog {
+    /// Each missed time, with the last successful evaluation before it.
+    missed: BTreeMap<Timestamp, Timestamp>,
+    /// The last evaluation on schedule, and the last that succeeded.
+    present: Option<(Timestamp, Timestamp)>,
+    /// Catching up waits while the rule fails on schedule.
+    pub(super) is_failing: bool,
+    /// Where the current round continues.
+    cursor: Option<Timestamp>,
+    failed_rounds: u32,
+    retry_at: Option<Timestamp>,
+    /// For each gap that waits for samples: the number of series that are behind, and since when.
+    waiting: BTreeMap<Timestamp, (u64, Timestamp)>,
+    lease: Option<Arc<Lease>>,
+}
+
+impl Backlog {
+    /// Notes the evaluation on schedule at `at` and those skipped before it. Returns how many were given up.
+    pub(super) fn note(&mut self, at: Timestamp, has_failed: bool, inputs: &Inputs) -> u64 {
+        let before = at - inputs.interval_ms();
+        let (last, success) = self.present.unwrap_or((before, before));
+        self.present = Some((at, if has_failed { success } else { at }));
+        self.is_failing = has_failed;
+        let newest = if has_failed { at } else { before };
+        self.expire(at, inputs) + self.add((last, newest), success, at, inputs)
+    }
+
+    /// Adds the times above `after` and up to `newest`. Returns how many are too old or find no memory.
+    pub(super) fn add(
+        &mut self,
+        (after, newest): (Timestamp, Timestamp),
+        success: Timestamp,
+        now: Timestamp,
+        inputs: &Inputs,
+    ) -> u64 {
+        let (interval, oldest) = (inputs.interval_ms(), oldest(now, inputs));
+        let count = ((newest - after) / interval).max(0);
+        if count > 0 && self.lease.is_none() {
+            self.lease = inputs.lease();
+        }
+        let times = (0..count).map(|steps| newest - steps * interval);
+        let mut added = 0;
+        for time in times.take_while(|time| *time >= oldest) {
+            if self
+                .lease
+                .as_ref()
+                .is_some_and(|lease| lease.hold(ENTRY_BYTES).is_err())
+            {
+                break;
+            }
+            self.remove(time);
+            self.missed.insert(time, success);
+            added += 1;
+        }
+        count as u64 - added
+    }
+
+    /// Gives up what is too old at `now`, and returns how many.
+    pub(super) fn expire(&mut self, now: Timestamp, inputs: &Inputs) -> u64 {
+        let expired: Vec<_> = self
+            .missed
+            .range(..oldest(now, inputs))
+            .map(|(time, _)| *time)
+            .collect();
+        expired.iter().for_each(|time| self.remove(*time));
+        let first_gap = self.missed.values().next().copied().unwrap_or(Timestamp::MAX);
+        self.waiting.retain(|gap, _| *gap >= first_gap);
+        expired.len() as u64
+    }
+
+    pub(super) fn remove(&mut self, time: Timestamp) {
+        if let (Some(_), Some(lease)) = (self.missed.remove(&time), &self.lease) {
+            lease.release(ENTRY_BYTES);
+        }
+    }
+
+    pub(super) fn contains(&self, time: Timestamp) -> bool {
+        self.missed.contains_key(&time)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.missed.is_empty()
+    }
+
+    /// The times to try at `now`, each with the last successful evaluation before it.
+    pub(super) fn due(&self, now: Timestamp) -> Vec<(Timestamp, Timestamp)> {
+        if self.is_failing || self.retry_at > Some(now) {
+            return Vec::new();
+        }
+        let rest = self.missed.range(self.cursor.unwrap_or(Timestamp::MIN)..);
+        rest.map(|(time, success)| (*time, *success)).collect()
+    }
+
+    /// Continues after `time` at the next attempt, so that times that always fail do not hide later ones.
+    pub(super) fn interrupt(&mut self, time: Timestamp) {
+        self.cursor = Some(time + 1).filter(|next| self.missed.range(next..).next().is_some());
+    }
+
+    /// Ends an attempt. After failures, a new round starts only after a growing pause.
+    pub(super) fn end_attempt(&mut self, has_failed: bool, is_round_over: bool, now: Timestamp, inputs: &Inputs) {
+        if is_round_over {
+            self.cursor = None;
+        }
+        if !has_failed {
+            self.failed_rounds = 0;
+        } else if self.cursor.is_none() {
+            let pause = inputs.interval_ms().saturating_mul(1 << self.failed_rounds.min(10));
+            (self.retry_at, self.failed_rounds) = (Some(now + pause.min(BACKOFF_MAX_MS)), self.failed_rounds + 1);
+        }
+    }
+
+    /// For how long the gap after `success` has been waiting for the same number of series.
+    pub(super) fn stalled_ms(&mut self, success: Timestamp, series: u64, now: Timestamp) -> i64 {
+        let waiting = self.waiting.entry(success).or_insert((series, now));
+        if series < waiting.0 {
+            *waiting = (series, now);
+        }
+        now - waiting.1
+    }
+}
+
+/// The oldest time that is still caught up at `now`.
+fn oldest(now: Timestamp, inputs: &Inputs) -> Timestamp {
+    match milliseconds(inputs.context.options.catch_up) {
+        0 => Timestamp::MAX,
+        bound => now.saturating_sub(bound),
+    }
+}

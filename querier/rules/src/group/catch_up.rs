@@ -1,0 +1,326 @@
+//! Repeats the evaluations that recording rules have missed, beside the evaluations on schedule.
+//!
+//! A time is evaluated only once its input has arrived. Senders deliver each series in order, so a series is complete
+//! for a gap when it has a sample after it.
+
+use super::{
+    Counts, Group, Inputs,
+    backlog::Backlog,
+    memory::{RuleMemory, series_bytes},
+    milliseconds,
+    rule::record,
+    stored::{LOOKBACK_MS, seconds},
+};
+use crate::{
+    backend::Failure,
+    reads::{Reads, Selector},
+    spec::RuleSpec,
+};
+use model::{admission::Permit, label::Labels, time::Timestamp, verdict::Reason};
+use parking_lot::Mutex;
+use std::{collections::HashSet, sync::Arc, time::Duration};
+
+/// Series that stay behind for this long, while others continue, have ended.
+const PATIENCE_MS: i64 = 5 * 60_000;
+
+/// An attempt ends for a rule after this many failures, or gaps that still wait for samples.
+const SETBACKS_MAX: u32 = 3;
+
+const DELIVERY_TIME: Duration = Duration::from_secs(2);
+
+/// The missed evaluations of a group. It shares them with the group, and runs without it.
+pub(crate) struct CatchUp {
+    inputs: Inputs,
+    rules: Vec<Recording>,
+    /// The first evaluation of a resumed group, until the gap before it is known.
+    resumed: Arc<Mutex<Option<Timestamp>>>,
+}
+
+struct Recording {
+    spec: Arc<RuleSpec>,
+    reads: Arc<Reads>,
+    backlog: Arc<Mutex<Backlog>>,
+}
+
+/// Catching up one rule.
+struct Attempt<'a> {
+    rule: &'a Recording,
+    /// Selectors of series that rules record, each with the interval of those rules.
+    recorded: Vec<(&'a Selector, i64)>,
+    /// Selectors of series that senders deliver.
+    sent: Vec<&'a Selector>,
+    /// The last time that was evaluated, and its series.
+    previous: Option<(Timestamp, HashSet<Labels>)>,
+    memory: RuleMemory,
+}
+
+impl Group {
+    /// `None` if nothing was missed.
+    pub(crate) fn catch_up(&self) -> Option<CatchUp> {
+        let recordings = self.rules.iter().filter(|rule| rule.spec.alerting.is_none());
+        let has_work = self.resumed.lock().is_some() || recordings.clone().any(|rule| !rule.backlog.lock().is_empty());
+        let recording = |rule: &super::Rule| Recording {
+            spec: rule.spec.clone(),
+            reads: rule.reads.clone(),
+            backlog: rule.backlog.clone(),
+        };
+        has_work.then(|| CatchUp {
+            inputs: self.inputs.clone(),
+            rules: recordings.map(recording).collect(),
+            resumed: self.resumed.clone(),
+        })
+    }
+
+    /// Lets catching up go on although the group is no longer evaluated here.
+    pub(crate) fn hand_over(self) -> Option<CatchUp> {
+        (self.rules.iter()).for_each(|rule| rule.backlog.lock().is_failing = false);
+        self.catch_up()
+    }
+}
+
+impl CatchUp {
+    pub(crate) fn is_done(&self) -> bool {
+        self.resumed.lock().is_none() && self.rules.iter().all(|rule| rule.backlog.lock().is_empty())
+    }
+
+    /// Evaluates what can be evaluated at `now`, rule by rule and oldest first.
+    pub(crate) async fn run(&self, now: Timestamp) -> Counts {
+        let mut counts = Counts::default();
+        let resumed = *self.resumed.lock();
+        if let Some(resumed) = resumed {
+            let is_recent = now - resumed < milliseconds(self.inputs.context.options.catch_up);
+            if !is_recent
+                || !matches!(
+                    self.find_gap(resumed, now, &mut counts).await,
+                    Err(Failure::Temporary(_))
+                )
+            {
+                *self.resumed.lock() = None;
+            }
+        }
+        for (index, rule) in self.rules.iter().enumerate() {
+            counts.missed += rule.backlog.lock().expire(now, &self.inputs);
+            self.attempt(index, now, &mut counts).await;
+        }
+        counts
+    }
+
+    /// Catching up has slots of its own, and takes one for each step.
+    async fn slot(&self) -> Option<Permit> {
+        let slots = self.inputs.services.catch_up_slots.as_ref()?;
+        slots.enter(&self.inputs.tenant).await.ok()
+    }
+
+    async fn number(&self, expr: &str, at: Timestamp) -> Result<Option<f64>, Failure> {
+        let _slot = self.slot().await;
+        self.inputs.number(expr, at).await
+    }
+
+    /// The time of the newest sample that `expr` reports at the data time `at`.
+    async fn newest(&self, expr: &str, at: Timestamp) -> Result<Option<Timestamp>, Failure> {
+        Ok((self.number(expr, at).await?).map(|seconds| (seconds * 1000.0).round() as i64))
+    }
+
+    /// Adds the evaluations between the stored output and `resumed` to the backlogs.
+    async fn find_gap(&self, resumed: Timestamp, now: Timestamp, counts: &mut Counts) -> Result<(), Failure> {
+        let (inputs, interval) = (&self.inputs, self.inputs.interval_ms());
+        let end = inputs.data_time(resumed);
+        let newest = |rule: &Recording| format!("max(timestamp({}))", inputs.selector(&rule.spec.name, &rule.spec));
+        // Samples off the schedule are another server's.
+        let own = |at: Option<Timestamp>| {
+            at.filter(|at| (end - at) % interval == 0)
+                .map(|at| at + (resumed - end))
+        };
+        let mut found = Vec::new();
+        for rule in &self.rules {
+            found.push(own(self.newest(&newest(rule), end - 1).await?));
+        }
+        let mut last = found.iter().flatten().max().copied();
+        for rule in &self.rules {
+            if last.is_none() {
+                let range = milliseconds(inputs.context.options.catch_up);
+                let expr = format!("max_over_time({}[{range}ms:{LOOKBACK_MS}ms])", newest(rule));
+                last = own(self.newest(&expr, end - 1).await?);
+            }
+        }
+        let Some(last) = last else { return Ok(()) };
+        for (rule, found) in self.rules.iter().zip(found) {
+            // The last evaluation of the group may have been cut short.
+            let success = found.unwrap_or(last - interval);
+            counts.missed += (rule.backlog.lock()).add((success, resumed - interval), success, now, inputs);
+        }
+        Ok(())
+    }
+
+    async fn attempt(&self, index: usize, now: Timestamp, counts: &mut Counts) {
+        let (inputs, interval, rule) = (&self.inputs, self.inputs.interval_ms(), &self.rules[index]);
+        let due = rule.backlog.lock().due(now);
+        if due.is_empty() {
+            return;
+        }
+        // The present has continued from the value before the gap, and values within it would contradict that.
+        if rule.reads.names(&rule.spec) {
+            due.iter().for_each(|(time, _)| rule.backlog.lock().remove(*time));
+            return counts.missed += due.len() as u64;
+        }
+        // Of a later rule, this one reads the previous evaluation.
+        let others = (self.rules.iter().enumerate()).filter(|(other, _)| *other != index);
+        let sources: Vec<_> = others
+            .filter(|(_, other)| rule.reads.includes(&other.spec))
+            .map(|(other, source)| (&source.backlog, if other < index { 0 } else { interval }))
+            .collect();
+        let mut attempt = self.prepare(rule, !sources.is_empty()).await;
+        let (mut failures, mut waiting) = (0, 0);
+        for gap in due.chunk_by(|a, b| b.0 - a.0 == interval) {
+            let (success, end) = (gap[0].1, gap[gap.len() - 1].0);
+            if matches!(
+                self.has_arrived(&attempt, success, end, now).await,
+                Ok(false) | Err(Failure::Temporary(_))
+            ) {
+                waiting += 1;
+                match waiting < SETBACKS_MAX {
+                    true => continue,
+                    false => break,
+                }
+            }
+            for &(time, _) in gap {
+                if sources.iter().any(|(backlog, age)| backlog.lock().contains(time - age)) {
+                    continue;
+                }
+                if rule.backlog.lock().is_failing || !self.is_recorded(&attempt, time).await {
+                    break;
+                }
+                counts.evaluations += 1;
+                match self.step(&mut attempt, time).await {
+                    Ok(()) => rule.backlog.lock().remove(time),
+                    Err(Failure::Temporary(_)) => failures += 1,
+                    Err(Failure::Permanent(error)) => {
+                        rule.backlog.lock().remove(time);
+                        // Another member has recorded it.
+                        if !error.contains(&Reason::DuplicateTimestamp.to_string()) {
+                            counts.missed += 1;
+                            tracing::debug!(?error, rule = ?rule.spec.name, "cannot repeat a missed evaluation");
+                        }
+                    }
+                }
+                if failures == SETBACKS_MAX {
+                    let mut backlog = rule.backlog.lock();
+                    backlog.interrupt(time);
+                    return backlog.end_attempt(true, false, now, inputs);
+                }
+            }
+        }
+        rule.backlog.lock().end_attempt(failures > 0, true, now, inputs);
+    }
+
+    async fn prepare<'a>(&self, rule: &'a Recording, reads_own_group: bool) -> Attempt<'a> {
+        let inputs = &self.inputs;
+        let delivered = || inputs.within(DELIVERY_TIME, inputs.context.sink.delivered(&inputs.tenant));
+        let is_delivered = !reads_own_group || delivered().await == Some(Ok(()));
+        let (mut recorded, mut sent) = (Vec::new(), Vec::new());
+        for selector in &rule.reads.0 {
+            let name = selector.name.as_deref();
+            let is_own = |other: &Recording| name.is_some() && selector.includes(&other.spec);
+            if self.rules.iter().any(is_own) {
+                recorded.extend((!is_delivered).then(|| (selector, inputs.interval_ms())));
+            } else if let Some(interval) = name.and_then(|name| inputs.interval_of(name, false)) {
+                recorded.push((selector, interval));
+            } else {
+                sent.push(selector);
+            }
+        }
+        Attempt {
+            rule,
+            recorded,
+            sent,
+            previous: None,
+            memory: RuleMemory::new(inputs.lease()),
+        }
+    }
+
+    /// Whether the series that the evaluation at `success` saw have been delivered up to `end`.
+    async fn has_arrived(
+        &self,
+        attempt: &Attempt<'_>,
+        success: Timestamp,
+        end: Timestamp,
+        now: Timestamp,
+    ) -> Result<bool, Failure> {
+        let (before, end) = (self.inputs.data_time(success), self.inputs.data_time(end));
+        let (shortly_after, range) = (seconds(now.min(before + LOOKBACK_MS)), (now - end).max(1));
+        let continued = |selector: &Selector| format!("last_over_time({}[{range}ms])", selector.text);
+        let (mut behind, mut silent) = (0.0, Vec::new());
+        for &selector in &attempt.sent {
+            let text = &selector.text;
+            let marked_stale =
+                format!("last_over_time({text}[{LOOKBACK_MS}ms] @ {shortly_after}) unless {text} @ {shortly_after}");
+            let expr = format!(
+                "count({text} @ {} unless {} unless ({marked_stale}))",
+                seconds(before),
+                continued(selector)
+            );
+            if let Some(count) = self.number(&expr, now).await? {
+                behind += count;
+                silent.push(selector);
+            }
+        }
+        if !silent.is_empty() && attempt.rule.backlog.lock().stalled_ms(success, behind as u64, now) < PATIENCE_MS {
+            return Ok(false);
+        }
+        for selector in silent {
+            if self
+                .number(&format!("count({})", continued(selector)), now)
+                .await?
+                .is_none()
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Whether the rules that produce the input have caught up to `time`, on whichever node they run.
+    async fn is_recorded(&self, attempt: &Attempt<'_>, time: Timestamp) -> bool {
+        let at = self.inputs.data_time(time);
+        for (selector, interval) in &attempt.recorded {
+            match self.newest(&format!("max(timestamp({}))", selector.text), at).await {
+                Ok(Some(newest)) if newest + interval <= at => return false,
+                Err(Failure::Temporary(_)) => return false,
+                _ => {}
+            }
+        }
+        true
+    }
+
+    /// Records `time`, with the stale markers at it and, at the end of a gap, after it.
+    async fn step(&self, attempt: &mut Attempt<'_>, time: Timestamp) -> Result<(), Failure> {
+        let (inputs, interval, spec) = (&self.inputs, self.inputs.interval_ms(), &attempt.rule.spec);
+        let (_slot, previous, memory) = (self.slot().await, attempt.previous.take(), &mut attempt.memory);
+        memory.settle(previous.iter().flat_map(|(_, series)| series).map(series_bytes).sum());
+        let (samples, current) = record(inputs, spec, time, memory).await?;
+        inputs.write(&samples).await?;
+        drop(samples);
+        let before = match previous {
+            Some((at, series)) if at == time - interval => series,
+            _ => {
+                record(inputs, spec, time - interval, memory)
+                    .await
+                    .unwrap_or_default()
+                    .1
+            }
+        };
+        inputs
+            .mark_stale(before.difference(&current).cloned().collect(), time)
+            .await;
+        let next = time + interval;
+        if !attempt.rule.backlog.lock().contains(next)
+            && let Ok((_, after)) = record(inputs, spec, next, memory).await
+        {
+            inputs
+                .mark_stale(current.difference(&after).cloned().collect(), next)
+                .await;
+        }
+        attempt.previous = Some((time, current));
+        Ok(())
+    }
+}

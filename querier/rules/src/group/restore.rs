@@ -1,0 +1,304 @@
+//! Restores the `for` state of an alerting rule after a gap: a restart, a handover, a pause or failed queries.
+//!
+//! All state comes from the stored series, so nodes need not exchange any. It is read only once the rule has alerts,
+//! and for a bounded time, so a rule is evaluated even while its history is unreadable. A restored alert is never
+//! resolved unless this process saw it fire, because other rules and servers can write the same `ALERTS_FOR_STATE`.
+
+use super::{
+    Inputs,
+    memory::{RuleMemory, series_bytes},
+    milliseconds,
+    stored::{LOOKBACK_MS, Stored},
+};
+use crate::{
+    alerts::{Alerts, FOR_STATE},
+    backend::Failure,
+    spec::{AlertingSpec, RuleSpec},
+};
+use model::{
+    label::Labels,
+    rules::{Alert, AlertState},
+    time::Timestamp,
+};
+use parking_lot::Mutex;
+use promql::value::{Point, Value};
+use std::{
+    collections::{BTreeMap, HashSet},
+    time::Duration,
+};
+
+/// A gap of two intervals plus this is a handover, and does not delay pending alerts.
+const HANDOVER_MS: i64 = 30_000;
+
+/// No other member takes a group over in less time.
+pub(crate) const GAP_MIN_MS: i64 = 5_000;
+
+/// Senders reconnect within this time. An alert that returns within it, or within one interval, keeps its state.
+const RECONNECT_MS: i64 = 10_000;
+
+/// An alert that returns within this time keeps its state if late samples show that it was never gone.
+const LATE_MS: i64 = 5 * 60_000;
+
+/// State is looked for this far back first, which needs only the head.
+const RECENT_MS: i64 = 5 * 60_000;
+
+/// Reading may take half an interval within these bounds, and twice as long after each timeout.
+const READ_TIME_MS: (i64, i64) = (2_000, 10_000);
+
+/// The alerts of an evaluation, each with the labels of its sample.
+pub(super) type Found = BTreeMap<Labels, (Alert, Labels)>;
+
+/// One evaluation of an alerting rule.
+#[derive(Clone, Copy)]
+pub(super) struct Evaluation<'a> {
+    pub(super) inputs: &'a Inputs,
+    pub(super) rule: &'a RuleSpec,
+    pub(super) spec: &'a AlertingSpec,
+    pub(super) at: Timestamp,
+}
+
+#[derive(Default)]
+pub(super) struct Restoration {
+    /// The last evaluation before the gap, if it was this process's.
+    known: Option<Timestamp>,
+    /// The first evaluation after the gap.
+    resumed: Option<Timestamp>,
+    /// The process stood still, so its samples are late.
+    is_pause: bool,
+    /// `None` until it is read.
+    state: Option<State>,
+    timeouts: u32,
+    retry_at: Timestamp,
+    /// Alerts that have got their state.
+    restored: HashSet<Labels>,
+}
+
+/// The alerts that were active at the last stored evaluation.
+#[derive(Default)]
+struct State {
+    active_at: Stored,
+    /// The time of that evaluation.
+    last: Option<Timestamp>,
+}
+
+impl Restoration {
+    /// Notes a gap after the evaluation at `known`. State that is still unread stays the one to read.
+    pub(super) fn begin(current: &mut Option<Self>, known: Option<Timestamp>, is_pause: bool) {
+        match current {
+            Some(unread @ Self { state: None, .. }) => unread.is_pause |= is_pause,
+            _ => {
+                *current = Some(Self {
+                    known,
+                    is_pause,
+                    ..Self::default()
+                })
+            }
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        let stored = self.state.iter().flat_map(|state| state.active_at.labels());
+        stored.map(|labels| 3 * series_bytes(labels)).sum()
+    }
+
+    /// Gives the alerts in `found` and `alerts` their stored start. `timeouts` counts those of the group's evaluation.
+    pub(super) async fn apply(
+        &mut self,
+        evaluation: Evaluation<'_>,
+        (alerts, found): (&Mutex<Alerts>, &mut Found),
+        memory: &mut RuleMemory,
+        timeouts: &mut u32,
+    ) {
+        let Evaluation { inputs, at, .. } = evaluation;
+        let resumed = *self.resumed.get_or_insert(at);
+        if !self.is_pause && self.known.is_some_and(|known| resumed - known <= GAP_MIN_MS) {
+            self.state = Some(State::default());
+        }
+        let has_alerts = !found.is_empty() || alerts.lock().active().next().is_some();
+        if self.state.is_none() && has_alerts && at >= self.retry_at {
+            self.read(evaluation, resumed, timeouts).await;
+            if memory.grow(self.bytes()).is_err() {
+                self.state = None;
+            }
+        }
+        self.restore(evaluation, resumed, alerts, found).await;
+        if self.is_pause && at - resumed < window_ms(inputs) {
+            let was_active = |labels| (self.state.as_ref()).is_none_or(|s| s.active_at.get(labels, inputs).is_some());
+            let alerts = alerts.lock();
+            let firing = (alerts.active()).filter(|a| a.state == AlertState::Firing && a.keep_firing_since.is_none());
+            for alert in firing.filter(|alert| was_active(&alert.labels)) {
+                (found.entry(alert.labels.clone())).or_insert_with(|| (alert.clone(), Labels::empty()));
+            }
+        }
+    }
+
+    /// Whether no alert can get its state any more after this evaluation.
+    pub(super) fn is_finished(&self, Evaluation { inputs, spec, at, .. }: Evaluation<'_>, alerts: &Alerts) -> bool {
+        let age = at - self.resumed.unwrap_or(at);
+        let is_over = age >= LATE_MS.max(window_ms(inputs)).max(spec.keep_firing_ms);
+        match &self.state {
+            Some(state) => is_over || state.active_at.labels().next().is_none(),
+            None if age > milliseconds(inputs.context.options.outage_tolerance) => true,
+            None => is_over && alerts.active().all(|alert| alert.state != AlertState::Pending),
+        }
+    }
+
+    async fn restore(
+        &mut self,
+        evaluation: Evaluation<'_>,
+        resumed: Timestamp,
+        alerts: &Mutex<Alerts>,
+        found: &mut Found,
+    ) {
+        let Evaluation { inputs, spec, at, .. } = evaluation;
+        let Some(State {
+            active_at,
+            last: Some(last),
+        }) = &self.state
+        else {
+            return;
+        };
+        let mut never_gone = None;
+        for (labels, (alert, sample)) in found {
+            let (tracked, stored) = (alerts.lock().active_at(labels), active_at.get(labels, inputs));
+            if stored.is_some() && !self.restored.insert(labels.clone()) {
+                continue;
+            }
+            let seen = tracked.unwrap_or(at);
+            alert.active_at = match (stored, self.known) {
+                // Nobody else has evaluated the rule meanwhile.
+                (_, Some(known)) if seen <= known && *last <= known => continue,
+                // It ended while another member did.
+                (None, Some(known)) if seen <= known => resumed,
+                (None, _) => continue,
+                (Some(since), _) => {
+                    let was_firing = last - since >= spec.hold_ms;
+                    let bridged = window_ms(inputs).max(if was_firing { spec.keep_firing_ms } else { 0 });
+                    if seen - resumed > bridged {
+                        if never_gone.is_none() && seen - resumed <= LATE_MS {
+                            never_gone = Some(present_at_both(evaluation, resumed, seen - inputs.interval_ms()).await);
+                        }
+                        if !never_gone.as_ref().is_some_and(|series| series.contains(sample)) {
+                            continue;
+                        }
+                    }
+                    start(evaluation, since, *last, resumed)
+                }
+            };
+            alerts.lock().set_active_at(labels, alert.active_at);
+        }
+    }
+
+    async fn read(&mut self, evaluation: Evaluation<'_>, resumed: Timestamp, timeouts: &mut u32) {
+        let Evaluation { inputs, rule, at, .. } = evaluation;
+        let tolerance = milliseconds(inputs.context.options.outage_tolerance).max(1);
+        let recent = RECENT_MS.max(inputs.interval_ms().saturating_mul(2)).min(tolerance);
+        let limit_ms = (inputs.interval_ms() / 2).clamp(READ_TIME_MS.0, READ_TIME_MS.1) << self.timeouts.min(3);
+        // After a timeout, the other rules of the group try only the recent range; after two, nothing.
+        let earlier_timeouts = *timeouts;
+        let skipped = || Failure::Temporary("reading state is slow".to_owned());
+        let read = async {
+            if earlier_timeouts > 1 {
+                return Err(skipped());
+            }
+            match read_state(evaluation, resumed, recent).await? {
+                state if state.last.is_some() || recent == tolerance => Ok(state),
+                _ if earlier_timeouts > 0 => Err(skipped()),
+                _ => read_state(evaluation, resumed, tolerance).await,
+            }
+        };
+        let error = match inputs.within(Duration::from_millis(limit_ms as u64), read).await {
+            Some(Ok(state)) => return self.state = Some(state),
+            Some(Err(Failure::Temporary(error))) => error,
+            Some(Err(Failure::Permanent(error))) => {
+                (self.state, self.retry_at) = (Some(State::default()), 0);
+                error
+            }
+            None => {
+                (*timeouts, self.timeouts) = (*timeouts + 1, self.timeouts + 1);
+                format!("no response within {limit_ms} ms")
+            }
+        };
+        if self.retry_at == 0 {
+            let (tenant, group, retrying) = (&inputs.tenant, &inputs.spec.name, self.state.is_none());
+            tracing::warn!(%tenant, ?group, rule = ?rule.name, ?error, retrying, "cannot read the stored state of alerts");
+        }
+        // Waiting for state takes at most a tenth of the time.
+        self.retry_at = at + if *timeouts > earlier_timeouts { 10 * limit_ms } else { 1 };
+    }
+}
+
+fn window_ms(inputs: &Inputs) -> i64 {
+    RECONNECT_MS.max(inputs.interval_ms())
+}
+
+/// The start of an alert that had been active `since` at the `last` evaluation before the gap.
+fn start(
+    Evaluation { inputs, spec, .. }: Evaluation<'_>,
+    since: Timestamp,
+    last: Timestamp,
+    resumed: Timestamp,
+) -> Timestamp {
+    let (remaining, outage) = (spec.hold_ms - (last - since), resumed - last);
+    let grace = milliseconds(inputs.context.options.grace_period).min(spec.hold_ms);
+    match () {
+        () if remaining <= 0 || outage <= 2 * inputs.interval_ms() + HANDOVER_MS => since,
+        () if remaining < grace => resumed + grace - spec.hold_ms,
+        () => since + outage,
+    }
+}
+
+/// The series that the rule's expression now returns for both times.
+async fn present_at_both(
+    Evaluation { inputs, rule, .. }: Evaluation<'_>,
+    first: Timestamp,
+    last: Timestamp,
+) -> HashSet<Labels> {
+    let series = async |at| {
+        let samples = inputs
+            .vector(&rule.expr, inputs.data_time(at))
+            .await
+            .unwrap_or_default();
+        samples.into_iter().map(|sample| sample.labels).collect::<HashSet<_>>()
+    };
+    &series(first).await & &series(last).await
+}
+
+/// The state of the last evaluation within `range_ms` before `resumed`.
+async fn read_state(evaluation: Evaluation<'_>, resumed: Timestamp, range_ms: i64) -> Result<State, Failure> {
+    let Evaluation { inputs, rule, .. } = evaluation;
+    let (selector, now, interval) = (
+        inputs.selector(FOR_STATE, rule),
+        inputs.data_time(resumed),
+        inputs.interval_ms(),
+    );
+    let (source, history) = (&inputs.context.source, format!("{selector}[{range_ms}ms]"));
+    let history = source.query_internal(&inputs.tenant, &history, now - 1, inputs.spec.partial_response);
+    let Value::Matrix(series) = history.await? else {
+        return Ok(State::default());
+    };
+    let Some(last) = series.iter().filter_map(|series| Some(series.floats.last()?.0)).max() else {
+        return Ok(State::default());
+    };
+    // Beyond the lookback, a stale marker cannot be told from an outage.
+    if interval > LOOKBACK_MS && last + interval < now {
+        return Ok(State::default());
+    }
+    // Alerts that ended during an earlier gap have no stale marker.
+    let is_old = |series: &&promql::value::MatrixSeries| {
+        (series.floats.last()).is_some_and(|(at, _)| at + interval + HANDOVER_MS < last)
+    };
+    let ended: HashSet<_> = series.iter().filter(is_old).map(|series| &series.labels).collect();
+    // An instant query leaves out the alerts that the following evaluation marked as stale.
+    let active = inputs.internal_vector(&selector, (now - 1).min(last + interval.min(LOOKBACK_MS)));
+    let active = active.await?.into_iter().filter_map(|sample| match sample.value {
+        Point::Float(seconds) if !ended.contains(&sample.labels) => {
+            Some((sample.labels, (seconds as i64).saturating_mul(1000).clamp(0, resumed)))
+        }
+        _ => None,
+    });
+    Ok(State {
+        active_at: Stored::new(active, inputs),
+        last: Some(last + (resumed - now)),
+    })
+}

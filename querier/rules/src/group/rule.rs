@@ -1,0 +1,278 @@
+//! Evaluates one rule, and keeps its state between evaluations.
+
+use super::{
+    Counts, Inputs,
+    backlog::Backlog,
+    memory::{RuleMemory, alert_bytes, series_bytes},
+    milliseconds,
+    restore::{Evaluation, Found, Restoration},
+};
+use crate::{
+    alerts::Alerts,
+    backend::{self, Failure},
+    reads::Reads,
+    spec::{RuleSpec, labels_of},
+    template::{Expansion, Setting, Templates, expression_link},
+};
+use model::{
+    label::{Labels, METRIC_NAME},
+    rules::{Alert, AlertingStatus, RuleStatus},
+    time::Timestamp,
+};
+use parking_lot::Mutex;
+use promql::value::{Point, VectorSample};
+use std::{collections::HashSet, sync::Arc, time::Duration};
+
+pub(super) struct Rule {
+    pub(super) spec: Arc<RuleSpec>,
+    pub(super) reads: Arc<Reads>,
+    templates: Option<Arc<Templates>>,
+    pub(super) alerts: Arc<Mutex<Alerts>>,
+    /// The last evaluation that updated `alerts`.
+    updated: Option<Timestamp>,
+    restoration: Option<Restoration>,
+    memory: RuleMemory,
+    /// The series of the last output.
+    pub(super) previous: HashSet<Labels>,
+    pub(super) backlog: Arc<Mutex<Backlog>>,
+    last_error: Option<Failure>,
+    pub(super) last_evaluation: Option<Timestamp>,
+    pub(super) evaluation_time: Duration,
+}
+
+/// Samples, and the set of their series.
+type Output = (Vec<VectorSample>, HashSet<Labels>);
+
+fn output(samples: Vec<VectorSample>) -> Result<Output, Failure> {
+    let series: HashSet<Labels> = samples.iter().map(|sample| sample.labels.clone()).collect();
+    match series.len() < samples.len() {
+        true => Err(Failure::Permanent(
+            "vector contains metrics with the same labelset after applying rule labels".to_owned(),
+        )),
+        false => Ok((samples, series)),
+    }
+}
+
+/// Charges the result of a query, and the output with the rule's labels.
+fn charge(samples: &[VectorSample], spec: &RuleSpec, memory: &mut RuleMemory) -> Result<(), Failure> {
+    let labels = spec.labels.iter().map(|(name, value)| name.len() + value.len());
+    let added = spec.name.len() + labels.sum::<usize>();
+    memory.grow(
+        samples
+            .iter()
+            .map(|sample| 2 * series_bytes(&sample.labels) + added)
+            .sum(),
+    )
+}
+
+/// The output of a recording rule at `at`.
+pub(super) async fn record(
+    inputs: &Inputs,
+    spec: &RuleSpec,
+    at: Timestamp,
+    memory: &mut RuleMemory,
+) -> Result<Output, Failure> {
+    let (source, at) = (&inputs.context.source, inputs.data_time(at));
+    let value = source.query_exact(&inputs.tenant, &spec.expr, at, inputs.spec.partial_response);
+    let mut samples = backend::vector(value.await?)?;
+    charge(&samples, spec, memory)?;
+    for sample in &mut samples {
+        let named = sample.labels.with(METRIC_NAME, &spec.name);
+        sample.labels = (spec.labels.iter()).fold(named, |labels, (name, value)| labels.with(name, value));
+    }
+    inputs.check_limit(samples.len(), "series")?;
+    output(samples)
+}
+
+/// Sends the alerts of a rule that are due at `at`.
+pub(super) fn notify(inputs: &Inputs, spec: &RuleSpec, alerts: &Mutex<Alerts>, at: Timestamp) {
+    let resend_ms = milliseconds(inputs.context.options.resend_delay);
+    let due = (alerts.lock()).due(at, resend_ms, inputs.interval_ms(), || {
+        expression_link(&spec.formatted, 1)
+    });
+    if !due.is_empty() {
+        (inputs.context.notify)(&inputs.tenant, due);
+    }
+}
+
+impl Rule {
+    pub(super) fn new(spec: Arc<RuleSpec>) -> Self {
+        Self {
+            reads: Arc::default(),
+            templates: (spec.alerting.as_ref())
+                .map(|alerting| Templates::new(&spec.name, &spec.labels, &alerting.annotations)),
+            spec,
+            alerts: Arc::default(),
+            updated: None,
+            restoration: None,
+            memory: RuleMemory::default(),
+            previous: HashSet::new(),
+            backlog: Arc::default(),
+            last_error: None,
+            last_evaluation: None,
+            evaluation_time: Duration::ZERO,
+        }
+    }
+
+    /// Takes over the state of the rule that this one replaces.
+    pub(super) fn inherit(&mut self, old: Self, has_same_interval: bool) {
+        (self.alerts, self.updated, self.restoration) = (old.alerts, old.updated, old.restoration);
+        (self.previous, self.memory) = (old.previous, old.memory);
+        if has_same_interval {
+            self.backlog = old.backlog;
+        }
+    }
+
+    /// Notes that another process may evaluate the rule before this one does again.
+    pub(super) fn interrupt(&mut self, is_pause: bool) {
+        if self.spec.alerting.is_some() {
+            Restoration::begin(&mut self.restoration, self.updated, is_pause);
+        }
+    }
+
+    /// Returns whether anything was written. `timeouts` counts the reads of state that timed out in the group.
+    pub(super) async fn evaluate(
+        &mut self,
+        inputs: &Inputs,
+        at: Timestamp,
+        timeouts: &mut u32,
+    ) -> Result<bool, Failure> {
+        if self.memory.lease.is_none() {
+            self.memory.lease = inputs.lease();
+        }
+        let outcome = self.evaluate_and_write(inputs, at, timeouts).await;
+        let alerts: usize = (self.alerts.lock().all())
+            .map(|alert| alert_bytes(&alert.labels, &alert.annotations))
+            .sum();
+        let series: usize = self.previous.iter().map(series_bytes).sum();
+        (self.memory).settle(alerts + series + self.restoration.as_ref().map_or(0, Restoration::bytes));
+        outcome
+    }
+
+    async fn evaluate_and_write(
+        &mut self,
+        inputs: &Inputs,
+        at: Timestamp,
+        timeouts: &mut u32,
+    ) -> Result<bool, Failure> {
+        let rule = self.spec.clone();
+        let (samples, current) = match &rule.alerting {
+            Some(spec) => {
+                let evaluation = Evaluation {
+                    inputs,
+                    rule: &rule,
+                    spec,
+                    at,
+                };
+                output(self.alert(evaluation, timeouts).await?)?
+            }
+            None => record(inputs, &rule, at, &mut self.memory).await?,
+        };
+        let has_output = !(samples.is_empty() && self.previous.is_empty());
+        let written = inputs.write(&samples).await;
+        if !matches!(written, Err(Failure::Temporary(_))) {
+            inputs
+                .mark_stale(self.previous.difference(&current).cloned().collect(), at)
+                .await;
+            self.previous = current;
+        }
+        written.map(|()| has_output)
+    }
+
+    /// Updates the alerts, and returns their series.
+    async fn alert(&mut self, evaluation: Evaluation<'_>, timeouts: &mut u32) -> Result<Vec<VectorSample>, Failure> {
+        let Evaluation { inputs, rule, spec, at } = evaluation;
+        let samples = inputs.vector(&rule.expr, inputs.data_time(at)).await?;
+        charge(&samples, rule, &mut self.memory)?;
+        let mut found = self.expand(inputs, &samples, at).await?;
+        if let Some(restoration) = &mut self.restoration {
+            (restoration.apply(evaluation, (&self.alerts, &mut found), &mut self.memory, timeouts)).await;
+        }
+        let mut alerts = self.alerts.lock();
+        alerts.update(
+            spec,
+            found.into_iter().map(|(labels, (alert, _))| (labels, alert)).collect(),
+            at,
+        );
+        self.updated = Some(at);
+        (self.restoration).take_if(|restoration| restoration.is_finished(evaluation, &alerts));
+        let count = alerts.active().count();
+        (inputs.check_limit(count, "alerts")).inspect_err(|_| *alerts = Alerts::default())?;
+        Ok(alerts.samples(inputs.data_time(at)))
+    }
+
+    /// An alert for each sample, with the templates expanded.
+    async fn expand(&mut self, inputs: &Inputs, samples: &[VectorSample], at: Timestamp) -> Result<Found, Failure> {
+        let (options, mut found) = (&inputs.context.options, Found::new());
+        let Some(templates) = self.templates.clone() else {
+            return Ok(found);
+        };
+        let setting = Setting {
+            expander: inputs.services.expander.as_deref(),
+            tenant: &inputs.tenant,
+            file: &inputs.spec.file,
+            group: &inputs.spec.name,
+            at,
+            external_labels: &options.external_labels,
+            external_url: &options.external_url,
+        };
+        let mut expansion = Expansion::new(templates, samples, setting);
+        let query = |expr: String| async move { inputs.vector(&expr, at).await };
+        for sample in samples {
+            let (labels, annotations) = expansion.next(query).await?;
+            let labels = labels.with("alertname", &self.spec.name);
+            // With its series `ALERTS` and `ALERTS_FOR_STATE`.
+            (self.memory).grow(alert_bytes(&labels, &annotations) + 2 * series_bytes(&labels))?;
+            let alert = Alert {
+                active_at: at,
+                labels: labels.clone(),
+                annotations,
+                value: match sample.value {
+                    Point::Float(value) => value,
+                    Point::Histogram(_) => 0.0,
+                },
+                ..Alert::default()
+            };
+            if found.insert(labels, (alert, sample.labels.clone())).is_some() {
+                return Err(Failure::Permanent(
+                    "vector contains metrics with the same labelset after applying alert labels".to_owned(),
+                ));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Records the outcome of the evaluation at `at`. A failure is logged when it first occurs.
+    pub(super) fn report(&mut self, error: Option<Failure>, at: Timestamp, inputs: &Inputs, counts: &mut Counts) {
+        counts.evaluations += 1;
+        counts.failures += u64::from(error.is_some());
+        let is_temporary = matches!(error, Some(Failure::Temporary(_)));
+        if self.spec.alerting.is_none() {
+            counts.missed += self.backlog.lock().note(at, is_temporary, inputs);
+        } else if is_temporary && self.updated.is_some_and(|updated| updated < at) {
+            self.interrupt(false);
+        }
+        if let (Some(error), None) = (&error, &self.last_error) {
+            let (tenant, file, group, rule) = (&inputs.tenant, &inputs.spec.file, &inputs.spec.name, &self.spec.name);
+            tracing::warn!(%tenant, ?file, ?group, ?rule, ?error, "rule evaluation failed");
+        }
+        self.last_error = error;
+    }
+
+    pub(super) fn status(&self) -> RuleStatus {
+        RuleStatus {
+            name: self.spec.name.clone(),
+            query: self.spec.formatted.clone(),
+            labels: labels_of(&self.spec.labels),
+            last_error: self.last_error.as_ref().map(ToString::to_string),
+            last_evaluation: self.last_evaluation,
+            evaluation_time: self.evaluation_time,
+            alerting: self.spec.alerting.as_ref().map(|spec| AlertingStatus {
+                hold: Duration::from_millis(spec.hold_ms as u64),
+                keep_firing_for: Duration::from_millis(spec.keep_firing_ms as u64),
+                annotations: labels_of(&spec.annotations),
+                alerts: self.alerts.lock().active().cloned().collect(),
+            }),
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Finds the output of a rule in storage, where it may have more labels than the rule gave it.
+
+use super::Inputs;
+use crate::{backend::Failure, reads::selector_text, spec::RuleSpec};
+use futures::FutureExt as _;
+use model::{
+    external::TENANT_LABEL,
+    label::{Labels, METRIC_NAME},
+    matcher::Matcher,
+    time::Timestamp,
+};
+use promql::value::Point;
+use std::{collections::HashMap, time::Duration};
+
+/// Just below the default lookback: an instant query this long after a sample still finds it.
+pub(super) const LOOKBACK_MS: i64 = 4 * 60_000;
+
+/// A rule waits for its input to be delivered for one interval, or this long if that is more.
+const DELIVERY_TIME_MIN: Duration = Duration::from_secs(10);
+
+/// What a Thanos receiver adds to every series.
+const RECEIVER_LABELS: [&str; 2] = [TENANT_LABEL, "receive_replica"];
+
+/// A timestamp as PromQL's `timestamp()` and `@` have it.
+pub(super) fn seconds(at: Timestamp) -> String {
+    format!("{:.3}", at as f64 / 1000.0)
+}
+
+impl Inputs {
+    /// Whether storage may set or remove the label.
+    fn is_overwritten(&self, name: &str) -> bool {
+        self.context.options.external_labels.get(name).is_some() || self.is_ignored(name)
+    }
+
+    fn is_ignored(&self, name: &str) -> bool {
+        self.services.ignored_labels.iter().any(|ignored| ignored == name)
+    }
+
+    /// Selects what a rule stores under `metric`.
+    pub(super) fn selector(&self, metric: &str, rule: &RuleSpec) -> String {
+        let fixed = (rule.labels.iter())
+            .filter(|(name, value)| !value.contains("{{") && !self.is_overwritten(name))
+            .map(|(name, value)| (name.as_str(), value.as_str()));
+        let alert = rule.alerting.as_ref().map(|_| ("alertname", rule.name.as_str()));
+        let pairs = [(METRIC_NAME, metric)].into_iter().chain(fixed).chain(alert);
+        selector_text(
+            &pairs
+                .map(|(name, value)| Matcher::equal(name, value))
+                .collect::<Vec<_>>(),
+        )
+    }
+
+    /// The value of an aggregation at the data time `at`.
+    pub(super) async fn number(&self, expr: &str, at: Timestamp) -> Result<Option<f64>, Failure> {
+        Ok(match self.internal_vector(expr, at).await?.pop() {
+            Some(sample) => match sample.value {
+                Point::Float(value) => Some(value),
+                Point::Histogram(_) => None,
+            },
+            None => None,
+        })
+    }
+
+    /// Whether the sink has delivered all that the tenant has written, right now.
+    pub(super) fn is_delivered(&self) -> bool {
+        self.context.sink.delivered(&self.tenant).now_or_never() == Some(Ok(()))
+    }
+
+    /// Waits until queries see the `series` that `rule` wrote at `at`. One destination may be enough, since the
+    /// querier need not read the others.
+    pub(super) async fn await_output(&self, rule: &RuleSpec, series: usize, at: Timestamp) -> Result<(), Failure> {
+        let limit = DELIVERY_TIME_MIN.max(Duration::from_millis(self.interval_ms() as u64));
+        let poll = async {
+            for attempt in 1.. {
+                self.context.clock.sleep(crate::client::backoff(attempt)).await;
+                if self.is_visible(rule, series, at).await {
+                    break;
+                }
+            }
+        };
+        let wait = async {
+            tokio::select! {
+                biased;
+                delivered = self.context.sink.delivered(&self.tenant) => match delivered {
+                    Err(_) if self.is_visible(rule, series, at).await => Ok(()),
+                    outcome => outcome,
+                },
+                () = poll => Ok(()),
+            }
+        };
+        let late = || Failure::Temporary(format!("its output was not delivered within {limit:?}"));
+        self.within(limit, wait).await.ok_or_else(late)?
+    }
+
+    async fn is_visible(&self, rule: &RuleSpec, series: usize, at: Timestamp) -> bool {
+        let (metric, series) = match rule.alerting {
+            Some(_) => ("ALERTS", series / 2),
+            None => (rule.name.as_str(), series),
+        };
+        let (selector, at) = (self.selector(metric, rule), self.data_time(at));
+        if series == 0 {
+            return self.number(&format!("count({selector})"), at).await == Ok(None);
+        }
+        let expr = format!("count(timestamp({selector}) >= {}) == count({selector})", seconds(at));
+        self.number(&expr, at)
+            .await
+            .is_ok_and(|count| count >= Some(series as f64))
+    }
+}
+
+/// A value for each stored series, which is looked up by the labels that the rule gave it.
+#[derive(Default)]
+pub(super) struct Stored(HashMap<Labels, Vec<(Labels, Timestamp)>>);
+
+impl Stored {
+    pub(super) fn new(series: impl Iterator<Item = (Labels, Timestamp)>, inputs: &Inputs) -> Self {
+        let mut stored = Self::default();
+        for (labels, value) in series {
+            stored.0.entry(key(&labels, inputs)).or_default().push((labels, value));
+        }
+        stored
+    }
+
+    pub(super) fn labels(&self) -> impl Iterator<Item = &Labels> {
+        self.0.values().flatten().map(|(labels, _)| labels)
+    }
+
+    /// Of several series, this prefers the one with the same labels, then this process's own, then the lowest value.
+    pub(super) fn get(&self, labels: &Labels, inputs: &Inputs) -> Option<Timestamp> {
+        let external = &inputs.context.options.external_labels;
+        let own = || labels.iter().filter(|(name, _)| *name != METRIC_NAME);
+        let fits = |stored: &Labels| {
+            own().all(|(name, value)| {
+                let found = stored.get(name);
+                let is_external = external.get(name).is_some() && (found.is_none() || found == external.get(name));
+                found == Some(value) || is_external || inputs.is_ignored(name)
+            })
+        };
+        let rank = |(stored, value): &(Labels, Timestamp)| {
+            let differs = |(name, value): &(&str, &str)| stored.get(name) != Some(*value);
+            let distance = (own().filter(differs).count(), external.iter().filter(differs).count());
+            (distance, stored.len(), *value)
+        };
+        let candidates = self.0.get(&key(labels, inputs))?.iter();
+        let best = candidates.filter(|(stored, _)| fits(stored)).map(rank).min();
+        best.map(|(.., value)| value)
+    }
+}
+
+fn key(labels: &Labels, inputs: &Inputs) -> Labels {
+    labels.without(|name| name == METRIC_NAME || RECEIVER_LABELS.contains(&name) || inputs.is_overwritten(name))
+}

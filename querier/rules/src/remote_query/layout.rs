@@ -1,0 +1,158 @@
+//! Makes the native histograms of a server that reports no layout fit to be recorded, or refuses them.
+//!
+//! Prometheus's JSON has only the populated buckets. They reveal an exponential schema, but not in a histogram without
+//! any, such as the rate of an idle one, and never the custom bounds of empty buckets. Further queries fill in the rest.
+
+use super::histogram::{Certainty, Decoded};
+use crate::backend::Failure;
+use model::{
+    histogram::{Histogram, ResetHint},
+    label::{Labels, METRIC_NAME},
+};
+use promql::{
+    ast::{Expr, ParserOptions},
+    value::{Point, VectorSample},
+};
+use std::{collections::HashMap, sync::Arc};
+
+/// Adding an empty histogram of this schema to another changes nothing.
+const FINEST_SCHEMA: i32 = 8;
+
+/// Functions that turn counters into gauges, and idle histograms into empty ones.
+const DIFFERENCES: [&str; 5] = ["rate", "irate", "increase", "delta", "idelta"];
+
+/// `expr` on the histograms themselves instead of their differences; `None` if it takes none.
+fn without_differences(expr: &str) -> Option<String> {
+    let mut calls = Vec::new();
+    promql::parse::parse(expr, ParserOptions::ALL).ok()?.walk(&mut |node| {
+        if let Expr::Call(call) = node
+            && DIFFERENCES.contains(&call.function.as_str())
+        {
+            calls.push(call.span.start as usize..call.span.start as usize + call.function.as_str().len());
+        }
+    });
+    calls.sort_by_key(|name| std::cmp::Reverse(name.start));
+    let mut text = Some(expr.to_owned()).filter(|_| !calls.is_empty())?;
+    calls
+        .into_iter()
+        .for_each(|name| text.replace_range(name, "last_over_time"));
+    Some(text)
+}
+
+fn key(labels: &Labels) -> Labels {
+    labels.without(|name| name == METRIC_NAME)
+}
+
+fn refusal(labels: &Labels) -> Failure {
+    Failure::Permanent(format!(
+        "cannot record the native histogram {labels}: the query API does not report all its custom bucket bounds; \
+         use a Narthex querier"
+    ))
+}
+
+/// The result of `expr` with exact histograms. `query` runs another expression at the same time.
+pub(super) async fn complete<F: Future<Output = Result<Vec<Decoded>, Failure>>>(
+    expr: &str,
+    mut result: Vec<Decoded>,
+    query: impl Fn(String) -> F,
+) -> Result<Vec<VectorSample>, Failure> {
+    if result.iter().any(|decoded| decoded.certainty != Certainty::Reported) {
+        resolve_ambiguous(expr, &mut result, &query).await?;
+        let (original, mut originals) = (without_differences(expr), Vec::new());
+        if let Some(original) = &original
+            && result.iter().any(|decoded| decoded.certainty == Certainty::NoBuckets)
+        {
+            originals = query(original.clone()).await?;
+            resolve_ambiguous(original, &mut originals, &query).await?;
+        }
+        fill_in(&mut result, &originals, original.is_some())?;
+    }
+    Ok(result.into_iter().map(|decoded| decoded.sample).collect())
+}
+
+/// Bounds that are powers of two may be custom ones. The variance tells, since it takes the arithmetic middle of custom
+/// buckets and the geometric middle of exponential ones.
+async fn resolve_ambiguous<F: Future<Output = Result<Vec<Decoded>, Failure>>>(
+    expr: &str,
+    result: &mut [Decoded],
+    query: impl Fn(String) -> F,
+) -> Result<(), Failure> {
+    if !result
+        .iter()
+        .any(|decoded| matches!(decoded.certainty, Certainty::OrCustom(_)))
+    {
+        return Ok(());
+    }
+    // A server without the function has no custom buckets either. The line break ends a comment.
+    let variances = match query(format!("histogram_stdvar({expr}\n)")).await {
+        Err(Failure::Permanent(error)) if error.contains("unknown function") => Vec::new(),
+        variances => variances?,
+    };
+    let variances: HashMap<_, _> = variances
+        .iter()
+        .map(|d| (key(&d.sample.labels), &d.sample.value))
+        .collect();
+    for decoded in result {
+        let (Certainty::OrCustom(custom), Some(exponential)) = (&decoded.certainty, decoded.histogram()) else {
+            continue;
+        };
+        let is_custom = matches!(variances.get(&key(&decoded.sample.labels)), Some(Point::Float(variance))
+            if (custom.variance() - variance).abs() < (exponential.variance() - variance).abs());
+        // All custom buckets together reach infinity, which no ambiguous histogram does.
+        decoded.certainty = if is_custom {
+            Certainty::MissingBounds
+        } else {
+            Certainty::Evident
+        };
+    }
+    Ok(())
+}
+
+/// Gives each histogram without buckets the layout of its original. One that never had any gets the finest of the others.
+fn fill_in(result: &mut [Decoded], originals: &[Decoded], are_gauges: bool) -> Result<(), Failure> {
+    if let Some(partial) = result
+        .iter()
+        .find(|decoded| decoded.certainty == Certainty::MissingBounds)
+    {
+        return Err(refusal(&partial.sample.labels));
+    }
+    let has_buckets = |decoded: &&Decoded| decoded.histogram().is_some() && decoded.certainty != Certainty::NoBuckets;
+    let by_labels: HashMap<_, _> = originals
+        .iter()
+        .filter(has_buckets)
+        .map(|d| (key(&d.sample.labels), d))
+        .collect();
+    let others = result.iter().chain(originals).filter(has_buckets);
+    let finest = others
+        .max_by_key(|decoded| decoded.histogram().map(|histogram| histogram.schema))
+        .cloned();
+    for decoded in result
+        .iter_mut()
+        .filter(|decoded| decoded.certainty != Certainty::Reported)
+    {
+        let Point::Histogram(histogram) = &mut decoded.sample.value else {
+            continue;
+        };
+        let histogram: &mut Histogram = Arc::make_mut(histogram);
+        if are_gauges {
+            histogram.reset_hint = ResetHint::Gauge;
+        }
+        if decoded.certainty != Certainty::NoBuckets {
+            continue;
+        }
+        let is_empty = histogram.zero_count == 0.0
+            && histogram.positive_buckets.is_empty()
+            && histogram.negative_buckets.is_empty();
+        let model = by_labels.get(&key(&decoded.sample.labels)).copied().or(finest.as_ref());
+        match model.and_then(|model| Some((&model.certainty, model.histogram()?))) {
+            Some((Certainty::MissingBounds, _)) if is_empty => return Err(refusal(&decoded.sample.labels)),
+            Some((_, model)) if is_empty => {
+                (histogram.schema, histogram.zero_threshold) = (model.schema, model.zero_threshold);
+                histogram.custom_values = model.custom_values.clone();
+            }
+            Some((_, model)) if !model.uses_custom_buckets() => histogram.schema = model.schema,
+            _ => histogram.schema = FINEST_SCHEMA,
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,322 @@
+//! The `remote_write` section of a Prometheus configuration.
+
+use crate::{
+    backend::{self, Failure},
+    client::{self, Client, HTTP_KEYS},
+    spec::duration,
+};
+use anyhow::{Context as _, bail, ensure};
+use config::{Node, Secret};
+use model::{
+    env::Env,
+    label::Labels,
+    relabel::Relabel,
+    tenant::{TENANT_HEADERS, Tenant},
+};
+use promql::value::{Point, VectorSample};
+use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
+use std::{collections::BTreeMap, time::Duration};
+
+const KEYS: &[&str] = &[
+    "url",
+    "name",
+    "headers",
+    "remote_timeout",
+    "write_relabel_configs",
+    "protobuf_message",
+    "send_native_histograms",
+    "send_exemplars",
+    "metadata_config",
+    "queue_config",
+    "round_robin_dns",
+    "failed_request_logging",
+];
+
+/// Ignoring one of these would send requests without their credentials.
+const UNSUPPORTED_KEYS: &[&str] = &["sigv4", "azuread", "google_iam", "oauth2"];
+
+const QUEUE_KEYS: &[&str] = &[
+    "max_shards",
+    "max_samples_per_send",
+    "min_backoff",
+    "max_backoff",
+    "retry_on_http_429",
+    "capacity",
+    "min_shards",
+    "batch_send_deadline",
+    "sample_age_limit",
+];
+
+/// Set for each request, and so refused in `headers`.
+const OWN_HEADERS: [&str; 4] = ["content-encoding", "content-length", "content-type", VERSION_HEADER];
+const VERSION_HEADER: &str = "x-prometheus-remote-write-version";
+
+/// Tells a Narthex receiver that no label may move a series to another tenant.
+const BOUND_HEADER: &str = "x-narthex-tenant-bound";
+
+/// Parses `write_relabel_configs`.
+pub type ParseRelabel<'a> = &'a dyn Fn(&Node) -> anyhow::Result<Relabel>;
+
+/// A receiver that a `remote_write` document names.
+pub struct Destination {
+    /// For logs and errors: its name, or else its host.
+    pub(super) name: String,
+    /// Identifies its queue across restarts.
+    pub(super) id: u64,
+    pub(super) is_v2: bool,
+    pub(super) concurrency: usize,
+    url: Secret,
+    headers: HeaderMap,
+    labels: Labels,
+    relabel: Relabel,
+    sends_histograms: bool,
+    series_max: usize,
+    backoff_ms: (u64, u64),
+    retries_429: bool,
+    client: Client,
+}
+
+/// The value of a key, or `default` if it is blank.
+fn or<T: serde::de::DeserializeOwned>(node: Node, default: T) -> Result<T, config::Error> {
+    Ok(node.decode::<Option<T>>()?.unwrap_or(default))
+}
+
+fn positive(node: Node, default: usize) -> Result<usize, config::Error> {
+    Some(or(node.clone(), default)?)
+        .filter(|value| *value > 0)
+        .ok_or_else(|| node.error("the value must be positive"))
+}
+
+fn milliseconds(node: Node, default: u64) -> Result<u64, config::Error> {
+    Ok(duration(&node)?.filter(|ms| *ms > 0).map_or(default, |ms| ms as u64))
+}
+
+/// Validates the keys that have no effect here, and warns of each.
+fn warn_of_unused(entry: &Node, name: &str) -> anyhow::Result<()> {
+    let (queue, metadata) = (entry.get("queue_config"), entry.get("metadata_config"));
+    metadata.check_keys(&["send", "send_interval", "max_samples_per_send"])?;
+    let is_on = |key| or(entry.get(key), false);
+    let is_set = |key| or(queue.get(key), 0u64).map(|value| value > 0);
+    let has_time = |key| milliseconds(queue.get(key), 0).map(|ms| ms > 0);
+    let unused = [
+        ("send_exemplars", is_on("send_exemplars")?, "rules produce no exemplars"),
+        (
+            "metadata_config",
+            or(metadata.get("send"), !metadata.is_blank())?,
+            "rules produce no metadata",
+        ),
+        (
+            "round_robin_dns",
+            is_on("round_robin_dns")?,
+            "connections use the first address that responds",
+        ),
+        (
+            "failed_request_logging",
+            is_on("failed_request_logging")?,
+            "failures are logged without their series",
+        ),
+        ("queue_config.capacity", is_set("capacity")?, "the queue is on disk"),
+        (
+            "queue_config.min_shards",
+            is_set("min_shards")?,
+            "each tenant sends one request at a time",
+        ),
+        (
+            "queue_config.batch_send_deadline",
+            has_time("batch_send_deadline")?,
+            "output is sent at once",
+        ),
+        (
+            "queue_config.sample_age_limit",
+            has_time("sample_age_limit")?,
+            "output is kept until it is sent",
+        ),
+    ];
+    for (key, _, reason) in unused.into_iter().filter(|(_, is_given, _)| *is_given) {
+        tracing::warn!(destination = name, "remote_write.{key} has no effect: {reason}");
+    }
+    Ok(())
+}
+
+fn headers(node: &Node) -> anyhow::Result<HeaderMap> {
+    let mut headers = HeaderMap::new();
+    for (name, value) in node.decode::<BTreeMap<String, Secret>>()? {
+        let header = HeaderName::try_from(&name)
+            .ok()
+            .zip(HeaderValue::try_from(value.expose()).ok());
+        let (name, value) = header.ok_or_else(|| node.error(format_args!("the header {name:?} is invalid")))?;
+        ensure!(
+            !OWN_HEADERS.contains(&name.as_str()),
+            node.error(format_args!("the header {name} cannot be set"))
+        );
+        headers.insert(name, value);
+    }
+    Ok(headers)
+}
+
+impl Destination {
+    /// Like [`Self::parse_all`], for a document with one entry and no `write_relabel_configs`.
+    pub fn parse(text: &str, labels: Labels, env: &Env) -> anyhow::Result<Self> {
+        let mut all = Self::parse_all(text, &labels, &|_| bail!("write_relabel_configs is not supported"), env)?;
+        all.pop()
+            .filter(|_| all.is_empty())
+            .context("remote_write must have exactly one entry")
+    }
+
+    /// Parses the `remote_write` section of a Prometheus configuration. Series get the `labels` that they lack.
+    pub fn parse_all(text: &str, labels: &Labels, relabel: ParseRelabel<'_>, env: &Env) -> anyhow::Result<Vec<Self>> {
+        let root = Node::parse(text)?;
+        root.check_keys(&["remote_write"])?;
+        let mut all: Vec<Self> = Vec::new();
+        for entry in root.get("remote_write").items()? {
+            let destination = Self::from_entry(entry, labels, relabel, env)?;
+            ensure!(
+                all.iter().all(|other| other.id != destination.id),
+                entry.error("entries need different names, or different URLs if they have none")
+            );
+            all.push(destination);
+        }
+        ensure!(!all.is_empty(), "remote_write needs an entry");
+        Ok(all)
+    }
+
+    fn from_entry(entry: &Node, labels: &Labels, relabel: ParseRelabel<'_>, env: &Env) -> anyhow::Result<Self> {
+        entry.check_keys(&[KEYS, &HTTP_KEYS, UNSUPPORTED_KEYS].concat())?;
+        if let Some(key) = UNSUPPORTED_KEYS.iter().find(|key| !entry.get(key).is_blank()) {
+            bail!(entry.get(key).error(format_args!(
+                "{key} is not supported; send through a proxy that authenticates"
+            )));
+        }
+        let url: Secret = entry.get("url").decode()?;
+        let parsed = (reqwest::Url::parse(url.expose()).ok()).filter(|url| ["http", "https"].contains(&url.scheme()));
+        let parsed = parsed.ok_or_else(|| entry.error("remote_write needs an http or https url"))?;
+        let port = parsed.port().map(|port| format!(":{port}")).unwrap_or_default();
+        let (name, id) = match entry.get("name").text()? {
+            "" => (
+                format!("{}{port}", parsed.host_str().unwrap_or_default()),
+                url.expose().to_owned(),
+            ),
+            name => (name.to_owned(), name.to_owned()),
+        };
+        let (queue, message, rules) = (
+            entry.get("queue_config"),
+            entry.get("protobuf_message"),
+            entry.get("write_relabel_configs"),
+        );
+        queue.check_keys(QUEUE_KEYS)?;
+        warn_of_unused(entry, &name)?;
+        let is_v2 = match message.text()? {
+            "" | "prometheus.WriteRequest" => false,
+            "io.prometheus.write.v2.Request" => true,
+            _ => bail!(
+                message.error("protobuf_message must be prometheus.WriteRequest or io.prometheus.write.v2.Request")
+            ),
+        };
+        let backoff_min = milliseconds(queue.get("min_backoff"), 250)?;
+        let timeout = Duration::from_millis(milliseconds(entry.get("remote_timeout"), 30_000)?);
+        let http = HTTP_KEYS.map(|key| format!("{key}: {}", entry.get(key).to_yaml()));
+        let client = config::parse(&http.join("\n"))
+            .map_err(anyhow::Error::from)
+            .and_then(|http| Client::new(http, timeout, env));
+        Ok(Self {
+            id: xxhash_rust::xxh3::xxh3_64(id.as_bytes()),
+            is_v2,
+            concurrency: positive(queue.get("max_shards"), 50)?,
+            url,
+            headers: headers(&entry.get("headers"))?,
+            labels: labels.clone(),
+            relabel: match rules.items()? {
+                [] => Relabel::default(),
+                _ => relabel(&rules).with_context(|| format!("write_relabel_configs of {name}"))?,
+            },
+            sends_histograms: or(entry.get("send_native_histograms"), true)? || is_v2,
+            series_max: positive(queue.get("max_samples_per_send"), backend::REQUEST_SERIES_MAX)?,
+            backoff_ms: (
+                backoff_min,
+                milliseconds(queue.get("max_backoff"), backoff_min.max(8000))?,
+            ),
+            retries_429: or(queue.get("retry_on_http_429"), true)?,
+            client: client.with_context(|| format!("the HTTP settings of {name}"))?,
+            name,
+        })
+    }
+
+    /// The samples as this destination gets them.
+    pub(super) fn shape(&self, samples: &[VectorSample]) -> Vec<VectorSample> {
+        let shape = |sample: &VectorSample| {
+            let labels = self.relabel.apply(self.labels.overridden_by(&sample.labels))?;
+            let is_sent = !labels.is_empty() && (self.sends_histograms || matches!(sample.value, Point::Float(_)));
+            is_sent.then(|| VectorSample {
+                labels,
+                ..sample.clone()
+            })
+        };
+        samples.iter().filter_map(shape).collect()
+    }
+
+    /// The compressed bodies of the requests for `samples`.
+    pub(super) fn bodies(&self, samples: &[VectorSample]) -> impl Iterator<Item = Vec<u8>> + Send {
+        (samples.chunks(self.series_max))
+            .map(|samples| proto::compression::snappy(&backend::request(samples, self.is_v2)))
+    }
+
+    pub(super) fn backoff(&self, failures: u32) -> Duration {
+        Duration::from_millis(
+            self.backoff_ms
+                .0
+                .saturating_mul(1 << failures.min(20))
+                .min(self.backoff_ms.1),
+        )
+    }
+
+    /// `tenant` is `None` for the default one, for which alone `headers` may name a tenant.
+    pub(super) async fn send(
+        &self,
+        body: Vec<u8>,
+        is_v2: bool,
+        tenant: Option<&Tenant>,
+        tenant_headers: &[String],
+    ) -> Result<(), Failure> {
+        let mut headers = self.headers.clone();
+        if let Some(tenant) = tenant.and_then(|tenant| HeaderValue::try_from(tenant.as_str()).ok()) {
+            for name in TENANT_HEADERS
+                .into_iter()
+                .chain(tenant_headers.iter().map(String::as_str))
+            {
+                headers
+                    .get_mut(name)
+                    .into_iter()
+                    .for_each(|value| *value = tenant.clone());
+            }
+        }
+        let (kind, version) = match is_v2 {
+            true => ("application/x-protobuf;proto=io.prometheus.write.v2.Request", "2.0.0"),
+            false => ("application/x-protobuf", "0.1.0"),
+        };
+        let build = |request: reqwest::RequestBuilder| {
+            let request = request
+                .header("Content-Type", kind)
+                .header("Content-Encoding", "snappy");
+            request
+                .header(VERSION_HEADER, version)
+                .header(BOUND_HEADER, "true")
+                .headers(headers)
+                .body(body)
+        };
+        let response = (self.client.post(self.url.expose(), tenant, build).await).map_err(Failure::Temporary)?;
+        let is_confirmed = |name: &HeaderName| {
+            name.as_str().starts_with("x-prometheus-remote-write-") && name.as_str().ends_with("-written")
+        };
+        match response.status().as_u16() {
+            // A receiver that knows only 1.0 finds no series in the request.
+            200..300 if is_v2 && !response.headers().keys().any(is_confirmed) => Err(Failure::Temporary(
+                "the receiver does not confirm remote write 2.0".to_owned(),
+            )),
+            200..300 => Ok(()),
+            400 | 409 | 413 | 422 => Err(Failure::Permanent(client::refusal(response).await)),
+            429 if !self.retries_429 => Err(Failure::Permanent(client::refusal(response).await)),
+            // Wrong credentials or a wrong path can be corrected, so the data is kept.
+            _ => Err(Failure::Temporary(client::refusal(response).await)),
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Lists the groups of this process and of its ring. A list that may lack groups has a warning.
+
+use super::Ruler;
+use crate::{
+    group::Group,
+    sharding::{self, Members, SYNCED},
+    status,
+};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use model::{
+    rules::{GroupStatus, RuleSource},
+    select::{Listed, SelectError},
+    tenant::Tenant,
+};
+use std::collections::HashSet;
+
+impl Ruler {
+    /// Responds to another member. `request` is what follows [`sharding::REQUEST_PREFIX`].
+    pub fn respond(&self, request: &[u8]) -> Bytes {
+        if let Some(tenant) = str::from_utf8(request).ok().and_then(|id| Tenant::new(id).ok()) {
+            return status::encode(self.own_groups(&tenant)).into();
+        }
+        let state = self.state.lock();
+        let is_able = state.members.is_some() && self.peers.as_ref().is_none_or(|peers| peers.own_address().is_some());
+        let ids = state
+            .loaded()
+            .map(|(id, ..)| id)
+            .chain(state.bucket.is_synced.then_some(SYNCED));
+        sharding::encode(ids.filter(|_| is_able))
+    }
+
+    /// The groups of `tenant` that this process evaluates, without those of other ring members.
+    pub fn own_groups(&self, tenant: &Tenant) -> Vec<GroupStatus> {
+        let state = self.state.lock();
+        let running = state.running.values().filter(|running| running.tenant == *tenant);
+        running.map(|running| running.status.lock().clone()).collect()
+    }
+
+    /// [`Self::own_groups`], with a warning if the tenant may have groups that no member evaluates.
+    pub fn own_listing(&self, tenant: &Tenant) -> Listed<GroupStatus> {
+        let items = self.own_groups(tenant);
+        let state = self.state.lock();
+        let (bucket, mut warnings) = (&state.bucket, Vec::new());
+        let is_synced = bucket.is_synced || state.members.as_ref().is_some_and(|members| members.has(SYNCED));
+        let has_copy = bucket.is_complete && bucket.groups.iter().any(|(owner, _)| owner == tenant);
+        if self.store.is_some() && !is_synced && !has_copy {
+            warnings.push("rule groups may be missing: those in the bucket have not been read yet".to_owned());
+        }
+        if state.members.is_none() && state.loaded().any(|(_, owner, _)| owner == tenant) {
+            warnings.push("alerts are missing: rules are not evaluated until this process is ready".to_owned());
+        }
+        let problems = bucket.problems.iter().filter(|(owner, _)| owner == tenant);
+        warnings.extend(
+            problems
+                .take(1)
+                .map(|(_, problem)| format!("a stored rule group is invalid: {problem}")),
+        );
+        Listed { items, warnings }
+    }
+
+    /// Adds the loaded groups that no member has reported, without any state.
+    fn add_unreported(&self, tenant: &Tenant, listed: &mut Listed<GroupStatus>) {
+        let reported: HashSet<_> = listed.items.iter().map(|group| (&group.file, &group.name)).collect();
+        let unreported: Vec<_> = (self.state.lock().loaded())
+            .filter(|(_, owner, spec)| *owner == tenant && !reported.contains(&(&spec.file, &spec.name)))
+            .map(|(.., spec)| spec.clone())
+            .collect();
+        if !unreported.is_empty() && listed.warnings.is_empty() {
+            let count = unreported.len();
+            (listed.warnings).push(format!(
+                "the alerts of {count} rule groups are missing: no member evaluates them now"
+            ));
+        }
+        let status = |spec| Group::new(tenant.clone(), spec, self.context.clone()).status();
+        listed.items.extend(unreported.into_iter().map(status));
+    }
+}
+
+impl RuleSource for Ruler {
+    fn groups<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Listed<GroupStatus>, SelectError>> {
+        Box::pin(async move {
+            let mut listed = self.own_listing(tenant);
+            if let Some(peers) = &self.peers {
+                let members = (self.state.lock().members.as_ref()).map_or_else(|| peers.others(), Members::addresses);
+                let responses = sharding::broadcast(&**peers, &members, tenant.as_str(), &*self.env.clock).await;
+                for (address, response) in members.iter().zip(responses) {
+                    match response.and_then(|bytes| status::decode(&bytes)) {
+                        Some(groups) => listed.items.extend(groups),
+                        None => listed.warnings.push(format!(
+                            "the rule groups of member {address} are missing: it did not respond"
+                        )),
+                    }
+                }
+            }
+            self.add_unreported(tenant, &mut listed);
+            // During a handover two members report a group.
+            let items = &mut listed.items;
+            items.sort_by(|a, b| (&a.file, &a.name, b.last_evaluation).cmp(&(&b.file, &b.name, a.last_evaluation)));
+            items.dedup_by(|a, b| (&a.file, &a.name) == (&b.file, &b.name));
+            Ok(listed)
+        })
+    }
+
+    fn alertmanagers(&self) -> Vec<String> {
+        self.notifier.urls()
+    }
+}

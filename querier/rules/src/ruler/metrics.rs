@@ -1,0 +1,73 @@
+//! The metrics of the ruler.
+
+use prometheus_client::{
+    metrics::{counter::Counter, gauge::Gauge},
+    registry::Registry,
+};
+
+pub(super) struct Metrics {
+    pub(super) evaluations: Counter,
+    pub(super) failures: Counter,
+    pub(super) missed: Counter,
+    pub(super) late: Counter,
+    pub(super) loaded: Gauge,
+    pub(super) owned: Gauge,
+    pub(super) waiting: Gauge,
+    pub(super) invalid: Gauge,
+    pub(super) reloaded: Gauge,
+    pub(super) synced: Gauge,
+}
+
+impl Metrics {
+    pub(super) fn new(registry: &mut Registry) -> Self {
+        let mut counter = |name, help| {
+            let counter = Counter::default();
+            registry.register(name, help, counter.clone());
+            counter
+        };
+        let evaluations = counter("evaluations", "Rule evaluations");
+        let failures = counter("evaluation_failures", "Rule evaluations that failed");
+        let missed = counter(
+            "recordings_missed",
+            "Evaluations of recording rules that were missed and not caught up",
+        );
+        let late = counter(
+            "group_iterations_missed",
+            "Group evaluations skipped because the previous one took too long",
+        );
+        let mut gauge = |name, help, value| {
+            let gauge = Gauge::default();
+            gauge.set(value);
+            registry.register(name, help, gauge.clone());
+            gauge
+        };
+        Self {
+            evaluations,
+            failures,
+            missed,
+            late,
+            loaded: gauge("groups_loaded", "Rule groups that this process has loaded", 0),
+            owned: gauge("groups_owned", "Rule groups that this process evaluates", 0),
+            waiting: gauge(
+                "groups_waiting",
+                "Rule groups that are due and wait for a slot of --rule.concurrency",
+                0,
+            ),
+            invalid: gauge(
+                "groups_invalid",
+                "Rule groups in the bucket that this process cannot parse",
+                0,
+            ),
+            reloaded: gauge(
+                "last_reload_successful",
+                "Whether the last reload of the rule files succeeded",
+                1,
+            ),
+            synced: gauge(
+                "last_sync_successful",
+                "Whether the rules in the bucket could be read at the last attempt",
+                1,
+            ),
+        }
+    }
+}

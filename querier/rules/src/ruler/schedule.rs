@@ -1,0 +1,131 @@
+//! The task of one group: evaluates it on schedule, and catches up in the background.
+
+use super::Ruler;
+use crate::{
+    client,
+    group::{Counts, GAP_MIN_MS, Group},
+    spec::GroupSpec,
+};
+use model::{rules::GroupStatus, tenant::Tenant, time::Timestamp};
+use parking_lot::Mutex;
+use std::{sync::Arc, time::Duration};
+use tokio::sync::watch;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+const HEARTBEAT: Duration = Duration::from_secs(1);
+
+/// The first evaluation time of a group after `after`. Groups are spread over their interval, on whole seconds so that
+/// `ALERTS_FOR_STATE` is exact.
+pub(super) fn next_time(id: u64, interval_ms: i64, after: Timestamp) -> Timestamp {
+    let offset = (id % interval_ms as u64) as i64 / 1000 * 1000;
+    after - (after - offset).rem_euclid(interval_ms) + interval_ms
+}
+
+/// Counts the times that the process stood still, or its clock jumped ahead.
+#[derive(Default)]
+pub(super) struct Pauses {
+    last_seen: Option<Timestamp>,
+    count: u64,
+}
+
+impl Pauses {
+    fn count(&mut self, now: Timestamp) -> u64 {
+        self.count += u64::from(self.last_seen.replace(now).is_some_and(|seen| now - seen > GAP_MIN_MS));
+        self.count
+    }
+}
+
+/// What the ruler and the task of a group share.
+pub(super) struct Task {
+    pub(super) id: u64,
+    pub(super) tenant: Tenant,
+    /// `None` retires the group. Dropping the sender hands it over.
+    pub(super) changes: watch::Receiver<Option<Arc<GroupSpec>>>,
+    pub(super) status: Arc<Mutex<GroupStatus>>,
+}
+
+impl Ruler {
+    fn pause_count(&self) -> u64 {
+        self.pauses.lock().count(self.env.clock.now())
+    }
+
+    pub(super) async fn follow_pauses(&self) {
+        loop {
+            self.pause_count();
+            self.env.clock.sleep(HEARTBEAT).await;
+        }
+    }
+
+    fn count(&self, counts: Counts) {
+        self.metrics.evaluations.inc_by(counts.evaluations);
+        self.metrics.failures.inc_by(counts.failures);
+        self.metrics.missed.inc_by(counts.missed);
+    }
+
+    pub(super) async fn run(self: Arc<Self>, mut group: Group, mut task: Task) {
+        let clock = &self.env.clock;
+        let (mut last, mut pauses) = (clock.now(), self.pause_count());
+        let mut catching_up: Option<(CancellationToken, DropGuard)> = None;
+        loop {
+            let interval = group.interval_ms();
+            let (due, now) = (next_time(task.id, interval, last), clock.now());
+            // Short sleeps follow a clock that is set forward.
+            let wait = Duration::from_millis((due - now).clamp(0, 10_000) as u64);
+            tokio::select! {
+                biased;
+                changed = task.changes.changed() => {
+                    catching_up = None;
+                    let spec = task.changes.borrow_and_update().clone();
+                    match (spec, changed) {
+                        (None, _) => return group.retire_unless_continued(clock.now().max(last + 1)).await,
+                        (Some(spec), Ok(())) => group.redefine(spec),
+                        (Some(_), Err(_)) => return self.finish_catching_up(task.id, group).await,
+                    }
+                }
+                () = clock.sleep(wait) => {
+                    if clock.now() < due {
+                        continue;
+                    }
+                    let keep_alive = group.keep_alerts_alive();
+                    let evaluate = async {
+                        let _slot = self.slots.enter(&task.tenant).await;
+                        let count = self.pause_count();
+                        if std::mem::replace(&mut pauses, count) < count {
+                            group.continue_after_pause();
+                        }
+                        last = next_time(task.id, interval, clock.now() - interval).max(due);
+                        self.metrics.late.inc_by(((last - due) / interval) as u64);
+                        self.count(group.evaluate_present(last).await);
+                    };
+                    tokio::select! { biased; () = evaluate => {}, () = keep_alive => {} }
+                    if catching_up.as_ref().is_none_or(|(ended, _)| ended.is_cancelled()) {
+                        catching_up = self.start_catching_up(&group);
+                    }
+                }
+            }
+            *task.status.lock() = group.status();
+        }
+    }
+
+    /// The token is cancelled when the attempt ends, and the guard ends it.
+    fn start_catching_up(self: &Arc<Self>, group: &Group) -> Option<(CancellationToken, DropGuard)> {
+        let (catch_up, this, token) = (group.catch_up()?, self.clone(), self.stop.child_token());
+        let ended = token.clone().drop_guard();
+        client::spawn(&self.env, "rule-catch-up", token.clone(), async move {
+            this.count(catch_up.run(this.env.clock.now()).await);
+            drop(ended);
+        });
+        Some((token.clone(), token.drop_guard()))
+    }
+
+    /// The next owner finds only the gap after the newest sample, so earlier ones are still this member's.
+    async fn finish_catching_up(&self, id: u64, group: Group) {
+        let interval = Duration::from_millis(group.interval_ms() as u64);
+        let Some(catch_up) = group.hand_over() else { return };
+        let is_loaded = || self.state.lock().loaded().any(|(other, ..)| other == id);
+        while !catch_up.is_done() && is_loaded() {
+            self.count(catch_up.run(self.env.clock.now()).await);
+            self.env.clock.sleep(interval).await;
+        }
+    }
+}
