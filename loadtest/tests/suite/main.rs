@@ -22,5 +22,6 @@ mod migration;
 mod protocols;
 mod released;
 mod rules;
+mod rules_differential;
 mod sidecar;
 mod split;

@@ -23,3 +23,5 @@ pub mod sharding;
 pub mod ruler;
 pub mod api;
 pub mod unit_test;
+#[cfg(test)]
+mod testing;

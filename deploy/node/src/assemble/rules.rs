@@ -20,7 +20,7 @@ use rules::{
     group::{Context, Options},
     notifier::{Notifier, NotifierSettings},
     remote_query::RemoteQuery,
-    remote_write::{Destination, RemoteWrite, Tenancy},
+    remote_write::{self, RemoteWrite, Tenancy},
     ruler::{Ruler, RulerOptions, RulerParts},
     sharding::{Peers, REQUEST_PREFIX},
     store::RuleStore,
@@ -34,7 +34,7 @@ struct Loaded {
     alertmanagers: Vec<Endpoints>,
     relabel: Relabel,
     queriers: Vec<Endpoints>,
-    destinations: Option<Vec<Destination>>,
+    destinations: Option<Vec<remote_write::Destination>>,
 }
 
 fn load(settings: &ServerSettings, env: &Env) -> anyhow::Result<Loaded> {
@@ -67,7 +67,7 @@ fn load(settings: &ServerSettings, env: &Env) -> anyhow::Result<Loaded> {
         .map(|path| relabel_rules(&reload::read(env, path)?));
     let write_relabel = |node: &Node| relabel_rules(&node.to_yaml()).map(Into::into);
     let destinations = (flags.remote_write_config_file.as_ref()).map(|path| {
-        Destination::parse_all(
+        remote_write::Destination::parse_all(
             &reload::read(env, path)?,
             &labels::visible(settings)?,
             &write_relabel,

@@ -1,7 +1,13 @@
 //! Restarts, outages and reloads of a group. One step is one minute.
 
+mod gaps;
+
 use super::*;
-use crate::{spec::parse_file, unit_test::Storage};
+use crate::{
+    spec::parse_file,
+    testing::{Fault, Site},
+    unit_test::Storage,
+};
 use futures::future::BoxFuture;
 use model::{env::testing::TestClock, rules::AlertState};
 use promql::value::{Point, Value};

@@ -1,4 +1,12 @@
+//! Failover and native histograms, against queriers on loopback.
+
 use super::*;
+use crate::testing::{Time, serve};
+use model::{
+    env::memory::MemoryFs,
+    histogram::{Histogram, ResetHint, Span},
+};
+use std::time::Duration;
 
 #[test]
 fn a_response_is_charged_before_it_is_decoded() {
@@ -9,4 +17,154 @@ fn a_response_is_charged_before_it_is_decoded() {
     };
     assert_eq!(received(500_000).unwrap().len(), 500_000);
     assert!(matches!(received(2 << 20), Err(Failure::Permanent(text)) if text.starts_with("memory limit reached")));
+}
+/// Queries servers that respond as `respond` does for their number and the expression.
+async fn source(servers: usize, respond: fn(usize, &str) -> (u16, String)) -> RemoteQuery {
+    let handle = async move |uri: axum::http::Uri, body: String| {
+        let expr = form_urlencoded::parse(body.as_bytes()).next().unwrap().1;
+        let (status, body) = respond(uri.path()[1..].parse().unwrap(), &expr);
+        (axum::http::StatusCode::from_u16(status).unwrap(), body)
+    };
+    let (address, env) = (
+        serve(axum::Router::new().fallback(handle)).await,
+        Time::new().env(MemoryFs::new()),
+    );
+    let client = Arc::new(Client::new(Default::default(), Duration::from_secs(20), &env).unwrap());
+    let servers = (0..servers).map(|number| (format!("http://{address}/{number}"), client.clone()));
+    RemoteQuery {
+        servers: RwLock::new(servers.collect()),
+        preferred: 0.into(),
+        default_tenant: Tenant::default(),
+        quota: Quota::new(env.memory(), Consumer::Reads, 0),
+    }
+}
+
+fn result(series: &[String]) -> (u16, String) {
+    (
+        200,
+        format!(
+            r#"{{"data":{{"resultType":"vector","result":[{}]}}}}"#,
+            series.join(",")
+        ),
+    )
+}
+
+fn series(pod: &str, buckets: &str) -> String {
+    format!(r#"{{"metric":{{"pod":"{pod}"}},"histogram":[0,{{"count":"1","sum":"3","buckets":[{buckets}]}}]}}"#)
+}
+
+async fn recorded(expr: &str, respond: fn(usize, &str) -> (u16, String)) -> Result<Vec<Histogram>, Failure> {
+    let value = source(1, respond)
+        .await
+        .query_exact(&Tenant::default(), expr, 0, false)
+        .await?;
+    let histogram = |sample: VectorSample| match sample.value {
+        Point::Histogram(histogram) => (*histogram).clone(),
+        Point::Float(_) => panic!("a float"),
+    };
+    Ok(crate::backend::vector(value)?.into_iter().map(histogram).collect())
+}
+
+#[tokio::test]
+async fn a_lost_store_causes_failover() {
+    let respond = |server, expr: &str| match (server, expr) {
+        (_, "wrong") => (422, "found duplicate series for the match group".to_owned()),
+        (0, "partial") => (
+            200,
+            r#"{"data":{"resultType":"scalar","result":[0,"1"]},"warnings":["lost"]}"#.to_owned(),
+        ),
+        (0, _) | (_, "down") => (
+            422,
+            "proxy Series(): rpc error: code = Aborted desc = receive series".to_owned(),
+        ),
+        _ => result(&[]),
+    };
+    let query = async |servers, expr, partial| {
+        source(servers, respond)
+            .await
+            .query(&Tenant::default(), expr, 0, partial)
+            .await
+    };
+    assert!(matches!(query(2, "up", false).await, Ok(Value::Vector(_))));
+    assert!(matches!(query(2, "partial", true).await, Ok(Value::Vector(_))));
+    assert!(matches!(query(1, "partial", true).await, Ok(Value::Scalar { .. })));
+    assert!(matches!(query(1, "partial", false).await, Err(Failure::Temporary(_))));
+    assert!(matches!(query(2, "down", false).await, Err(Failure::Temporary(_))));
+    assert!(matches!(query(2, "wrong", false).await, Err(Failure::Permanent(_))));
+}
+
+#[tokio::test]
+async fn an_idle_histogram_gets_the_schema_of_its_original() {
+    const FINE: &str = r#"[0,"1","1.0905077326652577","1"]"#;
+    let respond = |_, expr: &str| match expr {
+        "sum by (pod) (last_over_time (h[5m]))" => result(&[series("idle", r#"[0,"1","1.414213562373095","1"]"#)]),
+        _ => result(&[series("busy", FINE), series("idle", ""), series("new", "")]),
+    };
+    let found = recorded("sum by (pod) (rate (h[5m]))", respond).await.unwrap();
+    assert_eq!(
+        found.iter().map(|histogram| histogram.schema).collect::<Vec<_>>(),
+        [3, 1, 3]
+    );
+    assert_eq!(found[0].reset_hint, ResetHint::Gauge);
+}
+
+#[tokio::test]
+async fn custom_buckets_are_recorded_only_with_all_bounds() {
+    let respond = |_, expr: &str| {
+        let variance = |value| format!(r#"{{"metric":{{"pod":"a"}},"value":[0,"{value}"]}}"#);
+        let layout = r#"{"layout":{"schema":-53,"zeroThreshold":"0","gauge":true,"customValues":["1","2","4"]},"#;
+        result(&[match expr {
+            "whole" => series("a", r#"[3,"-Inf","0.1","1"],[0,"0.1","+Inf","5"]"#),
+            "partial" => series("a", r#"[3,"-Inf","0.1","1"],[0,"0.5","+Inf","5"]"#),
+            "reported" => series("a", r#"[0,"2","4","1"]"#).replacen('{', layout, 1),
+            "histogram_stdvar(custom\n)" => variance("0"),
+            "histogram_stdvar(exponential\n)" => variance("0.0294"),
+            _ => series("a", r#"[0,"2","4","1"]"#),
+        }])
+    };
+    assert_eq!(recorded("whole", respond).await.unwrap()[0].custom_values, [0.1]);
+    assert_eq!(
+        recorded("reported", respond).await.unwrap()[0].custom_values,
+        [1.0, 2.0, 4.0]
+    );
+    assert_eq!(recorded("exponential", respond).await.unwrap()[0].schema, 0);
+    for expr in ["partial", "custom"] {
+        assert!(
+            matches!(recorded(expr, respond).await, Err(Failure::Permanent(_))),
+            "{expr}"
+        );
+    }
+}
+
+#[test]
+fn exponential_histograms_survive_json() {
+    for seed in (1..2000u64).map(|seed| seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 8) {
+        let span = |bits: u64| {
+            let offset = (bits % 60) as i32 - 30;
+            vec![Span { offset, length: 2 }]
+        };
+        let mut original = Histogram {
+            schema: (seed % 13) as i32 - 4,
+            positive_spans: span(seed >> 8),
+            positive_buckets: vec![1.0, 2.0],
+            negative_spans: span(seed >> 16),
+            negative_buckets: vec![3.0, 4.0],
+            zero_count: (seed >> 24 & 1) as f64,
+            ..Histogram::default()
+        };
+        if seed >> 25 & 1 == 1 {
+            let (positive, negative) = (original.positive().next().unwrap(), original.negative().next().unwrap());
+            original.zero_threshold = (positive.lower.min(-negative.upper)) * 1.001;
+        }
+        let bucket = |b: model::histogram::Bucket| {
+            let rule = u8::from(b.lower_inclusive) + 2 * u8::from(b.lower_inclusive && b.upper_inclusive);
+            format!(r#"[{rule},"{}","{}","{}"]"#, b.lower, b.upper, b.count)
+        };
+        let buckets: Vec<_> = original.buckets().map(bucket).collect();
+        let json = serde_json::from_str(&format!(
+            r#"{{"count":"0","sum":"0","buckets":[{}]}}"#,
+            buckets.join(",")
+        ));
+        assert_eq!(histogram::rebuild(&json.unwrap(), None).unwrap().0, original);
+    }
 }

@@ -1,1 +1,183 @@
+//! Queues and destinations, against a receiver on loopback.
 
+use super::*;
+use crate::{
+    backend::float,
+    group::{Context, Group},
+    testing::{Site, Time, serve, until},
+};
+use axum::{
+    Router,
+    body::Bytes,
+    http::{HeaderMap, StatusCode, Uri},
+};
+use model::{env::memory::MemoryFs, label::Labels};
+use parking_lot::Mutex;
+use tokio_util::sync::DropGuard;
+
+type Received = Arc<Mutex<Vec<(String, HeaderMap, Bytes)>>>;
+
+/// Accepts all but the tenants `limited` and `hanging`, and the path `/down`.
+async fn receiver() -> (String, Received) {
+    let received = Received::default();
+    let log = received.clone();
+    let handle = async move |uri: Uri, headers: HeaderMap, body: Bytes| {
+        match (headers.get("x-scope-orgid").map(|tenant| tenant.as_bytes()), uri.path()) {
+            (Some(b"limited"), _) => return StatusCode::TOO_MANY_REQUESTS,
+            (Some(b"hanging"), _) => std::future::pending().await,
+            (_, "/down") => return StatusCode::SERVICE_UNAVAILABLE,
+            _ => log.lock().push((uri.path().to_owned(), headers, body)),
+        }
+        StatusCode::NO_CONTENT
+    };
+    (
+        format!("http://{}", serve(Router::new().fallback(handle)).await),
+        received,
+    )
+}
+
+fn parse(entries: &str) -> anyhow::Result<Vec<Destination>> {
+    let relabel = |_: &config::Node| Ok(Default::default());
+    let env = Time::new().env(MemoryFs::new());
+    Destination::parse_all(&format!("remote_write: [{entries}]"), &Labels::empty(), &relabel, &env)
+}
+
+fn start(fs: &MemoryFs, entries: &str) -> (Arc<RemoteWrite>, DropGuard) {
+    let (env, stop) = (Time::new().env(fs.clone()), CancellationToken::new());
+    let tenancy = Tenancy {
+        series_label: Some("team".to_owned()),
+        ..Tenancy::default()
+    };
+    let (dir, registry) = (Path::new("/queue"), &mut Registry::default());
+    let sink = RemoteWrite::start_all(dir, parse(entries).unwrap(), tenancy, &env, registry, stop.clone());
+    (sink.unwrap(), stop.drop_guard())
+}
+
+async fn write(sink: &RemoteWrite, tenant: &str, team: &str) -> Result<(), Failure> {
+    let sample = float(Labels::empty().with("__name__", "x").with("team", team), 0, 1.0);
+    sink.write(&Tenant::new(tenant).unwrap(), &[sample]).await
+}
+
+#[tokio::test]
+async fn a_stuck_tenant_or_destination_delays_only_itself() {
+    let (url, received) = receiver().await;
+    let (sink, _running) = start(&MemoryFs::new(), &format!("{{url: '{url}/down'}}, {{url: '{url}/up'}}"));
+    for tenant in ["limited", "hanging", "other", "other"] {
+        write(&sink, tenant, "").await.unwrap();
+    }
+    until("both requests arrive", || received.lock().len() == 2).await;
+    let limited = sink.delivered(&Tenant::new("limited").unwrap()).await;
+    assert!(matches!(limited, Err(Failure::Temporary(_))));
+}
+
+#[tokio::test]
+async fn output_stays_in_its_tenant() {
+    let (url, received) = receiver().await;
+    let (sink, _running) = start(
+        &MemoryFs::new(),
+        &format!("{{url: '{url}', headers: {{X-Scope-OrgID: main}}}}"),
+    );
+    assert!(matches!(
+        write(&sink, "guest", "main").await,
+        Err(Failure::Permanent(_))
+    ));
+    for (tenant, team) in [("guest", "guest"), (Tenant::default().as_str(), "")] {
+        write(&sink, tenant, team).await.unwrap();
+        sink.delivered(&Tenant::new(tenant).unwrap()).await.unwrap();
+    }
+    let received = received.lock();
+    let named: Vec<_> = received
+        .iter()
+        .flat_map(|(_, headers, _)| headers.get_all("x-scope-orgid"))
+        .collect();
+    assert_eq!(named, ["guest", "main"]);
+    assert!(received[0].1.contains_key("x-narthex-tenant-bound"));
+}
+
+#[tokio::test]
+async fn the_queue_survives_an_upgrade_a_power_loss_and_a_corrected_url() {
+    let ((url, received), fs) = (receiver().await, MemoryFs::new());
+    fs.create_dir(Path::new("/queue")).unwrap();
+    storage::file::replace(&fs, Path::new("/queue/00000000000000000007.a.b.request"), b"old").unwrap();
+    let (sink, running) = start(&fs, &format!("{{url: '{url}/down'}}"));
+    write(&sink, "a.b", "").await.unwrap();
+    drop(running);
+    let (sink, _running) = start(&fs.power_loss(1), &format!("{{url: '{url}/up'}}"));
+    sink.delivered(&Tenant::new("a.b").unwrap()).await.unwrap();
+    let received = received.lock();
+    assert_eq!((received.len(), &received[0].2[..]), (2, &b"old"[..]));
+}
+
+#[tokio::test]
+async fn a_full_disk_fails_the_write() {
+    let fs = MemoryFs::new();
+    let (sink, _running) = start(&fs, &format!("{{url: '{}'}}", receiver().await.0));
+    fs.set_capacity(Some(0));
+    assert!(matches!(write(&sink, "a", "").await, Err(Failure::Temporary(_))));
+}
+
+#[tokio::test]
+async fn a_rule_does_not_run_without_the_output_that_it_reads() {
+    let (sink, _running) = start(&MemoryFs::new(), &format!("{{url: '{}/down'}}", receiver().await.0));
+    let rules = "[{record: a, expr: time()}, {record: b, expr: '{__name__=~\"a|z\"}'}, {record: c, expr: time()}]";
+    let spec = crate::spec::parse_file(
+        "f",
+        &format!("groups: [{{name: g, rules: {rules}}}]"),
+        Default::default(),
+    );
+    let context = Context {
+        sink,
+        ..Site::new().context()
+    };
+    let mut group = Group::new(Tenant::default(), Arc::new(spec.unwrap().remove(0)), Arc::new(context));
+    group.evaluate(0).await;
+    let errors: Vec<_> = group.status().rules.into_iter().map(|rule| rule.last_error).collect();
+    assert!(
+        matches!(&errors[..], [None, Some(error), None] if error.contains("503")),
+        "{errors:?}"
+    );
+}
+
+#[tokio::test]
+async fn the_keys_of_prometheus_take_effect() {
+    let (url, received) = receiver().await;
+    let keys = "authorization: {type: Token, credentials: t}, http_headers: {A: {values: [b]}}, enable_http2: false,
+        follow_redirects: true, metadata_config: {send: false}, queue_config: {max_samples_per_send: 1, capacity: 9}";
+    let (sink, _running) = start(&MemoryFs::new(), &format!("{{url: '{url}', {keys}}}"));
+    let samples = ["x", "y"].map(|name| float(Labels::empty().with("__name__", name), 0, 1.0));
+    sink.write(&Tenant::default(), &samples).await.unwrap();
+    sink.delivered(&Tenant::default()).await.unwrap();
+    let received = received.lock();
+    let headers = ["authorization", "a"].map(|name| received[1].1[name].to_str().unwrap());
+    assert_eq!(headers, ["Token t", "b"]);
+}
+
+#[tokio::test]
+async fn an_unconfirmed_request_of_version_2_is_kept() {
+    let entry = format!(
+        "{{url: '{}', protobuf_message: io.prometheus.write.v2.Request}}",
+        receiver().await.0
+    );
+    let (sink, _running) = start(&MemoryFs::new(), &entry);
+    write(&sink, "a", "").await.unwrap();
+    let error = sink.delivered(&Tenant::new("a").unwrap()).await.unwrap_err();
+    assert!(error.to_string().contains("2.0"), "{error}");
+}
+
+#[tokio::test]
+async fn what_cannot_take_effect_is_refused() {
+    for (keys, cause) in [
+        ("sigv4: {}", "sigv4 is not supported"),
+        ("queue_config: {max_shard: 1}", "max_shards"),
+        ("queue_config: {max_shards: 0}", "positive"),
+        ("queue_config: {min_backoff: 5}", "invalid duration"),
+        ("headers: {Content-Type: a}", "cannot be set"),
+        ("protobuf_message: v3", "protobuf_message"),
+        ("no_proxy: a", "proxy_url"),
+        ("tls_config: {cafile: a}", "ca_file"),
+        ("}, {url: 'http://127.0.0.1:1'", "different names"),
+    ] {
+        let error = parse(&format!("{{url: 'http://127.0.0.1:1', {keys}}}")).err().unwrap();
+        assert!(format!("{error:#}").contains(cause), "{error:#}");
+    }
+}

@@ -1,1 +1,269 @@
+//! Scheduling, tenants and the bucket, in simulated time.
 
+use super::{schedule::next_time, *};
+use crate::{
+    notifier::NotifierSettings,
+    store,
+    testing::{Fault, Site},
+};
+use model::{
+    env::{Clock as _, Fs as _, memory::MemoryFs},
+    rules::{AlertState, RuleSource as _},
+};
+use object_store::{
+    ObjectStore, ObjectStoreExt as _,
+    memory::InMemory,
+    throttle::{ThrottleConfig, ThrottledStore},
+};
+use std::{path::Path, sync::atomic::Ordering::Relaxed};
+use tokio_util::sync::DropGuard;
+
+async fn pass(seconds: u64) {
+    tokio::time::sleep(Duration::from_secs(seconds)).await;
+}
+
+fn write(fs: &MemoryFs, tenant: &str, groups: &str) {
+    let dir = Path::new("/rules").join(tenant);
+    fs.create_dir(&dir).unwrap();
+    storage::file::replace(fs, &dir.join("r.yml"), format!("groups: [{groups}]").as_bytes()).unwrap();
+}
+
+async fn start(site: &Arc<Site>, fs: &MemoryFs, bucket: Option<Arc<dyn ObjectStore>>) -> (Arc<Ruler>, DropGuard) {
+    let (env, stop, registry) = (
+        site.time.env(fs.clone()),
+        CancellationToken::new(),
+        &mut Registry::default(),
+    );
+    fs.create_dir(Path::new("/rules")).unwrap();
+    let parts = RulerParts {
+        context: site.context(),
+        files: RuleFiles {
+            tenant_dir: Some("/rules".into()),
+            ..RuleFiles::default()
+        },
+        store: bucket.map(RuleStore),
+        parser: ParserOptions::default(),
+        peers: None,
+        notifier: Notifier::start(NotifierSettings::default(), Vec::new(), &env, registry, stop.clone()).await,
+        concurrency: 8,
+        ready: watch::channel(true).1,
+    };
+    let options = RulerOptions {
+        groups_dir: Some("/rule-groups".into()),
+        ..RulerOptions::default()
+    };
+    let ruler = Ruler::start_with(parts, options, &env, registry, stop.clone()).unwrap();
+    (ruler, stop.drop_guard())
+}
+
+fn tenant() -> Tenant {
+    Tenant::new("a").unwrap()
+}
+
+/// The names of the groups of tenant `a`, and the number of warnings.
+async fn listed(ruler: &Ruler) -> (Vec<String>, usize) {
+    let listed = ruler.groups(&tenant()).await.unwrap();
+    (
+        listed.items.into_iter().map(|group| group.name).collect(),
+        listed.warnings.len(),
+    )
+}
+
+async fn put(bucket: &dyn ObjectStore, name: &str, rules: &str) {
+    let text = format!("{{name: {name}, interval: 1s, rules: [{rules}]}}");
+    bucket
+        .put(&store::path(&["a", "team", name]), text.into())
+        .await
+        .unwrap();
+}
+
+fn hanging() -> Option<Arc<dyn ObjectStore>> {
+    let config = ThrottleConfig {
+        wait_list_per_call: Duration::from_secs(1_000_000),
+        ..ThrottleConfig::default()
+    };
+    Some(Arc::new(ThrottledStore::new(InMemory::new(), config)))
+}
+
+#[test]
+fn a_group_keeps_its_place_in_the_interval() {
+    for id in (0..500u64).map(|seed| seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)) {
+        let (interval, after) = ([500, 1000, 15_000, 3_600_000][id as usize % 4], (id >> 24) as i64);
+        let first = next_time(id, interval, after);
+        assert!(first > after && first <= after + interval && first % interval.min(1000) == 0);
+        assert_eq!(
+            [first - 1, first].map(|after| next_time(id, interval, after)),
+            [first, first + interval]
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn hanging_tenants_delay_only_themselves() {
+    let (site, fs) = (Site::new(), MemoryFs::new());
+    site.disturb(|expr, _| (expr == "slow").then_some(Fault::Hang));
+    let slow = (0..10).map(|n| format!("{{name: g{n}, interval: 1s, rules: [{{alert: A, expr: slow}}]}},"));
+    let slow: String = slow.collect();
+    ["b", "c", "d"].into_iter().for_each(|name| write(&fs, name, &slow));
+    write(
+        &fs,
+        "z",
+        "{name: g, interval: 1s, rules: [{record: quick, expr: time()}]}",
+    );
+    let (ruler, _running) = start(&site, &fs, None).await;
+    pass(31).await;
+    assert_eq!(site.value("count_over_time(quick[30s])", 30_000).await, Some(30.0));
+    assert_eq!(ruler.metrics.late.get(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_single_tenant_gets_all_slots() {
+    let (site, fs) = (Site::new(), MemoryFs::new());
+    site.disturb(|_, _| Some(Fault::Hang));
+    let slow = (0..10).map(|n| format!("{{name: g{n}, interval: 1s, rules: [{{alert: A, expr: slow}}]}},"));
+    write(&fs, "a", &slow.collect::<String>());
+    let (ruler, _running) = start(&site, &fs, None).await;
+    pass(3).await;
+    assert_eq!(ruler.metrics.waiting.get(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hanging_catch_up_does_not_delay_the_present() {
+    let (site, fs) = (Site::new(), MemoryFs::new());
+    write(
+        &fs,
+        "a",
+        "{name: g, interval: 1s, rules: [{record: tick, expr: time()}]}",
+    );
+    let time = site.time.clone();
+    site.disturb(move |_, at| match (at, time.now() - at) {
+        (5000..8000, 0) => Some(Fault::Fail),
+        (5000..8000, _) => Some(Fault::Hang),
+        _ => None,
+    });
+    let _running = start(&site, &fs, None).await;
+    pass(31).await;
+    assert_eq!(site.value("count_over_time(tick[30s])", 30_000).await, Some(27.0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn firing_alerts_outlast_a_hanging_evaluation() {
+    let (site, fs) = (Site::new(), MemoryFs::new());
+    write(
+        &fs,
+        "a",
+        "{name: g, interval: 1s, rules: [{alert: A, expr: vector(1)}]}",
+    );
+    let _running = start(&site, &fs, None).await;
+    pass(3).await;
+    site.disturb(|_, _| Some(Fault::Hang));
+    pass(900).await;
+    assert!(site.sent.lock().last().unwrap().ends_at > site.time.now());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_renamed_group_leaves_no_gap_and_a_removed_rule_ends() {
+    let (site, fs) = (Site::new(), MemoryFs::new());
+    let kept = "{record: kept, expr: time()}, {alert: A, expr: vector(1), for: 10s}";
+    write(
+        &fs,
+        "a",
+        &format!("{{name: old, interval: 5s, rules: [{kept}, {{record: gone, expr: time()}}]}}"),
+    );
+    let (ruler, _running) = start(&site, &fs, None).await;
+    pass(30).await;
+    write(&fs, "a", &format!("{{name: new, interval: 1m, rules: [{kept}]}}"));
+    ruler.reload().await.unwrap();
+    pass(130).await;
+    for second in 20..160 {
+        let value = site.value("count(kept) + count(ALERTS{alertstate='firing'})", second * 1000);
+        assert_eq!(value.await, Some(2.0), "{second}");
+    }
+    assert_eq!(site.value("gone", 31_000).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_alert_outlasts_a_pause_and_the_late_samples_after_it() {
+    let (site, fs) = (Site::new(), MemoryFs::new());
+    write(
+        &fs,
+        "a",
+        "{name: g, interval: 1s, rules: [{alert: A, expr: 'max_over_time(full[3s])', for: 10s}]}",
+    );
+    site.storage.load("full 1x20 _x63 1x20", 0, 1000).await.unwrap();
+    let (ruler, _running) = start(&site, &fs, None).await;
+    pass(20).await;
+    site.time.jumped_ms.store(60_000, Relaxed);
+    pass(8).await;
+    let alerts = ruler
+        .own_groups(&tenant())
+        .remove(0)
+        .rules
+        .remove(0)
+        .alerting
+        .unwrap()
+        .alerts;
+    assert_eq!((alerts[0].state, alerts[0].active_at), (AlertState::Firing, 1000));
+    assert!(site.sent.lock().iter().all(|alert| alert.ends_at > site.time.now()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn stored_groups_survive_a_power_loss_without_the_bucket() {
+    let (site, fs, bucket) = (Site::new(), MemoryFs::new(), Arc::new(InMemory::new()));
+    put(&*bucket, "kept", "{record: tick, expr: time()}").await;
+    put(&*bucket, "deleted", "").await;
+    let (_, running) = start(&site, &fs, Some(bucket.clone())).await;
+    pass(1).await;
+    bucket.delete(&store::path(&["a", "team", "deleted"])).await.unwrap();
+    pass(12).await;
+    drop(running);
+    for seed in 0..5 {
+        let (ruler, _running) = start(&site, &fs.power_loss(seed), hanging()).await;
+        pass(3).await;
+        assert_eq!(listed(&ruler).await, (vec!["kept".to_owned()], 0));
+        assert!(site.value("time() - tick", site.time.now()).await <= Some(1.0));
+        assert_eq!(ruler.own_listing(&Tenant::default()).warnings.len(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unknown_list_has_a_warning() {
+    let (ruler, _running) = start(&Site::new(), &MemoryFs::new(), hanging()).await;
+    pass(60).await;
+    assert_eq!((listed(&ruler).await, ruler.metrics.synced.get()), ((vec![], 1), 0));
+    let (ruler, _running) = start(&Site::new(), &MemoryFs::new(), Some(Arc::new(InMemory::new()))).await;
+    pass(1).await;
+    assert_eq!(listed(&ruler).await, (vec![], 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_local_copy_is_written_once_the_disk_has_space() {
+    let (site, fs, bucket) = (Site::new(), MemoryFs::new(), Arc::new(InMemory::new()));
+    put(&*bucket, "g", "").await;
+    fs.set_capacity(Some(0));
+    let (ruler, running) = start(&site, &fs, Some(bucket)).await;
+    pass(1).await;
+    assert_eq!(listed(&ruler).await, (vec!["g".to_owned()], 0));
+    fs.set_capacity(None);
+    pass(11).await;
+    drop(running);
+    let (ruler, _running) = start(&site, &fs.power_loss(0), hanging()).await;
+    pass(1).await;
+    assert_eq!(listed(&ruler).await, (vec!["g".to_owned()], 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_and_damaged_groups_cost_only_themselves() {
+    let (site, fs, bucket) = (Site::new(), MemoryFs::new(), Arc::new(InMemory::new()));
+    put(&*bucket, "bad", "{record: a, expr: 'sum('}").await;
+    put(&*bucket, "good", "").await;
+    fs.create_dir(Path::new("/rule-groups")).unwrap();
+    storage::file::replace(&fs, Path::new("/rule-groups/0.group"), b"\xff\n").unwrap();
+    let (ruler, _running) = start(&site, &fs, Some(bucket)).await;
+    pass(1).await;
+    assert_eq!(
+        (listed(&ruler).await, ruler.metrics.invalid.get()),
+        ((vec!["good".to_owned()], 1), 1)
+    );
+    assert!(ruler.own_listing(&Tenant::default()).warnings.is_empty());
+}

@@ -1,0 +1,399 @@
+//! Generated rule groups on a real Prometheus and on Narthex: built in, in a ring and as a separate ruler.
+//!
+//! Time is divided into slots of one interval. Samples lie at the start of a slot, so servers agree on each slot
+//! wherever in it they evaluate. All reload their rules. Then each Narthex ruler is killed, and the samples of one
+//! sender arrive only after its restart. Prometheus keeps running, since the outage must leave no trace but the
+//! differences in `docs/rules.md`. `NARTHEX_SEEDS` sets the number of runs.
+#![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
+
+use crate::differential::chance::Chance;
+use anyhow::{Context, Result, ensure};
+use loadtest::{
+    clock::now_ms,
+    http::{Client, form},
+    process::{Launch, PROMETHEUS, Server, installed},
+    wire::AnySeries,
+};
+use serde_json::{Value, json};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+    path::Path,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+const SLOT_MS: i64 = 2000;
+const SLOTS: i64 = 16;
+const RELOAD: i64 = 5;
+const KILL: i64 = 7;
+const RESTART: i64 = 9;
+const DELIVERY: i64 = 11;
+
+/// Alerting rules are not evaluated for a part of these slots, and not caught up.
+const OUTAGE: RangeInclusive<i64> = KILL..=12;
+
+/// The input of alerts stays the same, since an alert that ends in an outage gets no resolution.
+const STEADY: RangeInclusive<i64> = 5..=12;
+
+const STALE: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
+const TIMEOUT: Duration = Duration::from_secs(45);
+
+fn expression(chance: &mut Chance, metric: &str) -> String {
+    let shapes = [
+        "M",
+        "sum by (job) (M)",
+        "max without (job) (M) + N",
+        "M{job='a'} * N",
+        "M > N",
+        "count(M > N) or vector(0)",
+        "absent(M{job='b',instance='1'})",
+        "M - on (job) group_left min by (job) (M)",
+        "label_replace(M, 'copy', 'x$1', 'job', '(.*)') <= N",
+    ];
+    (chance.of(&shapes).replace('N', &(2 + chance.below(5)).to_string())).replace('M', metric)
+}
+
+/// The rule file before and after the reload.
+fn rule_files(chance: &mut Chance) -> [String; 2] {
+    let record = |name: &str, expr: &str| json!({"record": name, "expr": expr});
+    let mut files = [Vec::new(), Vec::new()];
+    for group in 0..8 {
+        let (first, input) = (format!("r{group}_first"), format!("r{group}_state"));
+        let source = chance.of(&["level", "level", "max_over_time(level[4s])"]);
+        let mut rules = vec![
+            record(&format!("r{group}_slot"), "floor(vector(time() / 2))"),
+            json!({"record": first, "expr": source, "labels": {"group": group.to_string()}}),
+            record(&format!("r{group}_chained"), &expression(chance, &first)),
+            record(&input, "state"),
+            record(&format!("r{group}_late"), &expression(chance, "late")),
+            json!({"alert": format!("Late{group}"), "expr": "last_over_time(late[2s]) >= 0", "for": "4s"}),
+        ];
+        for number in 0..3 {
+            let metric = chance.of(&["state", &input]);
+            rules.push(json!({
+                "alert": format!("A{group}_{number}"),
+                "expr": format!("({}) > {} and on () running", expression(chance, metric), chance.below(5)),
+                "for": chance.of(&["0s", "2s", "4s", "8s"]),
+                "keep_firing_for": chance.of(&["0s", "0s", "2s"]),
+                "labels": {"severity": chance.of(&["page", "{{ if gt $value 5.0 }}page{{ else }}ticket{{ end }}"])},
+                "annotations": {"summary": "{{ $labels.job }} is at {{ $value | humanize }}"},
+            }));
+        }
+        for (version, file) in files.iter_mut().enumerate() {
+            let changed = [record(
+                &format!("r{group}_changed{version}"),
+                &expression(chance, "level"),
+            )];
+            let rules = [&rules[..], &changed[..group % 2]].concat();
+            file.push(json!({"name": format!("g{group}"), "interval": "2s", "rules": rules}));
+            let rules = [record(&format!("r{group}_renamed"), "running")];
+            file.push(json!({"name": format!("g{group}v{version}"), "interval": "2s", "rules": rules}));
+        }
+    }
+    files.map(|groups| json!({"groups": groups}).to_string())
+}
+
+/// The samples of `metric` in `slots`, which are the same whenever they are asked for.
+fn samples(seed: u64, start: i64, metric: &str, slots: RangeInclusive<i64>) -> Vec<AnySeries> {
+    let mut chance = Chance::new(metric.bytes().fold(seed, |seed, byte| seed * 31 + u64::from(byte)));
+    let series = [("a", "0"), ("a", "1"), ("b", "0"), ("b", "1")].map(|(job, instance)| {
+        let mut value = 1.0;
+        let mut points = Vec::new();
+        for slot in 0..SLOTS {
+            let is_steady = metric == "running" || metric == "state" && (STEADY.contains(&slot) || chance.percent(40));
+            if !is_steady {
+                let ends = metric != "late" && chance.percent(15);
+                value = if ends { STALE } else { chance.below(10) as f64 };
+            }
+            points.extend(slots.contains(&slot).then_some((start + slot * SLOT_MS, value)));
+        }
+        AnySeries::new(&[("__name__", metric), ("instance", instance), ("job", job)], &points)
+    });
+    series.into()
+}
+
+fn push(server: &Server, series: &[AnySeries]) -> Result<()> {
+    let response = server.probe().push(series)?;
+    ensure!(response.status == 204, "{}", response.text());
+    Ok(())
+}
+
+fn call(server: &Server, method: &str, path: &str) -> Result<String> {
+    let response = Client::new(&server.launch().url, &[], TIMEOUT).send(method, path, "", b"")?;
+    ensure!(response.status == 200, "{path}: {}", response.text());
+    Ok(response.text())
+}
+
+fn metric(server: &Server, name: &str) -> Result<f64> {
+    let text = call(server, "GET", "/metrics")?;
+    let lines = text.lines().filter(|line| line.starts_with(name));
+    Ok(lines
+        .filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
+        .sum())
+}
+
+fn wait(limit: Duration, mut check: impl FnMut() -> Result<()>) -> Result<()> {
+    let deadline = now_ms() + limit.as_millis() as i64;
+    loop {
+        match check() {
+            Err(_) if now_ms() < deadline => std::thread::sleep(Duration::from_millis(500)),
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Each series that has a value at the end of a slot, without the slots in which servers may differ.
+fn recorded(server: &Server, start: i64) -> Result<BTreeSet<String>> {
+    let end_of = |slot: i64| format!("{:.3}", (start + (slot + 1) * SLOT_MS - 1) as f64 / 1000.0);
+    let (first, last, query) = (end_of(0), end_of(SLOTS - 1), r#"{__name__=~"r[0-9].*|ALERTS.*"}"#);
+    let query = form(&[("query", query), ("start", &first), ("end", &last), ("step", "2")]);
+    let json: Value = serde_json::from_str(&call(server, "GET", &format!("/api/v1/query_range?{query}"))?)?;
+    let mut found = BTreeSet::new();
+    for series in json["data"]["result"].as_array().context("a matrix")? {
+        let name = series["metric"]["__name__"].as_str().context("a name")?;
+        for point in series["values"].as_array().context("points")? {
+            let slot = ((point[0].as_f64().context("a time")? * 1000.0).round() as i64 - start) / SLOT_MS;
+            let mut value: f64 = point[1].as_str().context("a value")?.parse()?;
+            if name == "ALERTS_FOR_STATE" {
+                value = ((value * 1000.0 - start as f64) / SLOT_MS as f64).floor();
+            }
+            let may_differ = name.starts_with("ALERTS") && OUTAGE.contains(&slot)
+                || name.contains("changed") && (RELOAD - 1..=RELOAD).contains(&slot)
+                || name.ends_with("late") && (RESTART..=DELIVERY).contains(&slot);
+            found.extend((!may_differ).then(|| format!("slot {slot}: {} {value}", series["metric"])));
+        }
+    }
+    Ok(found)
+}
+
+/// For each path, the alerts that were posted and when.
+type Posted = Arc<Mutex<BTreeMap<String, Vec<(i64, Value)>>>>;
+
+fn alertmanager(runtime: &tokio::runtime::Runtime) -> Result<(String, Posted)> {
+    let (listener, posted) = (
+        runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))?,
+        Posted::default(),
+    );
+    let (address, log) = (listener.local_addr()?.to_string(), posted.clone());
+    let receive = async move |uri: axum::http::Uri, body: String| {
+        let alerts: Vec<Value> = serde_json::from_str(&body).unwrap();
+        let sender = uri.path().split('/').nth(1).unwrap().to_owned();
+        (log.lock().unwrap().entry(sender).or_default()).extend(alerts.into_iter().map(|alert| (now_ms(), alert)));
+    };
+    runtime.spawn(async { axum::serve(listener, axum::Router::new().fallback(receive)).await });
+    Ok((address, posted))
+}
+
+/// When each alert began to fire, with its annotations, and when it was resolved.
+fn notifications(posted: &Posted, sender: &str, start: i64) -> BTreeSet<String> {
+    let slot = |time: &Value| {
+        let parts = time.as_str().unwrap()[11..19]
+            .split(':')
+            .map(|part| part.parse::<i64>().unwrap());
+        (parts.fold(0, |sum, part| sum * 60 + part) * 1000 - start).rem_euclid(86_400_000) / SLOT_MS
+    };
+    let (mut firing, mut events) = (BTreeSet::new(), BTreeSet::new());
+    for (received, alert) in posted.lock().unwrap().get(sender).into_iter().flatten() {
+        let (labels, starts, ends) = (
+            alert["labels"].to_string(),
+            slot(&alert["startsAt"]),
+            slot(&alert["endsAt"]),
+        );
+        if ends <= (received - start) / SLOT_MS {
+            events.extend((firing.remove(&labels) && ends < SLOTS).then(|| format!("slot {ends}: {labels} resolved")));
+        } else if firing.insert(labels.clone()) && starts < SLOTS {
+            let starts = if OUTAGE.contains(&starts) { KILL } else { starts };
+            events.insert(format!("slot {starts}: {labels} fires with {}", alert["annotations"]));
+        }
+    }
+    events
+}
+
+fn compare(what: &str, expected: &BTreeSet<String>, found: &BTreeSet<String>) -> Result<()> {
+    let (missing, extra): (Vec<_>, Vec<_>) = (
+        expected.difference(found).collect(),
+        found.difference(expected).collect(),
+    );
+    ensure!(
+        missing.is_empty() && extra.is_empty(),
+        "{what}: {} missing: {:#?}\n{} extra: {:#?}",
+        missing.len(),
+        &missing[..missing.len().min(8)],
+        extra.len(),
+        &extra[..extra.len().min(8)]
+    );
+    Ok(())
+}
+
+struct Servers {
+    prometheus: Server,
+    built_in: Server,
+    ring: Vec<Server>,
+    store: Server,
+    separate: Server,
+}
+
+fn start_servers(dir: &Path, rules: &Path, alertmanager: &str) -> Result<Servers> {
+    let home = |name: &str| std::fs::create_dir(dir.join(name)).map(|()| dir.join(name));
+    let target = json!({"path_prefix": "/prometheus", "static_configs": [{"targets": [alertmanager]}]});
+    let config = json!({"rule_files": [rules], "alerting": {"alertmanagers": [target]}});
+    let prometheus = Launch::prometheus(&home("prometheus")?, &config.to_string())?;
+    let prometheus = (prometheus
+        .with("--web.enable-lifecycle")
+        .with("--rules.alert.resend-delay=1s"))
+    .start()?;
+    let ruler = |name: &str, sender: &str| {
+        let launch = Launch::narthex(&home(name)?)?.with(&format!("--rule-file={}", rules.display()));
+        anyhow::Ok(launch.with(&format!("--alertmanagers.url=http://{alertmanager}/{sender}")))
+    };
+    let members = [ruler("a", "ring")?, ruler("b", "ring")?, ruler("c", "ring")?];
+    let join = format!(
+        "--cluster.join={}",
+        members.each_ref().map(Launch::grpc_address).join(",")
+    );
+    let ring = members.map(|member| member.with(&join).with("--cluster.replication-factor=3").spawn());
+    let mut ring = ring.into_iter().collect::<Result<Vec<_>>>()?;
+    let store = Launch::narthex(&home("store")?)?.start()?;
+    let (address, remote_write) = (&store.launch().url.authority, dir.join("remote-write.yml"));
+    std::fs::write(
+        &remote_write,
+        format!("remote_write: [{{url: 'http://{address}/api/v1/write'}}]"),
+    )?;
+    let mut separate = ruler("separate", "separate")?.with(&format!("--query={address}"));
+    separate.arguments.insert(0, "rule".to_owned());
+    let separate = (separate.with(&format!("--remote-write.config-file={}", remote_write.display()))).start()?;
+    let built_in = ruler("built-in", "built-in")?.start()?;
+    ring.iter_mut().try_for_each(|member| member.wait_ready(TIMEOUT))?;
+    wait(TIMEOUT, || {
+        let owned = ring.iter().map(|member| metric(member, "narthex_rule_groups_owned"));
+        ensure!(owned.sum::<Result<f64>>()? == 16.0, "groups have no single owner");
+        let has_alertmanager = call(&prometheus, "GET", "/api/v1/alertmanagers")?.contains("/api/v2/alerts");
+        has_alertmanager
+            .then_some(())
+            .context("Prometheus finds no Alertmanager")
+    })?;
+    Ok(Servers {
+        prometheus,
+        built_in,
+        ring,
+        store,
+        separate,
+    })
+}
+
+/// Returns false if a server skipped an evaluation for lack of CPU, which shifts its alerts.
+fn run(seed: u64) -> Result<bool> {
+    let (dir, runtime) = (tempfile::tempdir()?, tokio::runtime::Runtime::new()?);
+    let ([before, after], rules) = (rule_files(&mut Chance::new(seed)), dir.path().join("rules.yml"));
+    std::fs::write(&rules, before)?;
+    let (address, posted) = alertmanager(&runtime)?;
+    let Servers {
+        prometheus,
+        built_in,
+        mut ring,
+        store,
+        separate,
+    } = start_servers(dir.path(), &rules, &address)?;
+
+    let start = ((now_ms() + 1000) / SLOT_MS + 1) * SLOT_MS;
+    let reach = |slot: i64| {
+        std::thread::sleep(Duration::from_millis(
+            (start + slot * SLOT_MS - 50 - now_ms()).max(0) as u64
+        ))
+    };
+    for (server, punctual) in [
+        (&prometheus, SLOTS),
+        (&ring[0], SLOTS),
+        (&built_in, KILL - 1),
+        (&store, KILL - 1),
+    ] {
+        let metrics = [
+            ("level", SLOTS),
+            ("state", SLOTS),
+            ("running", SLOTS),
+            ("late", punctual),
+        ];
+        push(
+            server,
+            &metrics
+                .map(|(metric, last)| samples(seed, start, metric, 0..=last))
+                .concat(),
+        )?;
+    }
+    let mut is_undisturbed = now_ms() < start;
+    let skipped = |servers: &[&Server]| {
+        let names = [
+            "narthex_rule_group_iterations_missed",
+            "prometheus_rule_group_iterations_missed",
+        ];
+        let counts = servers.iter().flat_map(|server| names.map(|name| metric(server, name)));
+        counts.sum::<Result<f64>>().map(|count| count > 0.0)
+    };
+
+    reach(RELOAD);
+    std::fs::write(&rules, after)?;
+    for server in [&prometheus, &built_in, &separate].into_iter().chain(&ring) {
+        call(server, "POST", "/-/reload")?;
+    }
+    reach(KILL - 1);
+    let owned = |index: &usize| metric(&ring[*index], "narthex_rule_groups_owned").map_or(0, |count| count as usize);
+    let victim = (0..3).max_by_key(owned).context("a member")?;
+    is_undisturbed &= !skipped(&[&built_in, &separate, &ring[victim]])?;
+    reach(KILL);
+    let launches = [built_in.launch().clone(), separate.launch().clone()];
+    [built_in, separate, ring.remove(victim)]
+        .into_iter()
+        .try_for_each(Server::kill)?;
+    reach(RESTART);
+    let (mut built_in, mut separate) = (launches[0].spawn()?, launches[1].spawn()?);
+    built_in.wait_ready(TIMEOUT)?;
+    separate.wait_ready(TIMEOUT)?;
+    reach(DELIVERY);
+    for server in [&built_in, &store] {
+        push(server, &samples(seed, start, "late", KILL..=SLOTS))?;
+    }
+    is_undisturbed &= now_ms() < start + (DELIVERY + 1) * SLOT_MS;
+    reach(SLOTS);
+    std::thread::sleep(Duration::from_secs(1));
+
+    let outcome = wait(Duration::from_secs(10), || {
+        let (series, alerts) = (
+            recorded(&prometheus, start)?,
+            notifications(&posted, "prometheus", start),
+        );
+        ensure!(
+            series.len() > 1000 && alerts.iter().any(|event| event.ends_with("resolved")),
+            "too little happened"
+        );
+        for (name, server) in [("built-in", &built_in), ("ring", &ring[0]), ("separate", &store)] {
+            compare(&format!("series, {name}"), &series, &recorded(server, start)?)?;
+            compare(
+                &format!("notifications, {name}"),
+                &alerts,
+                &notifications(&posted, name, start),
+            )?;
+        }
+        Ok(())
+    });
+    is_undisturbed &= !skipped(&[&prometheus, &built_in, &separate, &ring[0], &ring[1]])?;
+    match outcome {
+        Err(error) if !is_undisturbed => {
+            eprintln!("seed {seed} was disturbed: {error:#}");
+            Ok(false)
+        }
+        outcome => outcome.map(|()| true),
+    }
+}
+
+#[test]
+fn generated_groups_agree_with_prometheus() -> Result<()> {
+    if !installed("generated rules beside Prometheus", &[PROMETHEUS]) {
+        return Ok(());
+    }
+    for seed in 0..std::env::var("NARTHEX_SEEDS").map_or(Ok(1), |count| count.parse())? {
+        let agrees = || run(seed).with_context(|| format!("seed {seed}"));
+        ensure!(agrees()? || agrees()?, "seed {seed}: the machine was too slow twice");
+    }
+    Ok(())
+}

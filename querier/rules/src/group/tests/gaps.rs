@@ -1,0 +1,189 @@
+//! What a group restores and catches up after a gap. One step is one minute.
+
+use super::*;
+use model::rules::AlertState::{Firing, Pending};
+
+const DOWN: &str = "{alert: Down, expr: 'last_over_time(up[30s]) == 0', for: 5m}";
+const COPY: &str = "{record: copy, expr: sum(level)}";
+
+fn start(site: &Arc<Site>, rules: &str) -> Group {
+    Group::resume(Tenant::default(), spec(rules), Arc::new(site.context()))
+}
+
+async fn load(site: &Site, series: &str, minute: i64) {
+    site.storage.load(series, minute * MINUTE, MINUTE).await.unwrap();
+}
+
+async fn count(site: &Site, metric: &str, minute: i64) -> Option<f64> {
+    site.value(&format!("count_over_time({metric}[1d])"), minute * MINUTE)
+        .await
+}
+
+#[tokio::test]
+async fn an_alert_that_returns_late_keeps_its_state_only_if_it_was_never_gone() {
+    // Samples from a minute on arrive before the evaluation at another.
+    for (from, arrival, expected) in [(11, 11, Firing), (8, 13, Firing), (13, 13, Pending), (8, 17, Pending)] {
+        let site = Site::new();
+        load(&site, "up 0x7", 0).await;
+        run(&mut start(&site, DOWN), 0..8).await;
+        let mut group = start(&site, DOWN);
+        run(&mut group, 10..arrival).await;
+        load(&site, "up 0x20", from).await;
+        run(&mut group, arrival..arrival + 1).await;
+        assert_eq!(states(&group), [expected], "{from}, {arrival}");
+    }
+}
+
+#[tokio::test]
+async fn state_is_found_behind_the_labels_of_a_receiver() {
+    for (added, ignored, expected) in [
+        (vec![("receive_replica", "0"), ("tenant_id", "t")], "", Firing),
+        (vec![("site", "eu")], "site", Firing),
+        (vec![("site", "eu")], "", Pending),
+    ] {
+        let site = Site::new();
+        *site.added.lock() = added;
+        load(&site, "up 0x20", 0).await;
+        run(&mut start(&site, DOWN), 0..8).await;
+        let services = Services {
+            ignored_labels: vec![ignored.to_owned()],
+            ..Services::default()
+        };
+        let mut group = start(&site, DOWN).served_by(Arc::new(services));
+        run(&mut group, 9..10).await;
+        assert_eq!(states(&group), [expected], "{ignored}");
+    }
+}
+
+#[tokio::test]
+async fn alerts_that_differ_in_their_tenant_label_keep_their_own_state() {
+    let site = Site::new();
+    load(&site, "up{tenant_id='a'} 0x20", 0).await;
+    load(&site, "up{tenant_id='b'} 0x20", 9).await;
+    run(&mut start(&site, DOWN), 0..8).await;
+    let mut group = start(&site, DOWN);
+    run(&mut group, 9..10).await;
+    assert_eq!(states(&group), [Firing, Pending]);
+}
+
+#[tokio::test]
+async fn a_member_adopts_what_another_did_during_its_pause() {
+    for (up, expected) in [("1 1 0x20", Firing), ("0x7 1 0x20", Pending), ("0x8 1x2 0x20", Pending)] {
+        let site = Site::new();
+        load(&site, &format!("up {up}"), 0).await;
+        let mut paused = start(&site, DOWN);
+        run(&mut paused, 0..2).await;
+        run(&mut start(&site, DOWN), 2..12).await;
+        paused.continue_after_pause();
+        run(&mut paused, 12..13).await;
+        assert_eq!(states(&paused), [expected], "{up}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn recent_state_is_restored_while_older_data_hangs() {
+    let site = Site::new();
+    load(&site, "up 0x20", 0).await;
+    let rules = format!("{{alert: New, expr: 'vector(time()) > 500'}}, {DOWN}");
+    run(&mut start(&site, &rules), 0..8).await;
+    site.disturb(|expr, _| expr.contains("[3600000ms").then_some(Fault::Hang));
+    let mut group = start(&site, &rules);
+    run(&mut group, 9..10).await;
+    assert_eq!(states(&group), [Firing, Firing]);
+}
+
+#[tokio::test]
+async fn state_that_becomes_readable_later_is_still_applied() {
+    let site = Site::new();
+    load(&site, "up 0x20", 0).await;
+    run(&mut start(&site, DOWN), 0..8).await;
+    site.disturb(|expr, _| expr.contains("ALERTS").then_some(Fault::Fail));
+    let mut group = start(&site, DOWN);
+    assert_eq!(run(&mut group, 9..11).await, None);
+    site.disturb(|_, _| None);
+    assert_eq!(run(&mut group, 11..12).await, Some(11));
+}
+
+#[tokio::test]
+async fn catching_up_waits_for_every_sender() {
+    let site = Site::new();
+    load(&site, "level{n='a'} 1x2", 0).await;
+    load(&site, "level{n='b'} 1x2", 0).await;
+    run(&mut start(&site, COPY), 0..3).await;
+    let mut group = start(&site, COPY);
+    run(&mut group, 20..30).await;
+    load(&site, "level{n='a'} 10x40", 3).await;
+    run(&mut group, 30..32).await;
+    assert_eq!(count(&site, "copy", 19).await, Some(3.0));
+    load(&site, "level{n='b'} 10x40", 3).await;
+    run(&mut group, 32..33).await;
+    assert_eq!(
+        site.value("sum_over_time(copy[17m])", 19 * MINUTE).await,
+        Some(17.0 * 20.0)
+    );
+}
+
+#[tokio::test]
+async fn a_series_that_has_ended_delays_catching_up_only_for_a_while() {
+    let site = Site::new();
+    load(&site, "level{n='a'} 1x40", 0).await;
+    load(&site, "level{n='b'} 1x2", 0).await;
+    run(&mut start(&site, COPY), 0..3).await;
+    run(&mut start(&site, COPY), 20..26).await;
+    assert_eq!(count(&site, "copy", 25).await, Some(26.0));
+}
+
+#[tokio::test]
+async fn times_that_always_fail_hold_up_only_themselves_and_their_readers() {
+    let site = Site::new();
+    load(&site, "level 1x90", 0).await;
+    let mut group = start(&site, &format!("{COPY}, {{record: double, expr: 2 * copy}}"));
+    let fail = |last: i64| {
+        site.disturb(move |expr, at| {
+            (expr == "sum(level)" && (2..=last).contains(&(at / MINUTE))).then_some(Fault::Fail)
+        })
+    };
+    fail(9);
+    run(&mut group, 0..10).await;
+    fail(6);
+    run(&mut group, 10..15).await;
+    assert_eq!(
+        [count(&site, "copy", 14).await, count(&site, "double", 14).await],
+        [Some(10.0); 2]
+    );
+    let mut missed = 0;
+    for minute in 15..70 {
+        missed += group.evaluate(minute * MINUTE).await.missed;
+    }
+    assert_eq!((missed, group.catch_up().is_none()), (10, true));
+}
+
+#[tokio::test]
+async fn a_group_waits_for_the_group_that_it_reads() {
+    let site = Site::new();
+    load(&site, "level 0+1x40", 0).await;
+    let services = Arc::new(Services::default());
+    (services.intervals.write()).insert((Tenant::default(), "copy".to_owned(), false), MINUTE);
+    let reader = || start(&site, "{record: second, expr: copy}").served_by(services.clone());
+    run(&mut start(&site, COPY), 0..3).await;
+    run(&mut reader(), 0..3).await;
+    let (mut first, mut second) = (start(&site, COPY), reader());
+    first.evaluate_present(20 * MINUTE).await;
+    run(&mut second, 20..21).await;
+    assert_eq!(count(&site, "second", 19).await, Some(3.0));
+    run(&mut first, 21..22).await;
+    run(&mut second, 21..22).await;
+    assert_eq!(
+        site.value("sum_over_time(second[1d])", 21 * MINUTE).await,
+        Some(21.0 * 22.0 / 2.0)
+    );
+}
+
+#[tokio::test]
+async fn a_rule_that_reads_itself_is_not_caught_up() {
+    let site = Site::new();
+    let mut group = start(&site, "{record: total, expr: (sum(total) or vector(0)) + 1}");
+    run(&mut group, 0..2).await;
+    assert_eq!(group.evaluate(4 * MINUTE).await.missed, 2);
+    assert_eq!(count(&site, "total", 4).await, Some(3.0));
+}
