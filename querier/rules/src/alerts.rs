@@ -29,6 +29,11 @@ pub(crate) fn metric_names(rule: &RuleSpec) -> impl Iterator<Item = &str> {
     names.into_iter().flatten()
 }
 
+/// Whether the rule's alerts prove that it is evaluated, so that they must expire while it is not.
+pub(crate) fn is_watchdog(rule: &RuleSpec) -> bool {
+    rule.alerting.is_some() && rule.labels.get("watchdog").is_some_and(|value| value == "true")
+}
+
 /// An alert as Alertmanager gets it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Notification {

@@ -11,9 +11,9 @@ mod retire;
 mod tests;
 
 pub use crate::alerts::Notification;
-pub(crate) use restore::GAP_MIN_MS;
 
 use crate::{
+    alerts::is_watchdog,
     backend::{self, Failure, Sink, Source, float},
     client,
     reads::Reads,
@@ -25,15 +25,19 @@ use model::{
     env::{Clock, Spawn},
     label::Labels,
     quota::{Lease, Quota, offload},
-    rules::GroupStatus,
+    rules::{AlertState, GroupStatus},
     sample::STALE_NAN,
     tenant::Tenant,
     time::Timestamp,
 };
 use parking_lot::{Mutex, RwLock};
+use prometheus_client::metrics::gauge::Gauge;
 use promql::value::VectorSample;
 use rule::Rule;
 use std::{collections::HashMap, sync::Arc, time::Duration};
+
+/// No other member takes a group over in less time.
+pub(crate) const GAP_MIN_MS: i64 = 5_000;
 
 /// An evaluation that takes longer than this dates its notifications by the clock.
 const SLOW: Duration = Duration::from_secs(10);
@@ -101,6 +105,8 @@ pub(crate) struct Services {
     pub(crate) catch_up_slots: Option<Gate>,
     /// Labels that storage adds to output or removes from it.
     pub(crate) ignored_labels: Vec<String>,
+    /// When a watchdog last fired, in seconds.
+    pub(crate) watchdog_fired: Gauge,
     /// The longest interval of the loaded rules by tenant, name and whether they alert.
     pub(crate) intervals: RwLock<HashMap<(Tenant, String, bool), i64>>,
 }
@@ -242,8 +248,17 @@ impl Group {
                 }
                 _ => {}
             }
+            let has_failed = outcome.is_err();
             rule.report(outcome.err(), at, inputs, &mut counts);
             rule.evaluation_time = clock.monotonic().saturating_sub(started);
+            if is_watchdog(&rule.spec) {
+                if has_failed {
+                    continue;
+                }
+                if (rule.alerts.lock().active()).any(|alert| alert.state == AlertState::Firing) {
+                    inputs.services.watchdog_fired.set(clock.now() / 1000);
+                }
+            }
             // Also after a failure: Alertmanager would otherwise expire the alerts.
             let delay = Some(clock.monotonic().saturating_sub(begun)).filter(|delay| *delay > SLOW);
             rule::notify(inputs, &rule.spec, &rule.alerts, at + delay.map_or(0, milliseconds));
@@ -257,7 +272,9 @@ impl Group {
     pub(crate) fn keep_alerts_alive(&self) -> impl Future<Output = ()> + Send + use<> {
         let (inputs, alerting) = (
             self.inputs.clone(),
-            self.rules.iter().filter(|rule| rule.spec.alerting.is_some()),
+            self.rules
+                .iter()
+                .filter(|rule| rule.spec.alerting.is_some() && !is_watchdog(&rule.spec)),
         );
         let rules: Vec<_> = alerting.map(|rule| (rule.spec.clone(), rule.alerts.clone())).collect();
         async move {

@@ -7,6 +7,7 @@ mod listing;
 mod tests;
 
 use crate::{
+    alerts::is_watchdog,
     client,
     files::{self, Groups, RuleFiles, Texts},
     group::{Context, Group, Services},
@@ -174,6 +175,7 @@ impl Ruler {
             spawn: Some(env.spawn.clone()),
             catch_up_slots: Some(gate(catch_up_concurrency(concurrency), |_, _| {})),
             ignored_labels: options.restore_ignored_labels,
+            watchdog_fired: metrics.watchdog_fired.clone(),
             intervals: Default::default(),
         };
         let local = options.groups_dir.map(|dir| LocalCopy { dir, env: env.clone() });
@@ -328,14 +330,16 @@ impl Ruler {
         let default_ms = self.context.options.interval.as_millis() as i64;
         self.update(|state| {
             change(state);
-            let mut intervals = HashMap::new();
+            let (mut intervals, mut watchdogs) = (HashMap::new(), 0);
             for (_, tenant, spec) in state.loaded() {
                 for rule in &spec.rules {
+                    watchdogs += i64::from(is_watchdog(rule));
                     let longest = intervals.entry((tenant.clone(), rule.name.clone(), rule.alerting.is_some()));
                     let longest = longest.or_insert(0);
                     *longest = spec.interval_ms.unwrap_or(default_ms).max(*longest);
                 }
             }
+            self.metrics.watchdogs.set(watchdogs);
             *self.services.intervals.write() = intervals;
         });
     }

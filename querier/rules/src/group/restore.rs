@@ -30,9 +30,6 @@ use std::{
 /// A gap of two intervals plus this is a handover, and does not delay pending alerts.
 const HANDOVER_MS: i64 = 30_000;
 
-/// No other member takes a group over in less time.
-pub(crate) const GAP_MIN_MS: i64 = 5_000;
-
 /// Senders reconnect within this time. An alert that returns within it, or within one interval, keeps its state.
 const RECONNECT_MS: i64 = 10_000;
 
@@ -82,10 +79,12 @@ struct State {
 }
 
 impl Restoration {
-    /// Notes a gap after the evaluation at `known`. State that is still unread stays the one to read.
+    /// Notes a gap after the evaluation at `known`. State that could not be read yet stays the one to read.
     pub(super) fn begin(current: &mut Option<Self>, known: Option<Timestamp>, is_pause: bool) {
         match current {
-            Some(unread @ Self { state: None, .. }) => unread.is_pause |= is_pause,
+            Some(unread) if unread.state.is_none() && (unread.resumed.is_none() || unread.retry_at > 0) => {
+                unread.is_pause |= is_pause
+            }
             _ => {
                 *current = Some(Self {
                     known,
@@ -111,9 +110,6 @@ impl Restoration {
     ) {
         let Evaluation { inputs, at, .. } = evaluation;
         let resumed = *self.resumed.get_or_insert(at);
-        if !self.is_pause && self.known.is_some_and(|known| resumed - known <= GAP_MIN_MS) {
-            self.state = Some(State::default());
-        }
         let has_alerts = !found.is_empty() || alerts.lock().active().next().is_some();
         if self.state.is_none() && has_alerts && at >= self.retry_at {
             self.read(evaluation, resumed, timeouts).await;

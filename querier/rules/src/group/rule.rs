@@ -1,7 +1,7 @@
 //! Evaluates one rule, and keeps its state between evaluations.
 
 use super::{
-    Counts, Inputs,
+    Counts, GAP_MIN_MS, Inputs,
     backlog::Backlog,
     memory::{RuleMemory, alert_bytes, series_bytes},
     milliseconds,
@@ -249,7 +249,11 @@ impl Rule {
         let is_temporary = matches!(error, Some(Failure::Temporary(_)));
         if self.spec.alerting.is_none() {
             counts.missed += self.backlog.lock().note(at, is_temporary, inputs);
-        } else if is_temporary && self.updated.is_some_and(|updated| updated < at) {
+        } else if is_temporary
+            && self
+                .updated
+                .is_some_and(|updated| updated < at && at + inputs.interval_ms() - updated > GAP_MIN_MS)
+        {
             self.interrupt(false);
         }
         if let (Some(error), None) = (&error, &self.last_error) {

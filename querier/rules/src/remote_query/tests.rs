@@ -156,7 +156,7 @@ fn exponential_histograms_survive_json() {
             let (positive, negative) = (original.positive().next().unwrap(), original.negative().next().unwrap());
             original.zero_threshold = (positive.lower.min(-negative.upper)) * 1.001;
         }
-        let bucket = |b: model::histogram::Bucket| {
+        let bucket = |b: model::histogram::buckets::Bucket| {
             let rule = u8::from(b.lower_inclusive) + 2 * u8::from(b.lower_inclusive && b.upper_inclusive);
             format!(r#"[{rule},"{}","{}","{}"]"#, b.lower, b.upper, b.count)
         };

@@ -16,6 +16,8 @@ pub(super) struct Metrics {
     pub(super) invalid: Gauge,
     pub(super) reloaded: Gauge,
     pub(super) synced: Gauge,
+    pub(super) watchdogs: Gauge,
+    pub(super) watchdog_fired: Gauge,
 }
 
 impl Metrics {
@@ -56,6 +58,12 @@ impl Metrics {
             invalid: gauge(
                 "groups_invalid",
                 "Rule groups in the bucket that this process cannot parse",
+                0,
+            ),
+            watchdogs: gauge("watchdogs_loaded", "Watchdog rules that this process has loaded", 0),
+            watchdog_fired: gauge(
+                "watchdog_last_firing_timestamp_seconds",
+                "When this process last evaluated a watchdog rule that fired",
                 0,
             ),
             reloaded: gauge(

@@ -267,3 +267,23 @@ async fn invalid_and_damaged_groups_cost_only_themselves() {
     );
     assert!(ruler.own_listing(&Tenant::default()).warnings.is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_watchdog_expires_while_its_rule_fails_or_hangs() {
+    for hangs in [false, true] {
+        let (site, fs) = (Site::new(), MemoryFs::new());
+        write(
+            &fs,
+            "a",
+            "{name: g, interval: 1s, rules: [{alert: A, expr: vector(1), labels: {watchdog: 'true'}}]}",
+        );
+        let (ruler, _running) = start(&site, &fs, None).await;
+        site.disturb(move |_, at| (at > 5000).then_some(if hangs { Fault::Hang } else { Fault::Fail }));
+        pass(300).await;
+        assert!(site.sent.lock().last().unwrap().ends_at < site.time.now());
+        assert_eq!(
+            (ruler.metrics.watchdogs.get(), ruler.metrics.watchdog_fired.get()),
+            (1, 5)
+        );
+    }
+}
