@@ -47,8 +47,8 @@ struct OwnRules {
 
 impl Inventory for OwnRules {
     fn rules<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Listed<GroupStatus>, SelectError>> {
-        let mut groups = self.ruler.own_groups(tenant);
-        add_external_labels(&mut groups, &self.external);
-        Box::pin(async { Ok(groups.into()) })
+        let mut listed = self.ruler.own_listing(tenant);
+        add_external_labels(&mut listed.items, &self.external);
+        Box::pin(async { Ok(listed) })
     }
 }
