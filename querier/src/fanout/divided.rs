@@ -31,7 +31,11 @@ pub(super) struct Plan {
 impl Plan {
     /// Whether a plain read would read a block twice, or ask for a bucket that is left out.
     fn is_worthwhile(&self) -> bool {
-        self.division.saves_reads() || self.failures.buckets.iter().flatten().any(|bucket| bucket.is_left_out)
+        self.division.saves_reads() || self.leaves_out_a_bucket()
+    }
+
+    fn leaves_out_a_bucket(&self) -> bool {
+        self.failures.buckets.iter().flatten().any(|bucket| bucket.is_left_out)
     }
 }
 
@@ -150,10 +154,16 @@ impl TenantFanout {
             }))),
             Err(error @ (SelectError::Unavailable(_) | SelectError::Corrupt(_))) => {
                 self.fall_back(&error);
-                Ok(None)
+                Ok(self.select_around_buckets(&request).await)
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// Repeats a failed read if a gateway now reports that it has lost the bucket, and others make up for that.
+    async fn select_around_buckets(&self, request: &SelectRequest) -> Option<Box<dyn SeriesSet>> {
+        let plan = self.plan(request).await.ok()?.filter(Plan::leaves_out_a_bucket)?;
+        self.open_divided(request, plan).await.ok()
     }
 
     async fn open_divided(&self, request: &SelectRequest, plan: Plan) -> Result<Box<dyn SeriesSet>, SelectError> {
@@ -254,7 +264,10 @@ impl Resuming {
                         return Err(error);
                     };
                     fanout.fall_back(&error);
-                    self.set = fanout.select_everywhere(request).await?;
+                    self.set = match fanout.select_around_buckets(&request).await {
+                        Some(set) => set,
+                        None => fanout.select_everywhere(request).await?,
+                    };
                 }
                 ended => return ended,
             }

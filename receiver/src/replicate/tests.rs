@@ -560,3 +560,38 @@ async fn numbers_from_before_the_ring_grew_are_unknown() {
     let outcome = cluster.push(&known(&ours, NOW + 2)).await.unwrap();
     assert_eq!(outcome.unknown, [0, 1, 2, 3, 4]);
 }
+
+/// Readers do without a whole zone, so its members must never be a quorum by themselves.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_zone_has_one_vote() {
+    let cluster = cluster(6, 3);
+    let member =
+        |(id, zone)| serde_json::json!({"id": id, "address": format!("n{id}:1"), "state": "ACTIVE", "zone": zone});
+    let members = Vec::from_iter((1..).zip(["a", "a", "b", "b", "c", "c"]).map(member));
+    let document = serde_json::json!({"epoch": 2, "replication_factor": 3, "members": members});
+    let document = Document::from_json(document.to_string().as_bytes()).unwrap();
+    cluster
+        .replicator
+        .follow(Arc::new(Placement::Document(Ring::new(document))), Some(0));
+    let set_up = |nodes: &[Arc<Node>], is_up| nodes.iter().for_each(|node| node.up.store(is_up, Ordering::Relaxed));
+    set_up(&cluster.far[3..], false);
+    cluster.register(40).await;
+    cluster.settled(80);
+    // A member that fails in the middle of a write is replaced within its zone.
+    cluster.far[1].panics.store(true, Ordering::Relaxed);
+    cluster.push(&new_ones(40, NOW + 1)).await.unwrap();
+    cluster.settled(160);
+    // A slow one is not, since both might vote.
+    cluster.world.hurry_ms.store(PATIENCE_MS, Ordering::Relaxed);
+    cluster.far[1].hangs.store(true, Ordering::Relaxed);
+    let batch = new_ones(40, NOW + 2);
+    let slow = tokio::select! {
+        biased;
+        outcome = cluster.push(&batch) => Some(outcome),
+        () = async { for _ in 0..1000 { tokio::task::yield_now().await } } => None,
+    };
+    assert!(slow.is_none(), "{slow:?}");
+    set_up(&cluster.far[1..], false);
+    let refusal = cluster.push(&new_ones(40, NOW + 3)).await.unwrap_err().to_string();
+    assert!(refusal.contains("write quorum not reached"), "{refusal}");
+}

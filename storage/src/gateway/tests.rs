@@ -1,6 +1,7 @@
 //! The gateway over a bucket in memory: blocks come, go and break.
 
 mod absent;
+mod coverage;
 mod damage;
 mod joined;
 mod lifecycle;

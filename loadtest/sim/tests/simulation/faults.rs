@@ -60,7 +60,7 @@ async fn reuse_address(cluster: &Cluster, machine: &Rc<Machine>) {
 /// Kills a member, and starts a node of another ring at its address. That node is empty or has foreign samples.
 pub(crate) async fn intrude(cluster: &Cluster, machine: &Rc<Machine>) {
     cluster.crash(machine, Crash::Kill);
-    let role = world::pick(&[Role::Receive, Role::All]);
+    let role = world::pick(&[Role::Receive, Role::All, Role::All]);
     world::trace("address_reused", format_args!("{} {role:?}", machine.ip));
     let flags = vec!["--objstore.config=other".to_owned()];
     let guest = Rc::new(Machine::new(machine.ip, Some(role), flags, Bucket::default()));

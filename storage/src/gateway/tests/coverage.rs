@@ -1,0 +1,110 @@
+//! Reads that local data covers need no bucket.
+
+use super::*;
+use crate::bucket::list_blocks;
+use object_store::local::LocalFileSystem;
+
+const OWN: [(&str, &str); 1] = [("tenant_id", "t")];
+
+/// The gateway of a receiver that holds all its samples from `since` on, and the blocks `held`.
+fn start(
+    world: &World,
+    bucket: Arc<dyn ObjectStore>,
+    clock: &Arc<TestClock>,
+    since: Timestamp,
+    held: &[Ulid],
+) -> World {
+    let env = Env {
+        clock: clock.clone(),
+        rng: Arc::new(Still),
+        fs: Arc::new(Disk),
+        spawn: Arc::new(Still),
+    };
+    let settings = GatewaySettings::new(world.dir.path().join("cache"));
+    let gateway = Gateway::new(env, bucket, settings, &mut Registry::default());
+    let (labels, blocks) = (Labels::empty(), held.to_vec());
+    let local = LocalData { since, labels, blocks };
+    gateway.set_local_data(move |_, _| Some(local.clone()));
+    gateway.expect_sync_every(Duration::from_secs(60));
+    World {
+        gateway,
+        bucket: world.bucket.clone(),
+        dir: tempfile::tempdir().unwrap(),
+    }
+}
+
+/// A bucket that cannot be listed.
+fn broken(world: &World) -> Arc<dyn ObjectStore> {
+    let dir = world.dir.path().join("broken");
+    Disk.create_dir(&dir).unwrap();
+    let _ = std::os::unix::fs::symlink(&dir, dir.join("loop"));
+    let bucket = LocalFileSystem::new_with_prefix(dir).unwrap();
+    assert!(block_on(list_blocks(&bucket)).is_err());
+    Arc::new(bucket)
+}
+
+/// The number of series from `hour` on, and whether the response warns.
+fn read_from(world: &World, hour: f64) -> (usize, bool) {
+    let range = TimeRange::new((hour * HOUR as f64) as i64, i64::MAX);
+    let (series, warnings) = world.read("t", vec![], range).unwrap();
+    (series.len(), !warnings.is_empty())
+}
+
+#[test]
+fn an_overdue_listing_matters_only_before_the_local_data() {
+    let (world, clock) = (World::new(), TestClock::with(0, Sleep::Skip));
+    world.upload(1, 0, &OWN, &[up("old", &[HOUR])]);
+    world.upload(2, 2, &OWN, &[up("of another member", &[3 * HOUR])]);
+    let held = world.upload(3, 2, &OWN, &[up("held", &[3 * HOUR])]);
+    let node = start(&world, world.bucket.clone(), &clock, 2 * HOUR, &[held]);
+    clock.set(5 * HOUR);
+    node.sync();
+    assert_eq!(read_from(&node, 0.0), (2, false));
+    assert_eq!(read_from(&node, 2.0), (1, false));
+    clock.advance(Duration::from_secs(600));
+    assert_eq!(read_from(&node, 0.0), (2, true));
+    assert_eq!(read_from(&node, 2.0), (0, false));
+}
+
+#[test]
+fn blocks_of_other_writers_are_still_read_and_shorten_what_is_covered() {
+    let (world, clock) = (World::new(), TestClock::with(0, Sleep::Skip));
+    world.upload(1, 3, &[OWN[0], ("site", "other")], &[up("x", &[4 * HOUR + HOUR / 2])]);
+    let node = start(&world, world.bucket.clone(), &clock, 0, &[]);
+    clock.set(5 * HOUR);
+    node.sync();
+    clock.advance(Duration::from_secs(600));
+    assert_eq!(read_from(&node, 4.4), (1, false));
+    assert_eq!(read_from(&node, 3.9), (1, true));
+}
+
+#[test]
+fn a_restart_without_the_bucket_recalls_the_last_listing() {
+    let (world, clock) = (World::new(), TestClock::with(10 * HOUR, Sleep::Skip));
+    let restart = || {
+        let node = start(&world, broken(&world), &clock, i64::MIN, &[]);
+        assert!(block_on(node.gateway.sync()).is_err());
+        node
+    };
+    // An earlier disk may have uploaded anything.
+    let fresh = restart();
+    assert_eq!(
+        (read_from(&fresh, 9.9), read_from(&fresh, 10.0)),
+        ((0, true), (0, false))
+    );
+    start(&world, world.bucket.clone(), &clock, i64::MIN, &[]).sync();
+    let listed = restart();
+    assert_eq!(
+        (read_from(&listed, 8.9), read_from(&listed, 9.0)),
+        ((0, true), (0, false))
+    );
+    // The id of this block says that it is older than the disk.
+    world.upload(1, 8, &OWN, &[up("x", &[9 * HOUR])]);
+    let node = start(&world, world.bucket.clone(), &clock, i64::MIN, &[]);
+    while node.sync().from_manifest {}
+    let listed = restart();
+    assert_eq!(
+        (read_from(&listed, 9.9), read_from(&listed, 10.0)),
+        ((0, true), (0, false))
+    );
+}
