@@ -314,12 +314,9 @@ fn run(seed: u64) -> Result<bool> {
             ("running", SLOTS),
             ("late", punctual),
         ];
-        push(
-            server,
-            &metrics
-                .map(|(metric, last)| samples(seed, start, metric, 0..=last))
-                .concat(),
-        )?;
+        for (metric, last) in metrics {
+            push(server, &samples(seed, start, metric, 0..=last))?;
+        }
     }
     let mut is_undisturbed = now_ms() < start;
     let skipped = |servers: &[&Server]| {
