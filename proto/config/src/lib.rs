@@ -14,6 +14,7 @@
 
 mod error;
 mod scalar;
+mod quoted;
 mod node;
 mod decode;
 mod secret;

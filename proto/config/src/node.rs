@@ -1,6 +1,6 @@
 //! A YAML document as a tree whose scalars keep their original text.
 
-use super::error::Error;
+use super::{error::Error, quoted};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 use std::{
@@ -48,6 +48,16 @@ pub(super) enum Value {
 impl Node {
     /// Parses one YAML or JSON document.
     pub fn parse(text: &str) -> Result<Self, Error> {
+        Self::parse_as(text, false).map(|(root, _)| root)
+    }
+
+    /// Like [`Self::parse`], but ignores what Prometheus ignores in rule files: unknown tags, and all documents after
+    /// the first. Also returns a warning for the first of each.
+    pub fn parse_lenient(text: &str) -> Result<(Self, Vec<Error>), Error> {
+        Self::parse_as(text, true)
+    }
+
+    fn parse_as(text: &str, is_lenient: bool) -> Result<(Self, Vec<Error>), Error> {
         if text.len() > DOCUMENT_BYTES_MAX {
             return Err(Error::new(format_args!(
                 "document exceeds the limit of {DOCUMENT_BYTES_MAX} bytes"
@@ -57,24 +67,16 @@ impl Node {
         if text.contains('\0') {
             return Err(Error::new("invalid YAML: the document contains NUL bytes"));
         }
-        let mut builder = Builder {
-            events: Parser::new_from_str(text.trim_start_matches('\u{feff}')),
-            anchors: HashMap::new(),
-            bytes: 0,
-        };
-        let mut root = Self::scalar("", true, 1);
+        let text = text.trim_start_matches('\u{feff}');
         let explain = |error: Error| match text.lines().position(has_pasted_space) {
             Some(index) => error.with_hint(format_args!("line {} has {PASTED_SPACE}", index + 1)),
             None => error,
         };
-        while let Some(document) = builder.next(0).map_err(explain)? {
-            if root.is_blank() {
-                root = document;
-            } else if !document.is_blank() {
-                return Err(document.error("expected one YAML document, found a second"));
-            }
-        }
-        Ok(root)
+        let parsed = Builder::root(text, is_lenient).or_else(|error| {
+            let indented = quoted::indented(text, 2 * DOCUMENT_BYTES_MAX).ok_or(error)?;
+            Builder::root(&indented, is_lenient)
+        });
+        parsed.map_err(explain)
     }
 
     pub(super) fn scalar(text: &str, plain: bool, line: usize) -> Self {
@@ -185,9 +187,34 @@ struct Builder<'t> {
     anchors: HashMap<usize, (Node, usize)>,
     /// Expanded size so far.
     bytes: usize,
+    /// What was ignored; `None` if nothing may be.
+    warnings: Option<Vec<Error>>,
 }
 
 impl Builder<'_> {
+    fn root(text: &str, is_lenient: bool) -> Result<(Node, Vec<Error>), Error> {
+        let mut builder = Builder {
+            events: Parser::new_from_str(text),
+            anchors: HashMap::new(),
+            bytes: 0,
+            warnings: is_lenient.then(Vec::new),
+        };
+        let mut root = Node::scalar("", true, 1);
+        while let Some(document) = builder.next(0)? {
+            match &mut builder.warnings {
+                _ if root.is_blank() => root = document,
+                _ if document.is_blank() => {}
+                None => return Err(document.error("expected one YAML document, found a second")),
+                Some(warnings) => {
+                    warnings
+                        .push(document.error("ignoring the rest of the file: only the first YAML document is read"));
+                    break;
+                }
+            }
+        }
+        Ok((root, builder.warnings.unwrap_or_default()))
+    }
+
     /// The next value; `None` at the end of the enclosing collection or the input.
     fn next(&mut self, depth: usize) -> Result<Option<Node>, Error> {
         while let Some(event) = self.events.next() {
@@ -200,10 +227,15 @@ impl Builder<'_> {
             let (value, anchor) = match event {
                 Event::Scalar(text, style, anchor, tag) => {
                     self.bytes += text.len();
-                    (
-                        scalar(&text, style, tag.as_deref()).map_err(|error| error.at(line))?,
-                        anchor,
-                    )
+                    let value = match (scalar(&text, style, tag.as_deref()), &mut self.warnings) {
+                        (Err(_), Some(warnings)) if tag.is_some_and(|tag| !tag.is_yaml_core_schema()) => {
+                            let warning = Error::new("ignoring a YAML tag; quote a value that starts with `!`");
+                            warnings.extend(warnings.is_empty().then(|| warning.at(line)));
+                            scalar(&text, style, None)
+                        }
+                        (value, _) => value,
+                    };
+                    (value.map_err(|error| error.at(line))?, anchor)
                 }
                 Event::SequenceStart(_, anchor, _) => {
                     let items = std::iter::from_fn(|| self.next(depth + 1).transpose());

@@ -149,3 +149,29 @@ fn damaged_documents_do_not_leak_secrets_through_errors() {
     }
     assert!(!format!("{:?}", example("token: K7Q2ZX9")).contains("K7Q2ZX9"));
 }
+
+#[test]
+fn a_quoted_value_may_continue_at_any_indentation() {
+    let text = "a:\n- b: \"one \\\"\n  two\n\n\tthree\"\n  c: |\n    d: \"kept\n    as it is\n  'e': &x 'it''s\nfour'\n  f: plain\n    \"text\n";
+    let expected =
+        r#"{"a": [{"b": "one \" two\nthree", "c": "d: \"kept\nas it is\n", "e": "it's four", "f": "plain \"text"}]}"#;
+    for text in [text, &text.replace('\n', "\r\n")] {
+        assert_eq!(Node::parse(text).unwrap().to_yaml(), expected);
+    }
+    let mistake = Node::parse(&format!("{text}g: [\n")).unwrap_err().to_string();
+    assert!(mistake.starts_with("line 13"), "{mistake}");
+    assert!(Node::parse("a:\n  b: \"open\n  c: d\n").is_err());
+}
+
+#[test]
+fn what_is_ignored_leniently_is_reported() {
+    let text = "a: !x 1\nb: !y 2\n---\nc: 3\n";
+    let (root, warnings) = Node::parse_lenient(text).unwrap();
+    assert_eq!(root.to_yaml(), r#"{"a": 1, "b": 2}"#);
+    let lines: Vec<_> = warnings
+        .iter()
+        .map(|warning| warning.to_string()[..6].to_owned())
+        .collect();
+    assert_eq!(lines, ["line 1", "line 4"]);
+    assert!(Node::parse(text).is_err());
+}

@@ -50,8 +50,13 @@ pub struct SeriesDescription {
 
 /// Parses a series with its values.
 pub fn parse_series(text: &str) -> Result<SeriesDescription, ParseError> {
-    let (labels, end) = leading_metric(text)?;
-    let items = Scan { text, position: end }.items()?;
+    parse_series_prefix(text, usize::MAX)
+}
+
+/// Parses a series with its first `count` values. The others are checked for syntax but not expanded.
+pub fn parse_series_prefix(text: &str, count: usize) -> Result<SeriesDescription, ParseError> {
+    let (labels, position) = leading_metric(text)?;
+    let items = Scan { text, position, count }.items()?;
     Ok(SeriesDescription { labels, items })
 }
 
@@ -64,7 +69,11 @@ pub fn is_starts(text: &str) -> bool {
 /// Parses a series with the start timestamps of its samples: milliseconds relative to each sample, `None` when unknown.
 pub fn parse_starts(text: &str) -> Result<(Labels, Vec<Option<i64>>), ParseError> {
     let (labels, end) = leading_metric(text)?;
-    let mut scan = Scan { text, position: end };
+    let mut scan = Scan {
+        text,
+        position: end,
+        count: usize::MAX,
+    };
     if !scan.accept("@st") {
         return Err(scan.error("expected \"@st\" behind the series"));
     }
@@ -104,6 +113,8 @@ fn metric_length(text: &str) -> usize {
 struct Scan<'a> {
     text: &'a str,
     position: usize,
+    /// How many values are wanted.
+    count: usize,
 }
 
 type Scanned<T> = Result<T, ParseError>;
@@ -114,13 +125,13 @@ impl Scan<'_> {
         while self.next_item()? {
             if self.accept("_") {
                 let count = self.times()?.unwrap_or(1);
-                self.reserve(items.len(), count)?;
+                let count = self.reserve(items.len(), count)?;
                 items.extend(std::iter::repeat_n(Item::Gap, count));
             } else if self.rest().starts_with("{{") {
                 self.histograms(&mut items)?;
             } else if self.accept("stale") {
                 let count = self.times()?.unwrap_or(0) + 1;
-                self.reserve(items.len(), count)?;
+                let count = self.reserve(items.len(), count)?;
                 items.extend(std::iter::repeat_n(Item::Float(STALE_NAN), count));
             } else {
                 let values = self.progression(items.len(), Scan::number)?;
@@ -135,7 +146,7 @@ impl Scan<'_> {
         while self.next_item()? {
             if self.accept("_") {
                 let count = self.times()?.unwrap_or(1);
-                self.reserve(starts.len(), count)?;
+                let count = self.reserve(starts.len(), count)?;
                 starts.extend(std::iter::repeat_n(None, count));
             } else {
                 let values = self.progression(starts.len(), Scan::milliseconds)?;
@@ -172,9 +183,9 @@ impl Scan<'_> {
             (None, None) => 0,
             (None, Some(_)) => return Err(self.unexpected()),
         };
-        self.reserve(before, times + 1)?;
-        let mut values = Vec::with_capacity(times + 1);
-        for _ in 0..=times {
+        let count = self.reserve(before, times + 1)?;
+        let mut values = Vec::with_capacity(count);
+        for _ in 0..count {
             values.push(value);
             value += step.unwrap_or(0.0);
         }
@@ -195,9 +206,9 @@ impl Scan<'_> {
             (None, None) => 0,
             (None, Some(_)) => return Err(self.unexpected()),
         };
-        self.reserve(items.len(), times + 1)?;
+        let count = self.reserve(items.len(), times + 1)?;
         let mut current = Arc::new(base);
-        for index in 0..=times {
+        for index in 0..count {
             if let (Some(step), true) = (&step, index > 0) {
                 current = Arc::new(self.combine(&current, step, negative)?);
             }
@@ -250,7 +261,7 @@ impl Scan<'_> {
         let start = self.position;
         self.position += digits;
         match self.text[start..self.position].parse() {
-            Ok(times) if times < VALUES_MAX => Ok(Some(times)),
+            Ok(times) if times < VALUES_MAX || (self.count <= VALUES_MAX && times < usize::MAX) => Ok(Some(times)),
             Ok(_) => Err(self.error_from(start, format!("more than {VALUES_MAX} values"))),
             Err(_) => Err(self.error_from(start, "expected a number of repetitions behind \"x\"")),
         }
@@ -309,11 +320,12 @@ impl Scan<'_> {
         found
     }
 
-    fn reserve(&self, before: usize, more: usize) -> Scanned<()> {
-        if before + more > VALUES_MAX {
-            return Err(self.error(format!("more than {VALUES_MAX} values")));
+    /// How many of `more` values are wanted after `before` others.
+    fn reserve(&self, before: usize, more: usize) -> Scanned<usize> {
+        match more.min(self.count - before) {
+            more if before + more > VALUES_MAX => Err(self.error(format!("more than {VALUES_MAX} values"))),
+            more => Ok(more),
         }
-        Ok(())
     }
 
     fn unexpected(&self) -> ParseError {

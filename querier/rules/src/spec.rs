@@ -7,7 +7,7 @@ use model::{
     time::parse_duration,
 };
 use promql::ast::ParserOptions;
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 const GROUP_KEYS: &[&str] = &[
     "name",
@@ -27,6 +27,13 @@ const RULE_KEYS: &[&str] = &[
     "labels",
     "annotations",
 ];
+
+/// The memory of a file's rules, and of a stored group's. Aliases and group labels can make it far exceed the text.
+const FILE_BYTES_MAX: usize = 64 << 20;
+const STORED_GROUP_BYTES_MAX: usize = 4 << 20;
+
+/// Memory of a rule or a label besides its text.
+const ENTRY_BYTES: usize = 32;
 
 /// A validated rule group.
 #[derive(Debug, Clone, PartialEq)]
@@ -70,16 +77,6 @@ pub(crate) fn labels_of(pairs: &Pairs) -> Labels {
         .fold(Labels::empty(), |labels, (name, value)| labels.with(name, value))
 }
 
-impl RuleSpec {
-    /// Whether the expression names the output of `other`.
-    pub(crate) fn reads(&self, other: &Self) -> bool {
-        let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
-        let text = &self.formatted;
-        let mut found = text.match_indices(&other.name);
-        found.any(|(at, name)| !text[..at].ends_with(is_name) && !text[at + name.len()..].starts_with(is_name))
-    }
-}
-
 impl GroupSpec {
     /// The number of rules.
     pub fn rule_count(&self) -> usize {
@@ -89,12 +86,13 @@ impl GroupSpec {
 
 /// The groups of a rule file. An error names the line and the cause.
 pub fn parse_file(file: &str, text: &str, options: ParserOptions) -> Result<Vec<GroupSpec>, Error> {
-    let root = Node::parse(text)?;
+    let (root, ignored) = Node::parse_lenient(text)?;
+    ignored.iter().for_each(|warning| tracing::warn!(file, "{warning}"));
     root.check_keys(&["groups"])?;
-    let mut groups: Vec<GroupSpec> = Vec::new();
-    for node in root.get("groups").items()? {
-        let group = parse_group(file, node, options)?;
-        if groups.iter().any(|other| other.name == group.name) {
+    let (mut groups, mut names, mut room) = (Vec::new(), HashSet::new(), Room::new(FILE_BYTES_MAX));
+    for node in root.get("groups").items()?.iter().filter(|node| !node.is_blank()) {
+        let group = parse_group_within(file, node, options, &mut room)?;
+        if !names.insert(group.name.clone()) {
             return Err(node.error(format_args!("group name {:?} is repeated in the same file", group.name)));
         }
         groups.push(group);
@@ -102,7 +100,40 @@ pub fn parse_file(file: &str, text: &str, options: ParserOptions) -> Result<Vec<
     Ok(groups)
 }
 
+/// Bounds the size of parsed rules.
+struct Room {
+    bytes: usize,
+    bytes_max: usize,
+}
+
+impl Room {
+    fn new(bytes_max: usize) -> Self {
+        Self { bytes: 0, bytes_max }
+    }
+
+    fn take(&mut self, rule: &RuleSpec, node: &Node) -> Result<(), Error> {
+        let pairs = rule
+            .labels
+            .iter()
+            .chain(rule.alerting.iter().flat_map(|alerting| &alerting.annotations));
+        let texts = pairs.chain([(&rule.name, &rule.expr)]);
+        self.bytes += texts.map(|(a, b)| ENTRY_BYTES + a.len() + b.len()).sum::<usize>();
+        match self.bytes <= self.bytes_max {
+            true => Ok(()),
+            false => Err(node.error(format_args!(
+                "the rules exceed the limit of {} bytes once aliases and group labels are expanded",
+                self.bytes_max
+            ))),
+        }
+    }
+}
+
+/// A group of the rules API.
 pub(crate) fn parse_group(file: &str, node: &Node, options: ParserOptions) -> Result<GroupSpec, Error> {
+    parse_group_within(file, node, options, &mut Room::new(STORED_GROUP_BYTES_MAX))
+}
+
+fn parse_group_within(file: &str, node: &Node, options: ParserOptions, room: &mut Room) -> Result<GroupSpec, Error> {
     node.check_keys(GROUP_KEYS)?;
     let name = node.get("name").text()?.to_owned();
     if name.is_empty() {
@@ -114,12 +145,25 @@ pub(crate) fn parse_group(file: &str, node: &Node, options: ParserOptions) -> Re
         "warn" => true,
         _ => return Err(strategy.error("partial_response_strategy must be abort or warn")),
     };
-    let labels = node.get("labels");
-    let rules = node.get("rules");
-    let rules = rules
-        .items()?
+    let labels = pairs(&node.get("labels"), false)?;
+    // Prometheus does not check these, so a mistake becomes the label's text.
+    for (label, error) in labels
         .iter()
-        .map(|rule| parse_rule(rule, &labels, options).map(Arc::new));
+        .filter_map(|(label, text)| Some((label, template::check(text).err()?)))
+    {
+        tracing::warn!(
+            file,
+            group = name,
+            label,
+            error,
+            "a group label is not a valid template"
+        );
+    }
+    let rules = node.get("rules");
+    let rules = rules.items()?.iter().filter(|node| !node.is_blank()).map(|node| {
+        let rule = parse_rule(node, &labels, options)?;
+        room.take(&rule, node).map(|()| Arc::new(rule))
+    });
     Ok(GroupSpec {
         file: file.to_owned(),
         name,
@@ -131,7 +175,7 @@ pub(crate) fn parse_group(file: &str, node: &Node, options: ParserOptions) -> Re
     })
 }
 
-fn parse_rule(node: &Node, group_labels: &Node, options: ParserOptions) -> Result<RuleSpec, Error> {
+fn parse_rule(node: &Node, group_labels: &Pairs, options: ParserOptions) -> Result<RuleSpec, Error> {
     node.check_keys(RULE_KEYS)?;
     let [record, alert, expr] = ["record", "alert", "expr"].map(|key| node.get(key));
     let (name, is_alert) = match (record.text()?, alert.text()?) {
@@ -147,7 +191,7 @@ fn parse_rule(node: &Node, group_labels: &Node, options: ParserOptions) -> Resul
     }
     let parsed = promql::parse::parse(expr.text()?, options);
     let parsed = parsed.map_err(|error| expr.error(format_args!("rule {name:?}: {error}")))?;
-    let mut labels = pairs(group_labels, is_alert)?;
+    let mut labels = group_labels.clone();
     labels.extend(pairs(&node.get("labels"), is_alert)?);
     if labels.contains_key(METRIC_NAME) {
         return Err(node.error(format_args!("rule {name:?}: invalid label name {METRIC_NAME}")));

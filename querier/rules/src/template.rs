@@ -20,7 +20,7 @@ mod evaluate;
 mod worker;
 mod expansion;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub(crate) use expansion::{Expander, Expansion, Setting};
 pub(crate) use strings::expression_link;

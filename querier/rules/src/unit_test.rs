@@ -1,5 +1,9 @@
 //! Runs rule unit tests in promtool's format, on the production evaluator over series in memory.
 
+mod input;
+#[cfg(test)]
+mod tests;
+
 use crate::{
     backend::{self, Failure, Sink, Source},
     files,
@@ -9,6 +13,7 @@ use crate::{
 use anyhow::{Context as _, bail, ensure};
 use config::Node;
 use futures::future::BoxFuture;
+use input::Input;
 use model::{
     env::Env,
     label::Labels,
@@ -24,7 +29,7 @@ use promql::{
     series::{Item, parse_series},
     value::{Point, Value, VectorSample},
 };
-use std::{path::Path, sync::Arc};
+use std::{collections::HashSet, io::ErrorKind, path::Path, sync::Arc};
 use tokio::sync::RwLock;
 
 const FILE_KEYS: &[&str] = &[
@@ -61,14 +66,21 @@ impl Storage {
     }
 
     /// Loads a series in the notation of test scripts.
+    #[cfg(test)]
     pub(crate) async fn load(&self, description: &str, start: Timestamp, step_ms: i64) -> anyhow::Result<()> {
-        let series = parse_series(description)?;
-        let points = series
-            .items
-            .into_iter()
-            .zip(0..)
-            .filter_map(|(item, index)| Some((start + index * step_ms, point(item)?)));
-        self.store(series.labels, points).await.map_err(anyhow::Error::msg)
+        let list = Node::parse(&serde_json::json!([{"series": description}]).to_string())?;
+        let end = start + EVALUATIONS_MAX * step_ms - 1;
+        self.load_until(&mut Input::parse(&list, start, step_ms, end - start)?, end)
+            .await
+    }
+
+    async fn load_until(&self, input: &mut Input, until: Timestamp) -> anyhow::Result<()> {
+        for (labels, samples) in input.take(until) {
+            self.store(labels, samples.into_iter())
+                .await
+                .map_err(anyhow::Error::msg)?;
+        }
+        Ok(())
     }
 
     async fn store(&self, labels: Labels, points: impl Iterator<Item = (Timestamp, Point)>) -> Result<(), String> {
@@ -120,14 +132,6 @@ impl Sink for Storage {
     }
 }
 
-fn point(item: Item) -> Option<Point> {
-    match item {
-        Item::Gap => None,
-        Item::Float(value) => Some(Point::Float(value)),
-        Item::Histogram { histogram, .. } => Some(Point::Histogram(histogram)),
-    }
-}
-
 /// What the tests of a file share.
 struct Suite<'a> {
     groups: Vec<Arc<GroupSpec>>,
@@ -144,15 +148,23 @@ pub async fn run(
     options: &EngineOptions,
     env: &Env,
 ) -> anyhow::Result<Vec<String>> {
-    let root = Node::parse(&config::read(&*env.fs, path)?)?;
+    let (root, ignored) = Node::parse_lenient(&config::read(&*env.fs, path)?)?;
+    ignored
+        .iter()
+        .for_each(|warning| tracing::warn!(file = %path.display(), "{warning}"));
     root.check_keys(FILE_KEYS)?;
-    let mut groups = Vec::new();
+    let (mut groups, mut seen) = (Vec::new(), HashSet::new());
     for pattern in root.get("rule_files").decode::<Vec<String>>()? {
-        let paths = files::expand(&*env.fs, &path.parent().unwrap_or(path).join(&pattern))?;
+        let mut paths = files::expand(&*env.fs, &path.parent().unwrap_or(path).join(&pattern))?;
+        paths.retain(|path| {
+            !env.fs
+                .size(path)
+                .is_err_and(|error| error.kind() == ErrorKind::NotFound)
+        });
         if paths.is_empty() {
             tracing::warn!("no rule file matches {pattern:?}");
         }
-        for path in paths {
+        for path in paths.into_iter().filter(|path| seen.insert(path.clone())) {
             let file = path.display().to_string();
             groups.extend(
                 spec::parse_file(&file, &config::read(&*env.fs, &path)?, options.parser_options()).context(file)?,
@@ -245,14 +257,6 @@ impl Suite<'_> {
             .filter(|ms| *ms > 0)
             .unwrap_or(self.evaluation_interval);
         let storage = Storage::new(self.options.clone());
-        for input in test.get("input_series").items()? {
-            input.check_keys(&["series", "values"])?;
-            let description = format!("{} {}", input.get("series").text()?, input.get("values").text()?);
-            storage
-                .load(description.trim(), start, step)
-                .await
-                .map_err(|error| input.error(error))?;
-        }
         let options = Options {
             external_labels: labels_of(&pairs(&test.get("external_labels"), false)?),
             external_url: test.get("external_url").text()?.into(),
@@ -280,12 +284,23 @@ impl Suite<'_> {
             .map(eval_time)
             .collect::<Result<Vec<_>, _>>()?;
         let steps = times.iter().max().unwrap_or(&0) / self.evaluation_interval;
+        let mut input = Input::parse(&test.get("input_series"), start, step, steps * self.evaluation_interval)?;
+        // Without rules, only the last step matters.
+        let first = if groups.is_empty() && alert_cases.is_empty() {
+            steps
+        } else {
+            0
+        };
         ensure!(
-            steps <= EVALUATIONS_MAX,
+            steps - first <= EVALUATIONS_MAX,
             test.error(format_args!("the test needs more than {EVALUATIONS_MAX} evaluations"))
         );
         let mut failures = Vec::new();
-        for step in 0..=steps {
+        for step in first..=steps {
+            let loaded = storage
+                .load_until(&mut input, start + step * self.evaluation_interval)
+                .await;
+            loaded.map_err(|error| test.get("input_series").error(error))?;
             for group in &mut groups {
                 if group.evaluate(start + step * self.evaluation_interval).await.failures > 0 {
                     let time = promql::format::duration(step * self.evaluation_interval);
@@ -350,6 +365,27 @@ impl Suite<'_> {
     }
 }
 
+/// A number in any form of YAML 1.1, such as `.inf`, `1_000`, `0x10` or the octal `010`.
+fn float(node: &Node) -> Result<f64, config::Error> {
+    let text = node.text()?.replace('_', "").to_ascii_lowercase();
+    let (sign, unsigned) = text
+        .strip_prefix('-')
+        .map_or((1.0, text.trim_start_matches('+')), |rest| (-1.0, rest));
+    let octal = unsigned
+        .strip_prefix('0')
+        .and_then(|digits| u64::from_str_radix(digits, 8).ok());
+    let value = match (unsigned, octal) {
+        ("", _) => Some(0.0),
+        (".inf", _) => Some(f64::INFINITY),
+        (".nan", _) => Some(f64::NAN),
+        (_, Some(octal)) => Some(octal as f64),
+        _ => (unsigned.parse().ok()).or_else(|| config::parse_integer(unsigned).ok().map(|int| int as f64)),
+    };
+    value
+        .map(|value| sign * value)
+        .ok_or_else(|| node.error("expected a number"))
+}
+
 fn expected_sample(node: &Node) -> anyhow::Result<(Labels, Point)> {
     node.check_keys(&["labels", "value", "histogram"])?;
     let labels = match node.get("labels").text()? {
@@ -357,7 +393,7 @@ fn expected_sample(node: &Node) -> anyhow::Result<(Labels, Point)> {
         text => parse_metric(text).map_err(|error| node.error(error))?,
     };
     let value = match node.get("histogram").text()? {
-        "" => Point::Float(node.get("value").decode()?),
+        "" => Point::Float(float(&node.get("value"))?),
         text => {
             let items = parse_series(&format!("{{}} {text}"))
                 .map_err(|error| node.error(error))?

@@ -47,6 +47,10 @@ impl Memory {
             };
             checked.map_err(|fault| format!("{} at {} ms: {fault}", series.labels, sample.at))?;
         }
+        let column = self.series.get_mut(&series.labels).and_then(Arc::get_mut);
+        if column.is_some_and(|column| column.append(&series.samples)) {
+            return Ok(());
+        }
         let known = self.series.get(&series.labels);
         let loaded = match known {
             Some(known) => merged(&known.loaded, &series.samples)
@@ -153,6 +157,35 @@ fn shares_chunk(last: &Histogram, next: &Histogram) -> bool {
 }
 
 impl Column {
+    /// Adds `samples` if all are newer than those here, without copying those. Returns whether it did.
+    fn append(&mut self, samples: &SampleBuffer) -> bool {
+        let last_float = self.loaded.timestamps.last().copied();
+        let last_histogram = self.loaded.histograms.last().filter(|last| Some(last.at) > last_float);
+        let last = last_histogram.map(|last| last.at).or(last_float);
+        let firsts = [
+            samples.timestamps.first(),
+            samples.histograms.first().map(|first| &first.at),
+        ];
+        if firsts.into_iter().flatten().any(|first| Some(*first) <= last) {
+            return false;
+        }
+        // The hint of a histogram depends on the sample before it.
+        let mut tail = samples.clone();
+        tail.histograms.splice(..0, last_histogram.cloned());
+        let hinted = with_hints(&tail)
+            .histograms
+            .into_iter()
+            .skip(last_histogram.iter().len());
+        self.stored.histograms.extend(hinted);
+        self.loaded.histograms.extend_from_slice(&samples.histograms);
+        for (index, (&at, &value)) in samples.timestamps.iter().zip(&samples.values).enumerate() {
+            let start = samples.starts.get(index).copied().unwrap_or(0);
+            self.loaded.push_float_started(at, value, start);
+            self.stored.push_float_started(at, value, start);
+        }
+        true
+    }
+
     fn overlaps(&self, range: TimeRange) -> bool {
         let float = self.stored.timestamps.partition_point(|at| *at < range.min);
         let histogram = self.stored.histograms.partition_point(|sample| sample.at < range.min);

@@ -43,7 +43,6 @@ pub(crate) struct Expander {
 }
 
 impl Expander {
-    #[allow(dead_code)]
     pub(crate) fn new(env: &Env, quota: Arc<Quota>, registry: &mut Registry) -> Arc<Self> {
         let failures = Counter::default();
         let help = "Expansions of a label or annotation that gave an error text";

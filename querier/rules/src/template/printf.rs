@@ -217,7 +217,8 @@ impl<'p, 'm> Printer<'p, 'm> {
         self.meter.step(1)?;
         let wants_text = "vsxXq".contains(verb) && !self.style.go_syntax;
         match (value, verb) {
-            (_, 'T') | (Value::Nil, 'v') => self.string(value.type_name(), 's'),
+            (Value::Nil, 'T' | 'v') => self.pad("<nil>"),
+            (_, 'T') => self.string(value.type_name(), 's'),
             (Value::Bool(value), 'v' | 't') => self.pad(&value.to_string()),
             (Value::Int(value, IntType::Duration) | Value::DurationPointer(value), _) if wants_text => {
                 self.string(&time::duration_text(*value), verb)

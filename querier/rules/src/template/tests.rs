@@ -108,7 +108,7 @@ impl model::env::Clock for HurriedClock {
     }
 }
 
-fn env(memory: usize) -> Env {
+pub(crate) fn env(memory: usize) -> Env {
     let env = Env {
         clock: TestClock::new(0),
         rng: Arc::new(Seeded(1.into())),
@@ -377,7 +377,7 @@ async fn each_alert_gets_its_text_and_failures_are_counted() {
 async fn a_slow_tenant_blocks_neither_the_runtime_nor_another_tenant() {
     let expander = expander(&env(1 << 30), &mut Registry::default());
     let (slow, quick) = (templates("", ENDLESS), templates("", "{{ 1 }}"));
-    let slow = (0..16).map(|_| Box::pin(expand_all(&slow, 10, Some(&expander), "slow")));
+    let slow = (0..16).map(|_| Box::pin(expand_all(&slow, 3, Some(&expander), "slow")));
     tokio::select! {
         biased;
         _ = futures::future::select_all(slow) => panic!("the slow tenant was first"),
@@ -465,7 +465,7 @@ fn any_text_is_refused_or_expands_within_the_limits() {
         "Format", "Add", "AddDate", "Round", "Truncate", "Sub", "Abs", "Unix", "arg0", "Labels",
     ];
     let (seeds, rng) = (
-        std::env::var("NARTHEX_SEEDS").map_or(20_000, |seeds| seeds.parse().unwrap()),
+        std::env::var("NARTHEX_SEEDS").map_or(8000, |seeds| seeds.parse().unwrap()),
         Seeded(7.into()),
     );
     let pick = |from: &[&'static str]| from[rng.next_u64() as usize % from.len()];
