@@ -381,7 +381,10 @@ fn uploads_continue_from_the_state_file_and_survive_failures() -> Result<()> {
     let obstacle = bucket_dir.path().join(id(&first));
     std::fs::write(&obstacle, "")?;
     let _server = prometheus.launch.start()?;
-    let sidecar = prometheus.sidecar(&[])?.start(&[&bucket, "--shipper.interval=200ms"])?;
+    let sidecar =
+        prometheus
+            .sidecar(&[])?
+            .start(&[&bucket, "--shipper.interval=200ms", "--shipper.upload-compacted=false"])?;
     eventually(|| {
         let log = std::fs::read_to_string(&sidecar.launch.log)?;
         ensure!(
@@ -400,14 +403,38 @@ fn uploads_continue_from_the_state_file_and_survive_failures() -> Result<()> {
     );
     drop(sidecar);
 
-    let sidecar = prometheus
-        .sidecar(&[])?
-        .start(&[&bucket, "--shipper.upload-compacted"])?;
+    let sidecar = prometheus.sidecar(&[])?.start(&[&bucket])?;
     expect(&[&compacted, &first, &second], 5)?;
     drop(sidecar);
     std::fs::write(&state, "{\"vers")?;
     let _sidecar = prometheus.sidecar(&[])?.start(&[&bucket])?;
-    expect(&[&listed, &compacted, &first, &second], 3)
+    expect(&[&listed, &compacted, &first, &second], 5)
+}
+
+#[test]
+fn blocks_go_to_the_tenant_of_the_live_data_and_the_state_file_comes_first() -> Result<()> {
+    if !installed("the tenant of a sidecar's blocks", &[PROMETHEUS, PROMTOOL]) {
+        return Ok(());
+    }
+    let prometheus = Prometheus::with_config(&json!({"global": {"external_labels": {"site": "eu"}}}))?.uncompacted();
+    let (bucket_dir, bucket) = bucket()?;
+    let block = prometheus.add_block(now_ms() - 10 * HOUR_MS, 1)?;
+    let sidecar = prometheus.sidecar(&[&bucket, "--tenant.default=acme"])?;
+    let _sidecar = sidecar.launch.spawn()?;
+    eventually(|| {
+        let state = read_json(prometheus.launch.data.join("thanos.shipper.json"))?;
+        ensure!(state == json!({"version": 1, "uploaded": []}), "{state}");
+        Ok(())
+    })?;
+    let _server = prometheus.launch.start()?;
+    eventually(|| {
+        let meta = read_json(bucket_dir.path().join(block.file_name().unwrap()).join("meta.json"))?;
+        ensure!(
+            meta["thanos"]["labels"] == json!({"site": "eu", "tenant_id": "acme"}),
+            "{meta}"
+        );
+        Ok(())
+    })
 }
 
 #[test]

@@ -1,11 +1,17 @@
 //! The client of a Prometheus server's HTTP API.
 
 use anyhow::{Context as _, ensure};
-use model::{env::Env, label::Labels, quota, select::SelectError};
+use model::{
+    env::{Clock, Env},
+    label::Labels,
+    quota,
+    select::SelectError,
+};
 use reqwest::{RequestBuilder, Response, Url};
 use rules::client::{self, Client, HttpConfig};
 use serde::{Deserialize, de::DeserializeOwned};
-use std::{collections::BTreeMap, fmt::Display, time::Duration};
+use std::{collections::BTreeMap, fmt::Display, sync::Arc, time::Duration};
+use tokio::sync::watch;
 
 /// Size limit of a JSON response.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
@@ -13,12 +19,22 @@ const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// Memory for each byte of a JSON response: the text and what it is decoded to.
 const DECODED_BYTES_PER_BYTE: usize = 4;
 
+/// A server that does not answer a probe within this time counts as hanging.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+
+const HANGS: &str = "it has stopped responding";
+
 /// A Prometheus server.
 pub struct Prometheus {
     client: Client,
     /// The URL with credentials.
     base: String,
     url: String,
+    clock: Arc<dyn Clock>,
+    /// Shorter than the timeout of the client, whose errors do not tell a hang from other failures.
+    probe_timeout: Duration,
+    /// Whether the last probe timed out.
+    hangs: watch::Sender<bool>,
 }
 
 /// A successful response.
@@ -60,6 +76,9 @@ impl Prometheus {
             client: Client::new(http, timeout, env)?,
             base: url.trim_end_matches('/').to_owned(),
             url: shown.as_str().trim_end_matches('/').to_owned(),
+            clock: env.clock.clone(),
+            hangs: watch::Sender::new(false),
+            probe_timeout: PROBE_TIMEOUT.min(timeout - timeout / 10),
         })
     }
 
@@ -72,8 +91,44 @@ impl Prometheus {
         SelectError::Unavailable(format!("Prometheus at {}: {cause}", self.url))
     }
 
+    pub(crate) fn hangs(&self) -> bool {
+        *self.hangs.borrow()
+    }
+
+    /// Runs `request`, but fails as soon as the server is known to hang.
+    pub(crate) async fn unless_hanging<T>(
+        &self,
+        request: impl Future<Output = Result<T, SelectError>>,
+    ) -> Result<T, SelectError> {
+        let mut hangs = self.hangs.subscribe();
+        tokio::select! {
+            biased;
+            _ = hangs.wait_for(|hangs| *hangs) => Err(self.error(HANGS)),
+            result = request => result,
+        }
+    }
+
+    /// Calls `/api/v1/{path}`, which must be a quick route, and notes whether the server hangs.
+    pub(crate) async fn probe<T: DeserializeOwned>(&self, path: &str) -> Result<Reply<T>, SelectError> {
+        let reply = tokio::select! {
+            biased;
+            reply = self.request(path, &[]) => Some(reply),
+            () = self.clock.sleep(self.probe_timeout) => None,
+        };
+        self.hangs.send_replace(reply.is_none());
+        reply.unwrap_or_else(|| Err(self.error(HANGS)))
+    }
+
     /// Calls `/api/v1/{path}`.
     pub(crate) async fn get<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        query: &[(&str, String)],
+    ) -> Result<Reply<T>, SelectError> {
+        self.unless_hanging(self.request(path, query)).await
+    }
+
+    async fn request<T: DeserializeOwned>(
         &self,
         path: &str,
         query: &[(&str, String)],
@@ -103,7 +158,8 @@ impl Prometheus {
         path: &str,
         build: impl FnOnce(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response, SelectError> {
-        self.checked(self.client.post(&format!("{}{path}", self.base), None, build).await)
+        let url = format!("{}{path}", self.base);
+        self.unless_hanging(async { self.checked(self.client.post(&url, None, build).await).await })
             .await
     }
 
@@ -113,5 +169,45 @@ impl Prometheus {
             true => Ok(response),
             false => Err(self.error(client::refusal(response).await)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::env::{
+        Rng,
+        memory::MemoryFs,
+        testing::{Sleep, TestClock, TestSpawn},
+    };
+
+    struct Fixed;
+
+    impl Rng for Fixed {
+        fn next_u64(&self) -> u64 {
+            1
+        }
+    }
+
+    #[tokio::test]
+    async fn a_probe_that_times_out_ends_the_requests_in_progress() {
+        // It accepts connections and never answers.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let env = Env {
+            clock: TestClock::with(0, Sleep::Skip),
+            rng: Arc::new(Fixed),
+            fs: Arc::new(MemoryFs::new()),
+            spawn: Arc::new(TestSpawn::Tokio),
+        };
+        let url = listener.local_addr().unwrap().to_string();
+        let prometheus = Prometheus::new(&url, HttpConfig::default(), Duration::from_secs(120), &env).unwrap();
+        let (request, probe) = tokio::join!(
+            prometheus.get::<()>("labels", &[]),
+            prometheus.probe::<()>("status/flags")
+        );
+        for reply in [request, probe] {
+            assert!(reply.is_err_and(|error| error.to_string().contains(HANGS)));
+        }
+        assert!(prometheus.hangs());
     }
 }

@@ -128,10 +128,9 @@ impl ReadSet {
 impl SeriesSet for ReadSet {
     fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
         Box::pin(async move {
-            self.next_batch()
-                .await
-                .map_err(|error| self.prometheus.error(error))
-                .transpose()
+            let prometheus = self.prometheus.clone();
+            let batch = async { self.next_batch().await.map_err(|error| prometheus.error(error)) };
+            prometheus.unless_hanging(batch).await.transpose()
         })
     }
 

@@ -124,7 +124,7 @@ impl Sidecar {
                 .await
                 .map_or_else(|_| self.setup.read().clone(), Result::ok);
             if let Some(setup) = setup
-                && let Err(error) = shipper.sync(&setup.external).await
+                && let Err(error) = shipper.sync(&self.block_labels(&setup)).await
             {
                 tracing::error!(error = format!("{error:#}"), "upload failed; retrying in {interval:?}");
             }
@@ -132,8 +132,19 @@ impl Sidecar {
         }
     }
 
-    /// What queriers are told; `None` until Prometheus has responded once.
+    /// The external labels, with the tenant of the live data. Readers take a block without one for the default tenant's.
+    fn block_labels(&self, setup: &Setup) -> Labels {
+        match (&setup.tenant, &self.settings.default_tenant) {
+            (None, tenant) if *tenant != Tenant::default() => setup.external.with(TENANT_LABEL, tenant.as_str()),
+            _ => setup.external.clone(),
+        }
+    }
+
+    /// What queriers are told; `None` until Prometheus has responded once, and while it hangs, so that they ask others.
     pub fn describe(&self) -> Option<Description> {
+        if self.prometheus.hangs() {
+            return None;
+        }
         Some(Description {
             component: "sidecar",
             label_sets: vec![visible(&self.setup.read().as_ref()?.external)],

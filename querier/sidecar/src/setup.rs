@@ -33,8 +33,8 @@ pub(crate) async fn fetch(
     prometheus: &Prometheus,
     requirements: &Requirements,
 ) -> Result<anyhow::Result<Setup>, SelectError> {
-    let config: Config = prometheus.get("status/config", &[]).await?.data;
-    let flags: Flags = prometheus.get("status/flags", &[]).await?.data;
+    let config: Config = prometheus.probe("status/config").await?.data;
+    let flags: Flags = prometheus.probe("status/flags").await?.data;
     Ok(check(&config.yaml, &flags, requirements))
 }
 
@@ -55,9 +55,9 @@ fn check(yaml: &str, flags: &Flags, requirements: &Requirements) -> anyhow::Resu
         let waits_for_upload = Path::new(flag("storage.tsdb.delay-compact-file.path")).ends_with(state_file);
         ensure!(
             waits_for_upload || parse_duration(min).ok() == parse_duration(max).ok(),
-            "Prometheus compacts its blocks (block durations {min} to {max}), and may replace one before it is \
-             uploaded; start Prometheus with --storage.tsdb.min-block-duration=2h --storage.tsdb.max-block-duration=2h, \
-             or accept gaps in the bucket with --shipper.ignore-unequal-block-size"
+            "Prometheus compacts its blocks (block durations {min} to {max}), and may merge an uploaded one with \
+             others, which then overlap in the bucket; start Prometheus with --storage.tsdb.min-block-duration=2h --storage.tsdb.max-block-duration=2h, \
+             or accept that with --shipper.ignore-unequal-block-size"
         );
     }
     let tenant = external.get(TENANT_LABEL).map(Tenant::new).transpose();

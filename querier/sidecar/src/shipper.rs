@@ -1,7 +1,7 @@
 //! Uploads the finished blocks of a Prometheus data directory, and records them in Thanos's `thanos.shipper.json`.
 
 use anyhow::Context as _;
-use model::{env::Env, label::Labels};
+use model::{env::Env, external::TENANT_LABEL, label::Labels};
 use prometheus_client::{
     metrics::{counter::Counter, gauge::Gauge},
     registry::Registry,
@@ -15,9 +15,12 @@ use std::{
 };
 use storage::{
     block::BlockMeta,
-    bucket::{ObjectStore, UploadError, list_blocks, read_meta, upload_block_as},
+    bucket::{BucketError, ObjectStore, UploadError, list_blocks, read_meta, upload_block_as},
 };
 use ulid::Ulid;
+
+/// How far the clock of a compactor may be behind that of Prometheus.
+const CLOCK_SKEW_MS: u64 = 24 * 3_600_000;
 
 /// What the shipper uploads.
 #[derive(Debug, Clone)]
@@ -26,7 +29,7 @@ pub struct ShipperSettings {
     pub dir: PathBuf,
     /// The name of the state file in it.
     pub state_file: String,
-    /// Whether blocks that Prometheus has compacted are uploaded too.
+    /// Whether blocks that Prometheus has compacted are uploaded too, if the bucket lacks one of their sources.
     pub upload_compacted: bool,
 }
 
@@ -50,6 +53,11 @@ struct State {
 
 /// The blocks that a state file lists as uploaded. Without a readable file the bucket is consulted for each block.
 pub fn uploaded_blocks(env: &Env, path: &Path) -> BTreeSet<Ulid> {
+    read_state(env, path).unwrap_or_default()
+}
+
+/// `None` if the file is missing or invalid.
+fn read_state(env: &Env, path: &Path) -> Option<BTreeSet<Ulid>> {
     let read = || -> anyhow::Result<State> {
         let state: State = serde_json::from_slice(&env.fs.read(path)?)?;
         anyhow::ensure!(state.version == 1, "version {} is not supported", state.version);
@@ -63,11 +71,12 @@ pub fn uploaded_blocks(env: &Env, path: &Path) -> BTreeSet<Ulid> {
             tracing::warn!(%error, "cannot read {}; checking each block in the bucket", path.display());
         }
     });
-    state.ok().and_then(|state| state.uploaded).unwrap_or_default()
+    state.ok().map(|state| state.uploaded.unwrap_or_default())
 }
 
 impl Shipper {
-    /// Fails if the directory cannot be listed.
+    /// Creates the state file, without which Prometheus does not wait for uploads before it compacts. Fails if the
+    /// directory cannot be listed.
     pub fn new(
         settings: ShipperSettings,
         bucket: Arc<dyn ObjectStore>,
@@ -93,7 +102,7 @@ impl Shipper {
             "Finished blocks of Prometheus that await upload",
             pending.clone(),
         );
-        Ok(Self {
+        let shipper = Self {
             settings,
             bucket,
             env: env.clone(),
@@ -101,7 +110,22 @@ impl Shipper {
             uploads,
             failures,
             pending,
-        })
+        };
+        if let (_, Err(error)) = shipper.state() {
+            tracing::error!(
+                error = format!("{error:#}"),
+                "cannot create the state file; retrying with each upload"
+            );
+        }
+        Ok(shipper)
+    }
+
+    /// The uploaded blocks, and the outcome of writing a new state file if there is no valid one.
+    fn state(&self) -> (BTreeSet<Ulid>, anyhow::Result<()>) {
+        match read_state(&self.env, &self.settings.dir.join(&self.settings.state_file)) {
+            Some(uploaded) => (uploaded, Ok(())),
+            None => (BTreeSet::new(), self.save(&BTreeSet::new())),
+        }
     }
 
     /// Uploads every new block with these external labels.
@@ -116,9 +140,9 @@ impl Shipper {
         let (dir, fs) = (self.settings.dir.clone(), self.env.fs.clone());
         let entries = fs.list(&dir).with_context(|| format!("list {}", dir.display()))?;
         let present: BTreeSet<Ulid> = entries.iter().filter_map(|entry| entry.name.parse().ok()).collect();
-        let mut uploaded = &uploaded_blocks(&self.env, &dir.join(&self.settings.state_file)) & &present;
         // A bad block, or a state file that cannot be written, must not hold up the other blocks.
-        let mut outcome = Ok(());
+        let (recorded, mut outcome) = self.state();
+        let mut uploaded = &recorded & &present;
         let mut pending = Vec::new();
         for ulid in &present - &uploaded {
             let read =
@@ -126,19 +150,38 @@ impl Shipper {
             match read().with_context(|| format!("read the meta.json of block {ulid}")) {
                 Ok(meta) if self.is_wanted(&meta) => pending.push(meta),
                 Ok(_) => {}
+                // Prometheus has compacted it since the listing.
+                Err(_)
+                    if fs
+                        .list(&dir.join(ulid.to_string()))
+                        .is_err_and(|error| error.kind() == ErrorKind::NotFound) => {}
                 Err(error) => outcome = Err(error),
             }
         }
         self.reported.retain(|ulid| present.contains(ulid));
         // In order, so that a compactor never works around a gap.
-        pending.sort_by_key(|meta| (meta.min_time, meta.ulid));
+        pending.sort_by_key(|meta| (meta.min_time, meta.compaction.level, meta.ulid));
         self.pending.set(pending.len() as i64);
-        let covered = match pending.iter().any(|meta| meta.compaction.level > 1) {
-            true => self.sources_in_bucket(labels).await.context("list the bucket")?,
-            false => BTreeSet::new(),
-        };
-        for BlockMeta { ulid, compaction, .. } in pending {
-            if compaction.sources.is_empty() || !compaction.sources.iter().all(|source| covered.contains(source)) {
+        let compacted = pending.iter().filter(|meta| meta.compaction.level > 1);
+        let sources = compacted
+            .flat_map(|meta| meta.compaction.sources.iter().copied())
+            .collect();
+        let mut missing = self
+            .missing_in_bucket(sources, labels)
+            .await
+            .context("list the bucket")?;
+        for BlockMeta {
+            ulid,
+            compaction,
+            stats,
+            ..
+        } in pending
+        {
+            let sources = &compaction.sources;
+            let is_missing =
+                compaction.level <= 1 || sources.is_empty() || sources.iter().any(|source| missing.contains(source));
+            // An empty block is only recorded, so that Prometheus does not wait for it.
+            if is_missing && stats.num_samples > 0 {
                 let (path, now) = (dir.join(ulid.to_string()), self.env.clock.now());
                 match upload_block_as(&*self.bucket, &*fs, &path, labels.clone(), "sidecar", now).await {
                     Ok(upload) => {
@@ -154,6 +197,7 @@ impl Shipper {
                     }
                 }
             }
+            missing.retain(|source| !sources.contains(source));
             self.pending.dec();
             uploaded.insert(ulid);
             outcome = outcome.and(self.save(&uploaded));
@@ -164,20 +208,42 @@ impl Shipper {
     fn is_wanted(&mut self, meta: &BlockMeta) -> bool {
         let is_skipped = meta.compaction.level > 1 && !self.settings.upload_compacted;
         if is_skipped && self.reported.insert(meta.ulid) {
-            tracing::warn!(block = %meta.ulid, "skipping a block that Prometheus has compacted; --shipper.upload-compacted uploads it");
+            tracing::warn!(block = %meta.ulid, "skipping a block that Prometheus has compacted, because --shipper.upload-compacted is false");
         }
-        !is_skipped && meta.stats.num_samples > 0
+        !is_skipped
     }
 
-    /// The level-1 blocks of this server whose samples the bucket holds.
-    async fn sources_in_bucket(&self, labels: &BTreeMap<String, String>) -> anyhow::Result<BTreeSet<Ulid>> {
-        let mut sources = BTreeSet::new();
+    /// Those of the level-1 blocks `sources` whose samples are in no block of this server in the bucket.
+    async fn missing_in_bucket(
+        &self,
+        mut sources: BTreeSet<Ulid>,
+        labels: &BTreeMap<String, String>,
+    ) -> anyhow::Result<BTreeSet<Ulid>> {
+        if sources.is_empty() {
+            return Ok(sources);
+        }
         for (ulid, listing) in list_blocks(&*self.bucket).await? {
-            if listing.is_complete() && !listing.is_marked_for_deletion() {
-                let meta = read_meta(&*self.bucket, ulid).await?;
-                if meta.thanos.is_some_and(|thanos| thanos.labels == *labels) {
-                    sources.extend(meta.compaction.sources);
-                }
+            // A block is not older than its sources, which spares reading most of a large bucket.
+            let may_hold = sources
+                .first()
+                .is_some_and(|oldest| oldest.timestamp_ms() <= ulid.timestamp_ms() + CLOCK_SKEW_MS);
+            if !may_hold || !listing.is_complete() || listing.is_marked_for_deletion() {
+                continue;
+            }
+            let meta = match read_meta(&*self.bucket, ulid).await {
+                Err(BucketError::Invalid { .. }) => continue,
+                meta => meta?,
+            };
+            // A compactor may have removed the replica labels.
+            let is_own = |own: &BTreeMap<String, String>| {
+                own.get(TENANT_LABEL) == labels.get(TENANT_LABEL)
+                    && own.iter().all(|(name, value)| labels.get(name) == Some(value))
+            };
+            if meta.thanos.is_some_and(|thanos| is_own(&thanos.labels)) {
+                meta.compaction
+                    .sources
+                    .iter()
+                    .for_each(|source| _ = sources.remove(source));
             }
         }
         Ok(sources)

@@ -73,11 +73,11 @@ pub struct SidecarSettings {
     #[arg(long = "shipper.interval", env = "NARTHEX_SHIPPER_INTERVAL", value_name = "DURATION", default_value = "30s", value_parser = some_time)]
     pub shipper_interval: Duration,
 
-    /// Also upload blocks that Prometheus has compacted, to bring its history into the bucket
-    #[arg(long = "shipper.upload-compacted", env = "NARTHEX_SHIPPER_UPLOAD_COMPACTED", num_args = 0..=1, default_value_t = false, default_missing_value = "true")]
+    /// Also upload blocks that Prometheus has compacted, if the bucket lacks one of their sources; false leaves gaps
+    #[arg(long = "shipper.upload-compacted", env = "NARTHEX_SHIPPER_UPLOAD_COMPACTED", value_name = "BOOL", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set)]
     pub shipper_upload_compacted: bool,
 
-    /// Upload although Prometheus compacts its blocks; a block that is compacted before its upload is missing from the bucket
+    /// Upload although Prometheus compacts its blocks, which can put overlapping blocks into the bucket
     #[arg(long = "shipper.ignore-unequal-block-size", env = "NARTHEX_SHIPPER_IGNORE_UNEQUAL_BLOCK_SIZE", num_args = 0..=1, default_value_t = false, default_missing_value = "true")]
     pub shipper_ignore_unequal_block_size: bool,
 
