@@ -15,6 +15,7 @@ mod cache;
 
 pub(crate) use cell::{Cutter, PointKind, time_of};
 pub(crate) use grid::CELLS_MAX;
+pub(crate) use lru::{Key, Lru};
 pub(crate) use merge::Merged;
 pub(crate) use reach::Reach;
 pub use redis::RedisUrl;
@@ -24,7 +25,6 @@ use cache::Cache;
 use cell::Cell;
 use futures::{StreamExt as _, stream};
 use grid::Grid;
-use lru::{Key, Lru};
 use model::{
     env::Env,
     quota,
@@ -44,6 +44,7 @@ use std::{
     time::Duration,
 };
 use tokio::sync::OnceCell;
+use tokio_rustls::rustls::ClientConfig;
 
 /// A larger result is evaluated whole, streamed and not cached.
 pub(crate) const RESULT_BYTES_MAX: usize = 64 << 20;
@@ -73,6 +74,10 @@ pub struct FrontendSettings {
     pub cache_bytes: usize,
     /// A cache that several processes share.
     pub redis: Option<RedisUrl>,
+    /// Only processes with the same namespace share entries in Redis.
+    pub redis_namespace: String,
+    /// How a `rediss://` server is verified. Without it, connecting to one fails.
+    pub redis_tls: Option<Arc<ClientConfig>>,
     /// How long results are reused if a source cannot report changes; zero does not cache them.
     pub foreign_ttl: Duration,
     /// Of such sources, results that read newer data than this are not cached.
@@ -89,6 +94,8 @@ impl Default for FrontendSettings {
             align_with_step: false,
             cache_bytes: 128 << 20,
             redis: None,
+            redis_namespace: String::new(),
+            redis_tls: None,
             foreign_ttl: Duration::ZERO,
             foreign_freshness: Duration::from_secs(600),
         }
@@ -130,6 +137,11 @@ pub(crate) trait Backend: Sync {
     fn evaluate(&self, steps: Option<TimeRange>) -> impl Future<Output = Self::Response> + Send;
 
     fn cut(&self, response: &Self::Response, cutter: &mut Cutter) -> Result<(), Uncut>;
+
+    /// Whether the caller may have a result that was evaluated for another request.
+    fn may_share(&self) -> impl Future<Output = bool> + Send {
+        async { true }
+    }
 
     /// Where a merged result is charged.
     fn account(&self) -> Option<Arc<dyn Account>>;
@@ -184,7 +196,7 @@ struct Plan<'a> {
     keys: Vec<Option<Key>>,
 }
 
-fn digest(parts: &[&[u8]]) -> Key {
+pub(crate) fn digest(parts: &[&[u8]]) -> Key {
     let mut hasher = Sha256::new();
     for part in parts {
         hasher.update((part.len() as u64).to_le_bytes());
@@ -230,7 +242,7 @@ impl Frontend {
             registry.register(name, help, counter.clone());
         }
         Self {
-            cache: Cache::new(&env, settings.cache_bytes, settings.redis.clone(), registry),
+            cache: Cache::new(&env, &settings, registry),
             env,
             settings,
             flights: Mutex::default(),
@@ -270,10 +282,12 @@ impl Frontend {
                 }
             };
             if let Some(merged) = flight.get_or_init(lead).await.clone() {
-                self.metrics.merged.inc_by(u64::from(!is_leader));
-                return Served::Merged(merged);
-            }
-            if is_leader && served.is_none() {
+                if backend.may_share().await {
+                    self.metrics.merged.inc_by(u64::from(!is_leader));
+                    return Served::Merged(merged);
+                }
+                served = None;
+            } else if is_leader && served.is_none() {
                 self.metrics.fallbacks.inc();
                 let until = (self.env.clock.monotonic() + WHOLE_PERIOD).as_secs();
                 self.whole.lock().insert(plan.id, until.to_be_bytes().to_vec().into());
@@ -390,7 +404,6 @@ impl Frontend {
 
     /// The cached cells that have all steps that the query needs of them.
     async fn cached(&self, plan: &Plan<'_>) -> Vec<Option<Cell>> {
-        // What Redis sends is charged only once it has arrived.
         let bytes_max = quota::current()
             .map_or(usize::MAX, |lease| lease.bytes_max() / 8)
             .min(RESULT_BYTES_MAX);

@@ -226,6 +226,47 @@ fn frontends_before_prometheus_share_redis_and_outlive_it() -> Result<()> {
 }
 
 #[test]
+fn only_frontends_of_one_namespace_share_a_redis_with_tls() -> Result<()> {
+    if !installed(
+        "the frontend with Redis over TLS",
+        &[REDIS, PROMETHEUS, "/usr/bin/openssl"],
+    ) {
+        return Ok(());
+    }
+    let (deployment, graph) = (Deployment::new()?, Graph::new());
+    let prometheus = Launch::prometheus(&deployment.dir("prometheus")?, "")?.start()?;
+    graph.write(&prometheus, "a", 0..54)?;
+    let (port, dir) = (free_port()?, deployment.dir("redis")?);
+    crate::sidecar::certificates(&dir)?;
+    let (mut redis, dir) = (Launch::narthex(&dir)?, dir.display());
+    let arguments = format!(
+        "--bind 127.0.0.1 --port 0 --tls-port {port} --dir {dir} --tls-ca-cert-file {dir}/ca.pem \
+         --tls-cert-file {dir}/node.pem --tls-key-file {dir}/node.key"
+    );
+    (redis.binary, redis.arguments) = (REDIS.into(), arguments.split(' ').map(str::to_owned).collect());
+    let _redis = redis.spawn()?;
+    eventually(|| Ok(std::net::TcpStream::connect(("127.0.0.1", port)).map(drop)?))?;
+    let tls = format!("{{ca_file: {dir}/ca.pem, cert_file: {dir}/node.pem, key_file: {dir}/node.key}}");
+    std::fs::write(format!("{dir}/tls.yml"), tls)?;
+    let start = |number, namespace: &str| {
+        let launch = deployment.frontend(number, &prometheus)?;
+        launch
+            .with("--query-range.cache-bytes=0")
+            .with(&format!("--query-range.redis-url=rediss://127.0.0.1:{port}"))
+            .with(&format!("--query-range.redis-tls-file={dir}/tls.yml"))
+            .with(&format!("--query-range.redis-namespace={namespace}"))
+            .with("--query-range.response-cache-max-freshness=0s")
+            .with("--query-range.foreign-ttl=10y")
+            .start()
+    };
+    let (first, other) = (start(0, "eu")?, start(1, "us")?);
+    let expected = graph.cached(&first)?;
+    ensure!(graph.get(&other, "")?.text() == expected && counter(&other, "cache_hits")? == 0);
+    ensure!(graph.cached(&other)? == expected);
+    Ok(())
+}
+
+#[test]
 fn a_query_over_several_tenants_needs_access_to_each() -> Result<()> {
     let deployment = Deployment::new()?;
     let web = deployment.dir("web")?.join("web.yml");

@@ -2,8 +2,9 @@
 //! deleted: after a change it is no longer looked up.
 
 use super::{
+    FrontendSettings,
     lru::{Key, Lru},
-    redis::{Redis, RedisUrl},
+    redis::Redis,
 };
 use bytes::Bytes;
 use model::{
@@ -34,13 +35,13 @@ impl memory::Cache for Cache {
 }
 
 impl Cache {
-    pub(super) fn new(env: &Env, bytes_max: usize, redis: Option<RedisUrl>, registry: &mut Registry) -> Arc<Self> {
+    pub(super) fn new(env: &Env, settings: &FrontendSettings, registry: &mut Registry) -> Arc<Self> {
         let (bytes, failures) = (Gauge::default(), Counter::default());
         registry.register("cache_bytes", "Size of the in-memory result cache", bytes.clone());
         registry.register("redis_failures", "Requests to Redis that failed", failures.clone());
         let cache = Arc::new(Self {
-            memory: Mutex::new(Lru::new(bytes_max)),
-            redis: redis.map(|url| Redis::new(env.clone(), url, failures)),
+            memory: Mutex::new(Lru::new(settings.cache_bytes)),
+            redis: Redis::new(env, settings, failures),
             bytes,
             charge: env.memory().charge(Consumer::Caches),
         });

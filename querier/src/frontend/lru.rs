@@ -11,7 +11,7 @@ const ENTRY_BYTES: usize = 256;
 
 /// Values up to a total size; the least recently used go first.
 #[derive(Default)]
-pub(super) struct Lru {
+pub(crate) struct Lru {
     bytes_max: usize,
     pub(super) bytes: usize,
     entries: HashMap<Key, (Bytes, u64)>,
@@ -20,14 +20,14 @@ pub(super) struct Lru {
 }
 
 impl Lru {
-    pub(super) fn new(bytes_max: usize) -> Self {
+    pub(crate) fn new(bytes_max: usize) -> Self {
         Self {
             bytes_max,
             ..Self::default()
         }
     }
 
-    pub(super) fn get(&mut self, key: &Key) -> Option<Bytes> {
+    pub(crate) fn get(&mut self, key: &Key) -> Option<Bytes> {
         let (value, used) = self.entries.get_mut(key)?;
         self.by_use.remove(used);
         self.uses += 1;
@@ -36,7 +36,7 @@ impl Lru {
         Some(value.clone())
     }
 
-    pub(super) fn insert(&mut self, key: Key, value: Bytes) {
+    pub(crate) fn insert(&mut self, key: Key, value: Bytes) {
         self.remove(&key);
         if value.len() + ENTRY_BYTES > self.bytes_max {
             return;
@@ -56,7 +56,7 @@ impl Lru {
         }
     }
 
-    fn remove(&mut self, key: &Key) {
+    pub(crate) fn remove(&mut self, key: &Key) {
         if let Some((value, used)) = self.entries.remove(key) {
             self.by_use.remove(&used);
             self.bytes -= value.len() + ENTRY_BYTES;

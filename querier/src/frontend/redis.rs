@@ -2,10 +2,14 @@
 //!
 //! The client is written here because it needs four commands, a bound on reply sizes, and timeouts from [`Env`].
 
-use super::lru::Key;
+use super::{FrontendSettings, lru::Key};
 use bytes::Bytes;
 use config::Secret;
-use model::env::Env;
+use model::{
+    env::Env,
+    memory::{Consumer, Demand},
+    quota::Hold,
+};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use std::{
@@ -15,10 +19,11 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
+    io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader},
     net::TcpStream,
     sync::Semaphore,
 };
+use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
 use xxhash_rust::xxh3::Xxh3;
 
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
@@ -37,13 +42,22 @@ const EXPIRY: &[u8] = b"86400";
 
 const LINE_BYTES_MAX: u64 = 1024;
 
-/// `redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]`.
+/// `redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]`.
 #[derive(Debug, Clone)]
 pub struct RedisUrl {
     address: String,
+    /// The name that the certificate must have, if the connection uses TLS.
+    tls_name: Option<ServerName<'static>>,
     /// The user, which may be empty, and the password.
     credentials: Option<(String, Secret)>,
     database: u32,
+}
+
+impl RedisUrl {
+    /// Whether the scheme is `rediss`.
+    pub fn uses_tls(&self) -> bool {
+        self.tls_name.is_some()
+    }
 }
 
 /// Errors never quote the URL, which may hold a password.
@@ -51,8 +65,10 @@ impl FromStr for RedisUrl {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const EXPECTED: &str = "expected redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]; TLS is not supported";
-        let rest = text.strip_prefix("redis://").ok_or(EXPECTED)?;
+        const EXPECTED: &str = "expected redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]";
+        let Some((scheme @ ("redis" | "rediss"), rest)) = text.split_once("://") else {
+            return Err(EXPECTED);
+        };
         let (credentials, rest) = rest
             .rsplit_once('@')
             .map_or((None, rest), |(who, rest)| (Some(who), rest));
@@ -71,8 +87,10 @@ impl FromStr for RedisUrl {
             Some((user, password)) => Some((decode(user)?.into_owned(), Secret::from(&*decode(password)?))),
             None => None,
         };
+        let name = || authority.host().trim_matches(['[', ']']).to_owned().try_into();
         Ok(Self {
             address: format!("{}:{port}", authority.host()),
+            tls_name: (scheme == "rediss").then(name).transpose().map_err(|_| EXPECTED)?,
             credentials,
             database: if database.is_empty() { "0" } else { database }
                 .parse()
@@ -84,6 +102,9 @@ impl FromStr for RedisUrl {
 pub(super) struct Redis {
     env: Env,
     url: RedisUrl,
+    /// What the names of all entries start with.
+    prefix: String,
+    tls: Option<TlsConnector>,
     idle: Mutex<Vec<Connection>>,
     /// The monotonic time of the next attempt, while it is failing.
     retry_at: Mutex<Option<Duration>>,
@@ -91,7 +112,11 @@ pub(super) struct Redis {
     failures: Counter,
 }
 
-type Connection = BufReader<TcpStream>;
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+type Connection = BufReader<Box<dyn Stream>>;
 
 /// Commands that are sent together.
 #[derive(Default)]
@@ -111,9 +136,12 @@ impl Pipeline {
         self.commands += 1;
     }
 
-    /// One reply for each command: `Some` for a string, `None` for a status or a missing key.
+    /// One reply for each command: `Some` for a string, `None` for a status, a missing key or a string that exceeds
+    /// `bytes_left` or the memory of the current read.
     async fn run(&self, connection: &mut Connection, mut bytes_left: usize) -> io::Result<Vec<Option<Bytes>>> {
         connection.write_all(&self.bytes).await?;
+        connection.flush().await?;
+        let mut hold = Hold::current();
         let mut replies = Vec::with_capacity(self.commands);
         for _ in 0..self.commands {
             let mut line = String::new();
@@ -128,8 +156,13 @@ impl Pipeline {
                 replies.push(None);
                 continue;
             };
-            let left = bytes_left.checked_sub(length);
-            bytes_left = left.ok_or_else(|| io::Error::other("the cached results exceed the size limit"))?;
+            if length > bytes_left || hold.grow(length).is_err() {
+                let mut skipped = (&mut *connection).take((length as u64).saturating_add(2));
+                tokio::io::copy(&mut skipped, &mut tokio::io::sink()).await?;
+                replies.push(None);
+                continue;
+            }
+            bytes_left -= length;
             let mut value = vec![0; length + 2];
             connection.read_exact(&mut value).await?;
             replies.push(Some(Bytes::from(value).slice(..length)));
@@ -138,59 +171,70 @@ impl Pipeline {
     }
 }
 
-fn name(key: &Key) -> Vec<u8> {
-    let mut name = b"narthex:".to_vec();
-    key.iter().for_each(|byte| drop(write!(name, "{byte:02x}")));
-    name
-}
-
 /// Follows each value, so that a damaged or misplaced one is a miss.
-fn checksum(key: &Key, value: &[u8]) -> [u8; 8] {
+fn checksum(name: &[u8], value: &[u8]) -> [u8; 8] {
     let mut hasher = Xxh3::new();
-    hasher.update(key);
+    hasher.update(name);
     hasher.update(value);
     hasher.digest().to_le_bytes()
 }
 
 impl Redis {
-    pub(super) fn new(env: Env, url: RedisUrl, failures: Counter) -> Arc<Self> {
-        Arc::new(Self {
-            env,
-            url,
+    /// `None` if the settings name no Redis.
+    pub(super) fn new(env: &Env, settings: &FrontendSettings, failures: Counter) -> Option<Arc<Self>> {
+        Some(Arc::new(Self {
+            url: settings.redis.clone()?,
+            env: env.clone(),
+            prefix: format!("narthex:{}:", settings.redis_namespace),
+            tls: settings.redis_tls.clone().map(TlsConnector::from),
             idle: Mutex::default(),
             retry_at: Mutex::default(),
             writes: Arc::new(Semaphore::new(WRITES_MAX)),
             failures,
-        })
+        }))
+    }
+
+    fn name(&self, key: &Key) -> Vec<u8> {
+        let mut name = self.prefix.clone().into_bytes();
+        key.iter().for_each(|byte| drop(write!(name, "{byte:02x}")));
+        name
     }
 
     /// The values of `keys`, of at most `bytes_max` together; fewer than `keys` after a failure.
     pub(super) async fn get(&self, keys: &[Key], bytes_max: usize) -> Vec<Option<Bytes>> {
         let mut pipeline = Pipeline::default();
-        keys.iter().for_each(|key| pipeline.add(&[b"GET", &name(key)]));
+        keys.iter().for_each(|key| pipeline.add(&[b"GET", &self.name(key)]));
         let replies = self.send(&pipeline, bytes_max, READ_TIMEOUT).await;
         let verified = |(reply, key): (Option<Bytes>, &Key)| {
             let mut value = reply?;
             let stored = value.split_off(value.len().checked_sub(8)?);
-            (*stored == checksum(key, &value)).then_some(value)
+            (*stored == checksum(&self.name(key), &value)).then_some(value)
         };
         replies.into_iter().flatten().zip(keys).map(verified).collect()
     }
 
-    /// Stores values in the background.
+    /// Stores values in the background, unless memory is short.
     pub(super) fn set(self: &Arc<Self>, entries: Vec<(Key, Bytes)>) {
         let Ok(permit) = Arc::clone(&self.writes).try_acquire_owned() else {
             return;
         };
+        // The values, and their copy in the commands.
+        let bytes: usize = entries.iter().map(|(_, value)| value.len() + 256).sum();
+        let charge = self.env.memory().charge(Consumer::Reads);
+        if charge.try_grow(Demand::Cache, 2 * bytes).is_err() {
+            return;
+        }
         let this = Arc::clone(self);
         let write = async move {
             let mut pipeline = Pipeline::default();
+            pipeline.bytes.reserve(bytes);
             for (key, value) in entries {
-                let value = [&value[..], &checksum(&key, &value)].concat();
-                pipeline.add(&[b"SET", &name(&key), &value, b"EX", EXPIRY]);
+                let name = this.name(&key);
+                let value = [&value[..], &checksum(&name, &value)].concat();
+                pipeline.add(&[b"SET", &name, &value, b"EX", EXPIRY]);
             }
             this.send(&pipeline, 0, WRITE_TIMEOUT).await;
-            drop(permit);
+            drop((permit, charge));
         };
         self.env.spawn.task("redis write", Box::pin(write));
     }
@@ -246,6 +290,11 @@ impl Redis {
     async fn connect(&self) -> io::Result<Connection> {
         let stream = TcpStream::connect(&self.url.address).await?;
         stream.set_nodelay(true)?;
+        let stream: Box<dyn Stream> = match (self.url.tls_name.clone(), &self.tls) {
+            (None, _) => Box::new(stream),
+            (Some(name), Some(tls)) => Box::new(Box::pin(tls.connect(name, stream)).await?),
+            (Some(_), None) => return Err(io::Error::other("there is no valid TLS configuration")),
+        };
         let (mut connection, mut setup) = (BufReader::new(stream), Pipeline::default());
         match &self.url.credentials {
             Some((user, password)) if user.is_empty() => setup.add(&[b"AUTH", password.expose().as_bytes()]),
@@ -266,14 +315,16 @@ mod tests {
 
     #[test]
     fn urls_have_defaults_and_hide_their_password() {
-        let url: RedisUrl = "redis://cache".parse().unwrap();
+        let url_of = |text: &str| text.parse::<RedisUrl>().unwrap();
+        let url = url_of("redis://cache");
         assert_eq!((&*url.address, url.database), ("cache:6379", 0));
         let url: RedisUrl = "redis://me:p%40ss@[::1]:7000/3".parse().unwrap();
         assert!(!format!("{url:?}").contains("p@ss"));
         let (user, password) = url.credentials.unwrap();
         assert_eq!((&*url.address, url.database), ("[::1]:7000", 3));
         assert_eq!((&*user, password.expose()), ("me", "p@ss"));
-        for bad in ["cache:6379", "rediss://cache", "redis://", "redis://a:x", "redis://a/b"] {
+        assert!(!url_of("redis://cache").uses_tls() && url_of("rediss://[::1]:7000").uses_tls());
+        for bad in ["cache:6379", "https://cache", "redis://", "redis://a:x", "redis://a/b"] {
             assert!(bad.parse::<RedisUrl>().is_err(), "{bad}");
         }
     }

@@ -3,6 +3,8 @@
 //! Range queries are split and cached. The other routes of the API are passed on with retries, and queries and
 //! look-ups wait in a queue that is fair between tenants.
 
+mod callers;
+mod target;
 mod downstream;
 mod range;
 
@@ -38,6 +40,7 @@ use axum::{
     response::Response,
     routing::any,
 };
+use callers::Recent;
 use downstream::Outgoing;
 use futures::StreamExt as _;
 use model::{
@@ -46,10 +49,15 @@ use model::{
     quota::{self, Quota},
     tenant::Tenant,
 };
-use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use promql::engine::{Engine, EngineOptions, Query, QueryError, Times};
 use std::{sync::Arc, time::Duration};
+
+/// A caller gets cached results for this long after sending a range query that the downstream accepted.
+const ACCEPTED_PERIOD: Duration = Duration::from_secs(3);
+
+/// A downstream that does not report data versions is asked again after this long.
+const FOREIGN_PERIOD: Duration = Duration::from_secs(60);
 
 /// The downstream server and how it is called.
 pub struct Downstream {
@@ -71,8 +79,10 @@ struct Proxy {
     gate: Gate,
     activity: Arc<Activity>,
     retries: Counter,
-    /// Until when the downstream is known not to report data versions, on the monotonic clock.
-    foreign_until: Mutex<Duration>,
+    /// Callers whose range queries the downstream accepted.
+    accepted: Recent,
+    /// Callers to whom the downstream does not report data versions.
+    foreign: Recent,
 }
 
 /// The routes of the query API. Of `settings`, those about queues, timeouts, look-back, slow queries and CORS apply.
@@ -108,7 +118,8 @@ pub fn routes_within(
     let proxy = Arc::new(Proxy {
         gate: Gate::new("query", settings.bounds(settings.queries_max), &metrics),
         activity: Activity::new(env.clone(), settings.slow_query),
-        foreign_until: Mutex::default(),
+        accepted: Recent::new(ACCEPTED_PERIOD),
+        foreign: Recent::new(FOREIGN_PERIOD),
         env,
         settings,
         downstream,
@@ -191,16 +202,20 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> Result<Re
     let (parts, body) = request.into_parts();
     let call = parts.extensions.get::<&'static Call>().copied();
     let body = receive(body, FORM_BYTES_MAX, |error| ApiError::bad_data(error)).await?;
-    let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
+    let route = call.ok_or_else(|| ApiError::bad_data("unknown route"))?.path;
+    let path = target::path(route, parts.uri.path())?;
     let mut outgoing = Outgoing {
         method: parts.method.clone(),
-        target: target.to_owned(),
-        headers: proxy.forwarded(&parts.headers),
+        target: parts
+            .uri
+            .query()
+            .map_or_else(|| path.clone(), |query| format!("{path}?{query}")),
+        headers: proxy.forwarded(&parts.headers, false),
         body: body.clone(),
     };
     // An address that is too long for the HTTP library travels as a form.
     if let Some(WholeQuery(query)) = parts.extensions.get() {
-        outgoing = Outgoing::form(Method::POST, parts.uri.path(), query.to_string(), outgoing.headers);
+        outgoing = Outgoing::form(Method::POST, &path, query.to_string(), outgoing.headers);
     }
     let is_admin = call.is_some_and(|call| call.tag == "admin");
     let send = async { Ok(proxy.send(&outgoing, !is_admin, 0).await?.into_response()) };

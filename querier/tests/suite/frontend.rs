@@ -433,6 +433,59 @@ async fn a_foreign_downstream_is_retried_and_cached_within_the_bound() {
 }
 
 #[tokio::test]
+async fn a_cached_result_needs_the_same_headers_and_recently_accepted_credentials() {
+    let (data, is_revoked) = (Data::new(memory(1.0)), Arc::new(AtomicUsize::new(0)));
+    let (inner, revoked) = (
+        Api::with(data.clone(), QuerierSettings::default()).router,
+        is_revoked.clone(),
+    );
+    let gatekeeper = Router::new().fallback(async move |request: axum::extract::Request| {
+        assert!(!request.headers().contains_key("traceparent") && !request.headers().contains_key("cookie"));
+        match (request.uri().path(), revoked.load(SeqCst)) {
+            ("/api/v1/query_versions", _) => StatusCode::NOT_FOUND.into_response(),
+            (_, 0) => inner.oneshot(request).await.unwrap(),
+            _ => StatusCode::UNAUTHORIZED.into_response(),
+        }
+    });
+    let clock = TestClock::new(NOW);
+    let env = Env {
+        clock: clock.clone(),
+        ..env()
+    };
+    let (front, uri) = (Front::proxy(gatekeeper, env, 86_400), hours("m_total", 0, 4));
+    let first = front.get(&uri, &[]).await.text().to_owned();
+    data.replace(Arc::new(memory(2.0)));
+    for name in ["x-grafana-org-id", "user-agent", "x-dashboard-uid", "fromalert"] {
+        assert_ne!(front.get(&uri, &[(name, "2")]).await.text(), first, "{name}");
+    }
+    assert_eq!(
+        front.get(&uri, &[("traceparent", "1"), ("cookie", "a")]).await.text(),
+        first
+    );
+    // Once the acceptance has expired, it is renewed without evaluating the query.
+    let parts = front.counter("parts");
+    clock.advance(Duration::from_secs(3));
+    assert_eq!(
+        (front.get(&uri, &[]).await.text() == first, front.counter("parts")),
+        (true, parts)
+    );
+    is_revoked.store(1, SeqCst);
+    assert_eq!(front.get(&uri, &[]).await.status, 200);
+    clock.advance(Duration::from_secs(3));
+    assert_eq!(front.get(&uri, &[]).await.status, 401);
+}
+
+#[tokio::test]
+async fn a_label_name_cannot_change_the_downstream_route() {
+    let echo = Router::new().fallback(async |request: axum::extract::Request| request.uri().to_string());
+    let front = Front::proxy(echo, env(), 86_400);
+    let sent = front
+        .get("/prometheus/api/v1/label/..%5C..%2Fa/values?limit=1", &[])
+        .await;
+    assert_eq!(sent.text(), "/api/v1/label/U___2e__2e__5c__2e__2e__2f_a/values?limit=1");
+}
+
+#[tokio::test]
 async fn several_tenants_are_told_apart_by_a_label() {
     let front = Front::embedded(&Data::new(memory(1.0)), QuerierSettings::default(), 3600);
     let tenants = &[("x-scope-orgid", "b|empty|a|b")];

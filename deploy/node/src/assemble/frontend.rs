@@ -43,7 +43,7 @@ pub(crate) fn assemble_frontend(
     web.register_metrics(&mut registry);
     let downstream = downstream(settings, env)?;
     tracing::info!(downstream = downstream.url, %address, "query frontend started");
-    let frontend = Frontend::new(env.clone(), settings.frontend.separate(env), &mut registry);
+    let frontend = Frontend::new(env.clone(), settings.separate_frontend(env)?, &mut registry);
     let querier = translate::server_querier(settings, env);
     let book = Arc::<LimitBook>::default();
     if let Some(path) = &settings.tenancy.limits_file {
@@ -92,21 +92,55 @@ fn downstream(settings: &ServerSettings, env: &Env) -> anyhow::Result<Downstream
         .redirect(Policy::none())
         .no_proxy()
         .build()?;
-    let base = url.as_str().trim_end_matches('/').to_owned();
-    let url = base.clone();
+    let shown = url.as_str().trim_end_matches('/').to_owned();
     let transport: Transport = Arc::new(move |request| {
         let (parts, body) = request.into_parts();
-        let request = client.request(parts.method, format!("{base}{}", parts.uri));
-        let response = request.headers(parts.headers).body(body).send();
+        let Some(url) = below(&url, &parts.uri) else {
+            return Box::pin(async { Err("the path is not below --query-frontend.downstream-url".to_owned()) });
+        };
+        let response = client
+            .request(parts.method, url)
+            .headers(parts.headers)
+            .body(body)
+            .send();
         Box::pin(async move {
             let describe = |error: reqwest::Error| format!("{:#}", anyhow::Error::new(error.without_url()));
             Ok(Response::from(response.await.map_err(describe)?).map(Body::new))
         })
     });
     Ok(Downstream {
-        url,
+        url: shown,
         transport,
         retries: flags.downstream_retries,
         forward_headers: flags.forward_headers.clone(),
     })
+}
+
+/// `target` appended to `base`. `None` if the URL library would change the path, as it does for `..` and `\`.
+fn below(base: &Url, target: &http::Uri) -> Option<Url> {
+    let (mut url, path) = (
+        base.clone(),
+        format!("{}{}", base.path().trim_end_matches('/'), target.path()),
+    );
+    url.set_path(&path);
+    url.set_query(target.query());
+    (url.path() == path).then_some(url)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_target_leaves_the_prefix() {
+        let base = Url::parse("http://host/t/acme/").unwrap();
+        let joined = |target: &str| below(&base, &target.parse().unwrap()).map(String::from);
+        assert_eq!(
+            joined("/api/v1/labels?a=%20").unwrap(),
+            "http://host/t/acme/api/v1/labels?a=%20"
+        );
+        for target in ["/../beta", "/a/%2e%2E/%2e./beta", "/..\\beta"] {
+            assert_eq!(joined(target), None, "{target}");
+        }
+    }
 }

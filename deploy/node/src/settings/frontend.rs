@@ -1,11 +1,22 @@
 //! The flags of the query frontend, with Thanos's names where it has the same setting.
 
-use super::values::{duration, positive, some_time};
+use super::{
+    ServerSettings,
+    values::{duration, positive, some_time},
+};
+use anyhow::{Context as _, ensure};
 use clap::Args;
 use config::{Secret, parse_bytes};
 use model::{env::Env, memory::Consumer};
-use querier::frontend::FrontendSettings;
-use std::{path::PathBuf, time::Duration};
+use objstore::TlsConfig;
+use querier::frontend::{FrontendSettings, RedisUrl};
+use sha2::{Digest as _, Sha256};
+use std::{
+    net::IpAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 /// The most parts of one query in `narthex query-frontend`, whose downstream may evaluate each on a single core.
 const PROXY_PARTS_MAX: usize = 64;
@@ -95,13 +106,26 @@ pub struct FrontendFlags {
     #[arg(long = "query-range.cache-bytes", env = "NARTHEX_QUERY_RANGE_CACHE_BYTES", value_name = "BYTES", value_parser = parse_bytes)]
     pub result_cache_bytes: Option<u64>,
 
-    /// Share the result cache through Redis: `redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]`
+    /// Share the result cache through Redis: `redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]`
     #[arg(
         long = "query-range.redis-url",
         env = "NARTHEX_QUERY_RANGE_REDIS_URL",
         value_name = "URL"
     )]
-    pub redis_url: Option<querier::frontend::RedisUrl>,
+    pub redis_url: Option<RedisUrl>,
+
+    /// Only processes with the same namespace share entries in Redis. Default: derived from the downstream URL or the
+    /// bucket, and the DNS search domains
+    #[arg(long = "query-range.redis-namespace", env = "NARTHEX_QUERY_RANGE_REDIS_NAMESPACE", value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub redis_namespace: Option<String>,
+
+    /// YAML file with the keys of Prometheus's tls_config, for a `rediss://` URL
+    #[arg(
+        long = "query-range.redis-tls-file",
+        env = "NARTHEX_QUERY_RANGE_REDIS_TLS_FILE",
+        value_name = "FILE"
+    )]
+    pub redis_tls_file: Option<PathBuf>,
 
     /// How long results are reused if a source, such as Prometheus or Thanos, cannot report changes; 0s does not cache
     /// them. Default: 5m in `narthex query-frontend`, otherwise 0s
@@ -132,11 +156,93 @@ impl FrontendFlags {
         settings
     }
 
-    /// The settings of `narthex query-frontend`.
-    pub(crate) fn separate(&self, env: &Env) -> FrontendSettings {
-        let mut settings = self.embedded(env);
-        settings.parts_max = PROXY_PARTS_MAX;
-        settings.foreign_ttl = self.foreign_ttl.unwrap_or(PROXY_FOREIGN_TTL);
-        settings
+    /// Adds the TLS configuration and the namespace for Redis. `source` tells the data of this deployment from others.
+    fn with_redis(&self, mut settings: FrontendSettings, source: &str, env: &Env) -> anyhow::Result<FrontendSettings> {
+        let uses_tls = self.redis_url.as_ref().is_some_and(RedisUrl::uses_tls);
+        ensure!(
+            uses_tls || self.redis_tls_file.is_none(),
+            "--query-range.redis-tls-file needs a rediss:// URL in --query-range.redis-url"
+        );
+        if self.redis_url.is_none() {
+            ensure!(
+                self.redis_namespace.is_none(),
+                "--query-range.redis-namespace needs --query-range.redis-url"
+            );
+            return Ok(settings);
+        }
+        if uses_tls {
+            let tls = load_tls(self.redis_tls_file.as_deref(), env).context("--query-range.redis-tls-file")?;
+            settings.redis_tls = Some(Arc::new(tls));
+        }
+        settings.redis_namespace = self.redis_namespace.clone().unwrap_or_else(|| {
+            // A short host name means another server in each Kubernetes namespace.
+            let resolver = system_file("/etc/resolv.conf", env);
+            let domains = resolver
+                .lines()
+                .find(|line| line.starts_with("search"))
+                .unwrap_or_default();
+            let digest = Sha256::digest(format!("{domains}\n{source}"));
+            digest[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+        });
+        tracing::info!(
+            namespace = settings.redis_namespace,
+            "sharing the result cache through Redis"
+        );
+        Ok(settings)
     }
+}
+
+impl ServerSettings {
+    /// The settings of the frontend inside a querier.
+    #[allow(dead_code)]
+    pub(crate) fn embedded_frontend(&self, env: &Env) -> anyhow::Result<FrontendSettings> {
+        let file = self
+            .objstore_config_file
+            .as_ref()
+            .filter(|_| self.frontend.redis_url.is_some());
+        let bucket = file
+            .and_then(|path| env.fs.read(path).ok())
+            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        let bucket = bucket.or_else(|| self.objstore_config.clone()).unwrap_or_default();
+        let source = format!("{bucket}\n{:?}", self.endpoints);
+        self.frontend.with_redis(self.frontend.embedded(env), &source, env)
+    }
+
+    /// The settings of `narthex query-frontend`.
+    pub(crate) fn separate_frontend(&self, env: &Env) -> anyhow::Result<FrontendSettings> {
+        let (flags, mut settings) = (&self.frontend, self.frontend.embedded(env));
+        settings.parts_max = PROXY_PARTS_MAX;
+        settings.foreign_ttl = flags.foreign_ttl.unwrap_or(PROXY_FOREIGN_TTL);
+        let url = flags
+            .downstream_url
+            .as_ref()
+            .map_or("", Secret::expose)
+            .trim_end_matches('/');
+        let is_loopback = |host: &str| {
+            host == "localhost"
+                || host
+                    .trim_matches(['[', ']'])
+                    .parse()
+                    .is_ok_and(|ip: IpAddr| ip.is_loopback())
+        };
+        let machine = match reqwest::Url::parse(url).is_ok_and(|url| url.host_str().is_some_and(is_loopback)) {
+            true => system_file("/proc/sys/kernel/hostname", env),
+            false => String::new(),
+        };
+        flags.with_redis(settings, &format!("{url}\n{machine}"), env)
+    }
+}
+
+/// Empty if the system has no such file.
+fn system_file(path: &str, env: &Env) -> String {
+    String::from_utf8_lossy(&env.fs.read(Path::new(path)).unwrap_or_default()).into_owned()
+}
+
+/// The client configuration in a file with the keys of `tls_config`; without a file, the system's authorities.
+fn load_tls(file: Option<&Path>, env: &Env) -> anyhow::Result<rustls::ClientConfig> {
+    let tls: TlsConfig = match file {
+        Some(path) => config::parse(&config::read(&*env.fs, path)?).with_context(|| path.display().to_string())?,
+        None => TlsConfig::default(),
+    };
+    tls.load(false, true, env)
 }

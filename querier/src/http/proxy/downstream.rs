@@ -15,18 +15,19 @@ use std::{sync::Arc, time::Duration};
 /// Sends a request whose URI is relative to the downstream URL. The error is shown to clients.
 pub type Transport = Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Result<Response, String>> + Send + Sync>;
 
-/// Request headers that can change a result.
+/// Request headers that identify the caller.
 const IDENTIFYING: [&str; 4] = ["authorization", TENANT_HEADERS[0], TENANT_HEADERS[1], LIMITS_HEADER];
 
-/// Request headers that describe the body, or only appear in logs.
-const DESCRIPTIVE: [&str; 14] = [
+/// Headers that differ for each request, so they cannot be in a cache key.
+const TRACING: [&str; 2] = ["traceparent", "tracestate"];
+
+/// Request headers that describe the body or the client. A downstream may still choose a result by them.
+const DESCRIPTIVE: [&str; 12] = [
     "accept",
     "cache-control",
     "content-encoding",
     "content-type",
     "fromalert",
-    "traceparent",
-    "tracestate",
     "user-agent",
     "x-dashboard-uid",
     "x-grafana-org-id",
@@ -90,6 +91,13 @@ impl Incoming {
         }
     }
 
+    pub(super) fn status(&self) -> StatusCode {
+        match self {
+            Self::Buffered(parts, _) => parts.status,
+            Self::Streaming(response) => response.status(),
+        }
+    }
+
     /// A query that timed out would only time out again.
     fn is_transient_failure(&self) -> bool {
         let Self::Buffered(parts, body) = self else {
@@ -102,15 +110,19 @@ impl Incoming {
 }
 
 impl Proxy {
-    /// The names of the headers that belong in a cache key.
-    pub(super) fn identifying_headers(&self) -> impl Iterator<Item = &str> {
-        let configured = self.downstream.forward_headers.iter().map(|name| name.as_str());
-        configured.chain(IDENTIFYING)
-    }
-
-    pub(super) fn forwarded(&self, headers: &HeaderMap) -> HeaderMap {
+    /// The headers that are passed on. A request whose result may be shared has none that is unique to it, unless the
+    /// operator named it.
+    pub(super) fn forwarded(&self, headers: &HeaderMap, is_shared: bool) -> HeaderMap {
         let mut forwarded = only(headers, |name| {
-            DESCRIPTIVE.contains(&name) || self.identifying_headers().any(|known| known == name)
+            let is_configured = self
+                .downstream
+                .forward_headers
+                .iter()
+                .any(|configured| configured == name);
+            is_configured
+                || IDENTIFYING.contains(&name)
+                || DESCRIPTIVE.contains(&name)
+                || (!is_shared && TRACING.contains(&name))
         });
         // Access control leaves the tenant in Thanos's header, which Mimir and Cortex do not read.
         let [thanos, org] = TENANT_HEADERS;

@@ -5,7 +5,9 @@ use super::{
     downstream::{Incoming, Outgoing},
 };
 use crate::{
-    frontend::{Backend, Cutter, PointKind, RESULT_BYTES_MAX, RangeQuery, Reach, Served, Uncut, Versions, time_of},
+    frontend::{
+        Backend, Cutter, Key, PointKind, RESULT_BYTES_MAX, RangeQuery, Reach, Served, Uncut, Versions, digest, time_of,
+    },
     guards::ClaimAccount,
     http::{
         answer::ApiError,
@@ -20,7 +22,7 @@ use ::http::{HeaderMap, Method, StatusCode, header};
 use axum::{extract::State, response::Response};
 use model::{
     matcher::compiles_quickly,
-    quota::TRY_AGAIN,
+    quota::{Hold, TRY_AGAIN},
     select::Account,
     time::{TimeRange, Timestamp},
 };
@@ -30,34 +32,52 @@ use promql::{
 };
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use std::{sync::Arc, time::Duration};
-
-/// A downstream that does not report data versions is asked again after this long.
-const FOREIGN_PERIOD: Duration = Duration::from_secs(60);
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 /// A longer form is sent by POST, whatever the client used.
 const ADDRESS_BYTES_MAX: usize = 8000;
 
 const VERSIONS_BYTES_MAX: usize = 1 << 20;
 
+/// Parameters that are not part of a cache key.
+const TIMES: [&str; 4] = ["start", "end", "step", "timeout"];
+
+/// Memory for each byte of a response while it is cut: the cells, and the positions of a series's points.
+const CUT_BYTES_PER_BYTE: usize = 2;
+
 pub(super) async fn serve(State(proxy): State<Arc<Proxy>>, method: Method, asked: Asked) -> Result<Response, ApiError> {
-    let mut headers = proxy.forwarded(&asked.headers);
-    // Only JSON can be merged.
-    headers.remove(header::ACCEPT);
+    let headers = |is_shared| {
+        let mut headers = proxy.forwarded(&asked.headers, is_shared);
+        // Only JSON can be merged, and the form is encoded anew.
+        for name in [header::ACCEPT, header::CONTENT_TYPE, header::CONTENT_ENCODING] {
+            headers.remove(name);
+        }
+        headers
+    };
     // The downstream decides what is invalid, so such requests are passed on unchanged.
     let given = range_of(&asked)
         .ok()
         .filter(|_| asked.step().is_ok_and(|step| step % NANOSECONDS == 0));
     let (start, end, step_ms) = given.unwrap_or((0, 0, 1));
     let aligned = proxy.frontend.align(start, end, step_ms);
-    let remote = Remote {
+    let mut remote = Remote {
         proxy: &proxy,
         asked: &asked,
         method: if method == Method::POST { method } else { Method::GET },
-        headers,
+        headers: headers(true),
+        is_accepted: AtomicBool::new(false),
         aligned: (aligned != (start, end)).then_some(TimeRange::new(aligned.0, aligned.1)),
     };
     let query = given.and_then(|_| remote.splittable(aligned, step_ms));
+    if query.is_none() {
+        remote.headers = headers(false);
+    }
     let work = async {
         if let Ok((start, end, step_ms)) = range_of(&asked) {
             proxy.check_span(&asked, Times::Range { start, end, step_ms }).await?;
@@ -88,6 +108,8 @@ struct Remote<'a> {
     asked: &'a Asked,
     method: Method,
     headers: HeaderMap,
+    /// Whether the downstream has accepted a part of this request.
+    is_accepted: AtomicBool,
     /// Start and end, if they differ from those that the client sent.
     aligned: Option<TimeRange>,
 }
@@ -110,6 +132,20 @@ impl Remote<'_> {
             .finish()
     }
 
+    /// All that the downstream gets besides the expression and the times. It may authorize by any of it.
+    fn caller(&self) -> Key {
+        let mut headers = Vec::from_iter(&self.headers);
+        headers.sort_by_key(|(name, _)| name.as_str());
+        let parameters = self.form(&[&TIMES[..], &["query"]].concat());
+        let mut parts = vec![self.proxy.downstream.url.as_bytes(), parameters.as_bytes()];
+        parts.extend(
+            headers
+                .iter()
+                .flat_map(|(name, value)| [name.as_str().as_bytes(), value.as_bytes()]),
+        );
+        digest(&parts)
+    }
+
     fn splittable(&self, (start, end): (Timestamp, Timestamp), step_ms: i64) -> Option<RangeQuery> {
         let (asked, text) = (self.asked, self.asked.first("query"));
         // These describe one evaluation, or cut its result.
@@ -128,13 +164,8 @@ impl Remote<'_> {
         let lookback_ms = asked.lookback().ok()?;
         let lookback_ms = lookback_ms.unwrap_or(self.proxy.settings.lookback.as_millis() as i64);
         let expr = promql::parse::parse(text, ParserOptions::ALL).ok()?;
-        let headers = self.proxy.identifying_headers();
-        let headers = Vec::from_iter(
-            headers.map(|name| Vec::from_iter(self.headers.get_all(name).iter().map(|value| value.as_bytes()))),
-        );
-        let parameters = self.form(&["start", "end", "step", "timeout"]);
         Some(RangeQuery {
-            identity: format!("{} {headers:?} {parameters}", self.proxy.downstream.url).into_bytes(),
+            identity: format!("{:?} {}", self.caller(), self.form(&TIMES)).into_bytes(),
             start,
             end,
             step_ms,
@@ -155,13 +186,28 @@ impl Remote<'_> {
             }
             None => self.form(&[]),
         };
+        self.send(form, true, buffer_bytes).await
+    }
+
+    /// Sends a range query, and notes whether the downstream accepted the caller.
+    async fn send(&self, form: String, retry: bool, buffer_bytes: usize) -> Result<Incoming, ApiError> {
         let method = if form.len() > ADDRESS_BYTES_MAX {
             Method::POST
         } else {
             self.method.clone()
         };
         let request = Outgoing::form(method, "/api/v1/query_range", form, self.headers.clone());
-        self.proxy.send(&request, true, buffer_bytes).await
+        let sent_at = self.proxy.env.clock.monotonic();
+        let response = self.proxy.send(&request, retry, buffer_bytes).await?;
+        match response.status() {
+            StatusCode::OK => {
+                self.is_accepted.store(true, Relaxed);
+                self.proxy.accepted.record(self.caller(), sent_at);
+            }
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => self.proxy.accepted.forget(&self.caller()),
+            _ => {}
+        }
+        Ok(response)
     }
 }
 
@@ -229,7 +275,7 @@ impl Backend for Remote<'_> {
 
     async fn versions(&self, steps: &[TimeRange]) -> Versions {
         let (proxy, foreign) = (self.proxy, || Versions::Foreign(vec![String::new(); steps.len()]));
-        if proxy.env.clock.monotonic() < *proxy.foreign_until.lock() {
+        if proxy.foreign.holds(&self.caller(), proxy.env.clock.monotonic()) {
             return foreign();
         }
         let mut form = self.form(&["start", "end", "steps[]"]);
@@ -252,7 +298,7 @@ impl Backend for Remote<'_> {
         if !is_unknown_route {
             return Versions::Unavailable;
         }
-        *proxy.foreign_until.lock() = proxy.env.clock.monotonic() + FOREIGN_PERIOD;
+        proxy.foreign.record(self.caller(), proxy.env.clock.monotonic());
         foreign()
     }
 
@@ -265,11 +311,24 @@ impl Backend for Remote<'_> {
             Ok(Incoming::Buffered(parts, body)) if is_overload(parts.status, body) => Err(Uncut::Refused),
             Ok(Incoming::Buffered(parts, _)) if parts.status != StatusCode::OK => Err(Uncut::Error),
             Ok(Incoming::Buffered(parts, body)) if !is_no_store(&parts.headers) => {
+                let _hold = Hold::of(CUT_BYTES_PER_BYTE * body.len()).map_err(|_| Uncut::Refused)?;
                 cut_matrix(body, cutter).ok_or(Uncut::Unmergeable)
             }
             Ok(_) => Err(Uncut::Unmergeable),
             Err(_) => Err(Uncut::Error),
         }
+    }
+
+    async fn may_share(&self) -> bool {
+        let (proxy, is_accepted) = (self.proxy, || self.is_accepted.load(Relaxed));
+        if is_accepted() || proxy.accepted.holds(&self.caller(), proxy.env.clock.monotonic()) {
+            return true;
+        }
+        // A query that reads nothing. After a failure the client's own query is sent, and gets the error.
+        let kept = self.form(&["query", "start", "end"]);
+        let at = seconds(range_of(self.asked).map_or(0, |(_, end, _)| end));
+        let probe = format!("query=vector%281%29&start={at}&end={at}&{kept}");
+        self.send(probe, false, VERSIONS_BYTES_MAX).await.is_ok() && is_accepted()
     }
 
     fn account(&self) -> Option<Arc<dyn Account>> {
