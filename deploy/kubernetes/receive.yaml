@@ -50,7 +50,7 @@ spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 20Gi}}
 ---
-# Gives each receiver its name, also before it is ready: they become ready by reaching each other.
+# Gives each receiver its name, also while it is not ready: they become ready by reaching each other.
 apiVersion: v1
 kind: Service
 metadata:

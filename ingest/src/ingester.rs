@@ -49,6 +49,7 @@ use tokio::sync::watch;
 mod versions;
 mod coverage;
 mod series_limits;
+mod health;
 #[cfg(test)]
 mod tests;
 

@@ -9,6 +9,7 @@ mod catalog;
 mod identities;
 mod part;
 pub mod quorum;
+mod reachability;
 mod round;
 mod share;
 mod shared;
@@ -17,6 +18,7 @@ pub mod transport;
 
 pub use catalog::series_max;
 pub use part::Part;
+pub use reachability::Link;
 pub use view::{Connect, Peer, Pushed};
 
 use crate::{

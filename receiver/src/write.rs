@@ -79,6 +79,7 @@ pub struct Receiver {
     senders: Arc<Senders>,
     pool: ScratchPool,
     throttle: Throttle,
+    closes_connections: std::sync::atomic::AtomicBool,
 }
 
 /// A write as it came.
@@ -161,6 +162,7 @@ impl Receiver {
             log: RejectionLog::default(),
             senders: Arc::new(Senders::new(env.memory())),
             throttle: Throttle::default(),
+            closes_connections: false.into(),
             pool: ScratchPool::new(settings.in_flight_bytes_max / 4),
             env,
             settings,
@@ -185,9 +187,21 @@ impl Receiver {
             log: RejectionLog::default(),
             senders: Arc::clone(&self.senders),
             throttle: Throttle::default(),
+            closes_connections: false.into(),
             pool: ScratchPool::new(settings.in_flight_bytes_max / 4),
             settings,
         })
+    }
+
+    /// Sets whether senders should write to another node. Their connections are then closed after each response.
+    pub fn set_closes_connections(&self, closes: bool) {
+        self.closes_connections
+            .store(closes, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// See [`Self::set_closes_connections`].
+    pub fn closes_connections(&self) -> bool {
+        self.closes_connections.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     /// Applies the limits of tenants that `source` gives from now on.

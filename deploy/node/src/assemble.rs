@@ -84,7 +84,7 @@ pub struct Addresses {
 }
 
 impl Assembly {
-    /// Becomes true once everything is served.
+    /// True once everything is served, except while senders should write to another node.
     pub fn readiness(&self) -> watch::Receiver<bool> {
         self.ready.clone()
     }
@@ -166,6 +166,9 @@ pub async fn assemble_on_bucket(
     build.import_thanos_data(thanos_data, &local).await?;
     let reading = build.open_reading(&local)?;
     let membership = build.open_membership(&local).await?;
+    if let Some(membership) = &membership {
+        reading.members.verify_members(membership.verifier());
+    }
     let parts = build.follow_others(&local, &reading, membership.as_ref())?;
     let is_ready = background::readiness(local.ingester.clone(), membership.clone(), parts);
     let ready = background::follow_readiness(is_ready.clone(), &build.env, build.stop.clone());
@@ -193,9 +196,15 @@ pub async fn assemble_on_bucket(
         }
     }
     let service = service.with_inventory(build.served_inventory(&local, &reading, ruler.as_ref()));
-    let mut assembly = build.finish(router, service, local, membership, receiver, ready)?;
+    let writes = membership.clone().zip(receiver.clone());
+    let ready = background::follow_writes(ready, writes, &build.env, build.stop.clone());
+    let mut assembly = build.finish(router, service, local, membership.clone(), receiver, ready)?;
     let views = reading.cluster.clone().routes(role == Role::Query);
-    assembly.services = assembly.services.into_axum_router().merge(views).into();
+    let services = assembly.services.into_axum_router().merge(views);
+    assembly.services = match membership {
+        Some(membership) => membership.identify(services).into(),
+        None => services.into(),
+    };
     Ok(Assembly { ruler, ..assembly })
 }
 

@@ -75,11 +75,33 @@ impl Front {
             .as_ref()
             .filter(|_| receiver::http::is_write(&request) && !is_cross_site(&request))
         {
-            return Box::pin(receiver::http::take_from(Arc::clone(receiver), peer.ip(), request));
+            let response = receiver::http::take_from(Arc::clone(receiver), peer.ip(), request);
+            return match receiver.closes_connections() {
+                true => Box::pin(response.map(as_misdirected)),
+                false => Box::pin(response),
+            };
         }
         request.extensions_mut().insert(ConnectInfo(peer));
         let answer = self.router.clone().oneshot(request);
         Box::pin(answer.map(|answer| answer.unwrap_or_else(|never| match never {})))
+    }
+}
+
+/// Marks a response after which its connection is closed.
+#[derive(Clone, Copy)]
+struct Misdirected;
+
+fn as_misdirected(mut response: Response) -> Response {
+    response.extensions_mut().insert(Misdirected);
+    response
+}
+
+/// Closes the connection after the response to a write, while its sender should write to another node. A load balancer
+/// chooses a node only for a new connection.
+pub(crate) fn send_elsewhere(receiver: &Receiver, response: Response) -> Response {
+    match receiver.closes_connections() {
+        true => as_misdirected(response),
+        false => response,
     }
 }
 
@@ -117,6 +139,7 @@ async fn serve_within(
             peer,
             front: front.clone(),
             watcher: graceful.watcher(),
+            finish: stop.child_token(),
             connection,
         };
         // Boxed apart, so that a plain connection does not carry the state of a handshake.
@@ -136,7 +159,10 @@ async fn serve_within(
 struct Session {
     peer: SocketAddr,
     front: Front,
+    /// The server's shutdown waits until this is dropped.
     watcher: Watcher,
+    /// Closes the connection once its running requests have their responses.
+    finish: CancellationToken,
     connection: Arc<Connection>,
 }
 
@@ -201,9 +227,11 @@ where
     let Session {
         peer,
         front,
-        watcher,
+        watcher: _watcher,
+        finish,
         connection,
     } = session;
+    let (finishing, finish) = (finish.clone(), Arc::new(finish));
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
@@ -243,14 +271,31 @@ where
         }
         let tracked = |body| TrackedBody::new(body, connection.clone());
         let request = request.map(|body| Body::new(TimeoutBody::new(BODY_SILENCE_MAX, tracked(body))));
-        let finish = move |response| match busy.connection().should_end() {
-            true => Ok::<_, Infallible>(as_last(response, version)),
-            false => Ok(response),
+        // HTTP/2 has no header that closes a connection.
+        let finish = (version >= Version::HTTP_2).then(|| Arc::clone(&finish));
+        let finish = move |response: Response| {
+            let is_misdirected = response.extensions().get::<Misdirected>().is_some();
+            if let Some(finish) = finish.filter(|_| is_misdirected) {
+                finish.cancel();
+            }
+            match is_misdirected || busy.connection().should_end() {
+                true => Ok::<_, Infallible>(as_last(response, version)),
+                false => Ok(response),
+            }
         };
         front.answer(request, peer).map(finish).right_future()
     });
     let connection = builder.serve_connection(TokioIo::new(stream), service).into_owned();
-    if let Err(error) = watcher.watch(connection).await {
+    let mut connection = std::pin::pin!(connection);
+    let ended = tokio::select! {
+        biased;
+        ended = &mut connection => ended,
+        () = finishing.cancelled() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = ended {
         tracing::debug!(%error, "connection ended");
     }
 }

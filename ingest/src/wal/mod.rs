@@ -43,6 +43,8 @@ const WRITES_IN_A_ROW_MAX: usize = 64;
 /// Who waits for the log to grow hears of it in steps of so many bytes, not of each write.
 const GROWTH_STEP: u64 = 1 << 20;
 
+const IDLE: u64 = u64::MAX;
+
 /// How far the WAL got.
 #[derive(Debug, Clone, Default)]
 struct Status {
@@ -78,6 +80,10 @@ pub(crate) struct Wal {
     policy: SyncPolicy,
     /// The last record that is on the disk for certain.
     durable: AtomicU64,
+    /// The last record that the replay found.
+    replayed: u64,
+    /// When the running write began, in milliseconds of the monotonic clock; [`IDLE`] if there is none.
+    writing_since: AtomicU64,
     /// Bytes taken from the outbox that the disk does not have for certain.
     unsettled_bytes: AtomicUsize,
     /// Bytes in the outbox, for who must not wait for its lock.
@@ -116,6 +122,8 @@ impl Wal {
         let mut outbox = Outbox::default();
         outbox.fill(&mut log);
         Arc::new(Self {
+            replayed: log.sequence(),
+            writing_since: AtomicU64::new(IDLE),
             log: Mutex::new(log),
             outbox: Mutex::new(outbox),
             policy,
@@ -141,6 +149,17 @@ impl Wal {
     /// The last record that is on the disk for certain.
     pub(crate) fn durable(&self) -> u64 {
         self.durable.load(Ordering::Acquire)
+    }
+
+    /// The last record that the replay found.
+    pub(crate) fn replayed(&self) -> u64 {
+        self.replayed
+    }
+
+    /// When the running write began, on the monotonic clock.
+    pub(crate) fn writing_since(&self) -> Option<Duration> {
+        let since = self.writing_since.load(Ordering::Relaxed);
+        (since != IDLE).then(|| Duration::from_millis(since))
     }
 
     /// Gives the writer the records in the log, if there are any. Whoever encoded some does so before the log is let go.
@@ -373,6 +392,8 @@ impl Wal {
         }
         let (wal, clock) = (Arc::clone(self), Arc::clone(&env.clock));
         let work = move || wal.write_what_comes(sync, &*clock);
+        self.writing_since
+            .store(env.clock.monotonic().as_millis() as u64, Ordering::Relaxed);
         env.spawn.blocking("wal", Box::new(work)).await;
         // With an interval, parts that wait for their sync are no reason to spin.
         self.policy == SyncPolicy::EveryWrite || self.pending_bytes.load(Ordering::Relaxed) > 0
@@ -383,7 +404,9 @@ impl Wal {
     fn write_what_comes(&self, sync: bool, clock: &dyn Clock) {
         for _ in 0..WRITES_IN_A_ROW_MAX {
             let begin = clock.monotonic();
+            self.writing_since.store(begin.as_millis() as u64, Ordering::Relaxed);
             self.write(sync);
+            self.writing_since.store(IDLE, Ordering::Relaxed);
             let taken = (clock.monotonic() - begin).as_secs_f64();
             self.metrics.wal_sync_seconds.observe(taken);
             // An interval has its time, and after a failure there is a pause.

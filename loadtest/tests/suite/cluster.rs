@@ -18,6 +18,7 @@ mod partition;
 mod resend;
 mod recover;
 mod gaps;
+mod identity;
 mod repair;
 mod backfill;
 mod outages;

@@ -2,13 +2,14 @@
 //! cluster-wide views and cache validation on it.
 
 use super::{
+    identity::Verified,
     raw::{Answering, Raw, unary},
     unary::Answerer,
 };
 use axum::{Router, routing::post};
 use bytes::Bytes;
 use http::uri::PathAndQuery;
-use tonic::{Code, Request, Status, body::Body, client::Grpc, transport::Channel};
+use tonic::{Code, Request, Status, body::Body, client::Grpc};
 
 const PATH: &str = "/narthex.v1.Inspect/Call";
 
@@ -37,7 +38,7 @@ pub fn routes(handler: Answerer) -> Router {
     Router::new().route(PATH, post(serve))
 }
 
-pub(crate) async fn call(channel: Channel, payload: Bytes) -> Result<Bytes, InspectError> {
+pub(crate) async fn call(channel: Verified, payload: Bytes) -> Result<Bytes, InspectError> {
     let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let ready = grpc.ready().await;
     ready.map_err(|error| InspectError::Failed(super::causes(&error)))?;

@@ -11,7 +11,7 @@ mod latency;
 mod queue;
 mod session;
 
-use super::security::Security;
+use super::{identity::Verifier, security::Security};
 use crate::push::{Name, PushWriter, Sent, Written};
 use bytes::Bytes;
 use futures::{
@@ -128,6 +128,7 @@ struct Shared {
     address: String,
     clock: Arc<dyn Clock>,
     settings: PushClientSettings,
+    verifier: Option<Arc<dyn Verifier>>,
     lives: Arc<Lives>,
     state: watch::Sender<State>,
     /// The peer has been silent for too long although its session is open.
@@ -168,12 +169,24 @@ struct Wait {
 impl PushClient {
     /// Dials the peer at `address` and keeps dialling.
     pub fn new(address: String, lives: Arc<Lives>, env: &Env, settings: PushClientSettings) -> Self {
+        Self::verified(address, lives, env, settings, None)
+    }
+
+    /// Like [`Self::new`], and opens no session with a process that `verifier` rejects.
+    pub fn verified(
+        address: String,
+        lives: Arc<Lives>,
+        env: &Env,
+        settings: PushClientSettings,
+        verifier: Option<Arc<dyn Verifier>>,
+    ) -> Self {
         let shared = Arc::new(Shared {
             queue: Mutex::new(Queue::new(settings.queue_bytes_max, env.memory())),
             notes: RefusalNotes::default(),
             address,
             clock: Arc::clone(&env.clock),
             settings,
+            verifier,
             lives,
             state: watch::Sender::new(State::Dialling),
             silent: AtomicBool::new(false),
@@ -206,6 +219,12 @@ impl PushClient {
     /// Whether the peer was reached and knows nothing of push sessions: one of Thanos's receivers, perhaps.
     pub fn is_foreign(&self) -> bool {
         self.shared.foreign.load(Ordering::Relaxed)
+    }
+
+    /// Whether the network works but no process runs at the address: the connection is refused, or the name has no
+    /// address.
+    pub fn is_absent(&self) -> bool {
+        matches!(&*self.shared.state.borrow(), State::Away(reason) if session::means_absent(reason))
     }
 
     /// Why the peer is away, if it is.

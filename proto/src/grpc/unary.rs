@@ -1,6 +1,7 @@
 //! Unary calls with opaque payloads, for everything that ring members exchange except samples.
 
 use super::{
+    identity::{Verified, Verifier},
     raw::{Answering, Raw, unary, unimplemented},
     security::Security,
 };
@@ -14,9 +15,7 @@ use std::{
     sync::Arc,
     task::{Context, Poll},
 };
-use tonic::{
-    Code, Request, Status, body::Body, client::Grpc, codegen::Service, server::NamedService, transport::Channel,
-};
+use tonic::{Code, Request, Status, body::Body, client::Grpc, codegen::Service, server::NamedService};
 
 /// What a question is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +28,7 @@ pub enum Topic {
 
 impl Topic {
     /// Path of the method.
-    const fn path(self) -> &'static str {
+    pub(super) const fn path(self) -> &'static str {
         match self {
             Topic::Ring => "/narthex.v1.Members/Ask",
             Topic::Deletion => "/narthex.v1.Members/Delete",
@@ -60,7 +59,8 @@ pub use UnaryClient as Asker;
 #[derive(Debug)]
 pub struct UnaryClient {
     security: Security,
-    channels: Mutex<HashMap<String, Channel>>,
+    channels: Mutex<HashMap<String, Verified>>,
+    verifier: Option<Arc<dyn Verifier>>,
     message_bytes_max: usize,
 }
 
@@ -70,13 +70,24 @@ impl UnaryClient {
         Self {
             security,
             channels: Mutex::default(),
+            verifier: None,
             message_bytes_max,
         }
+    }
+
+    /// Accepts only responses that pass `verifier`, and sends deletions only to processes that pass it.
+    pub fn with_verifier(self, verifier: Arc<dyn Verifier>) -> Self {
+        let verifier = Some(verifier);
+        Self { verifier, ..self }
     }
 
     /// Asks the node at `address`. It waits as long as the connection lives; the caller gives up by dropping the future.
     pub async fn ask(&self, address: &str, topic: Topic, question: Bytes) -> Result<Bytes, AskError> {
         let channel = self.channel(address)?;
+        if topic == Topic::Deletion && self.verifier.is_some() {
+            let checked = channel.clone().ping().await.map_err(AskError::Unreachable)?;
+            checked.map_err(AskError::Unreachable)?;
+        }
         let mut grpc = Grpc::new(channel)
             .max_decoding_message_size(self.message_bytes_max)
             .max_encoding_message_size(self.message_bytes_max);
@@ -95,7 +106,7 @@ impl UnaryClient {
         }
     }
 
-    fn channel(&self, address: &str) -> Result<Channel, AskError> {
+    fn channel(&self, address: &str) -> Result<Verified, AskError> {
         let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
@@ -103,7 +114,10 @@ impl UnaryClient {
         if channels.len() >= CHANNELS_MAX {
             channels.clear();
         }
-        let channel = super::channel(address, &self.security).map_err(AskError::Unreachable)?;
+        let mut channel = Verified::new(super::channel(address, &self.security).map_err(AskError::Unreachable)?);
+        if let Some(verifier) = &self.verifier {
+            channel = channel.by(address, Arc::clone(verifier));
+        }
         channels.insert(address.to_owned(), channel.clone());
         Ok(channel)
     }

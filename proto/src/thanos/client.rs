@@ -15,6 +15,7 @@ use super::{
     series::{self, WireSeries},
 };
 use crate::grpc::causes;
+use crate::grpc::identity::{Verified, Verifier};
 use crate::grpc::security::Security;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -38,7 +39,7 @@ use std::{
 use tonic::{
     Request, Response, Streaming,
     metadata::MetadataValue,
-    transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity},
+    transport::{Certificate, ClientTlsConfig, Endpoint, Identity},
 };
 use tonic_prost::ProstCodec;
 
@@ -112,7 +113,7 @@ pub struct EndpointInfo {
 /// A connection to an endpoint, made when it is first needed and made again when it breaks.
 #[derive(Debug, Clone)]
 pub struct StoreClient {
-    channel: Channel,
+    channel: Verified,
     roster: Arc<Mutex<Option<Bytes>>>,
 }
 
@@ -132,7 +133,7 @@ impl StoreClient {
                 .map_err(|error| format!("certificates for {address}: {error}"))?,
         };
         Ok(Self {
-            channel: endpoint.connect_lazy(),
+            channel: Verified::new(endpoint.connect_lazy()),
             roster: Arc::default(),
         })
     }
@@ -140,9 +141,23 @@ impl StoreClient {
     /// A client of another node of the same cluster.
     pub fn of_node(address: &str, security: &Security) -> Result<Self, String> {
         Ok(Self {
-            channel: endpoint("http", address)?.connect_with_connector_lazy(security.connector()),
+            channel: Verified::new(endpoint("http", address)?.connect_with_connector_lazy(security.connector())),
             roster: Arc::default(),
         })
+    }
+
+    /// Fails every call whose response `verifier` does not accept as coming from the process expected at `address`.
+    pub fn with_verifier(self, address: &str, verifier: Arc<dyn Verifier>) -> Self {
+        let channel = self.channel.by(address, verifier);
+        Self { channel, ..self }
+    }
+
+    /// Completes when the endpoint has responded or the connection has failed, without waiting behind its reads. Fails
+    /// if it responds that it cannot serve reads.
+    pub async fn ping(&self) -> Result<(), SelectError> {
+        // An endpoint that shuts down refuses new calls, but finishes the running ones.
+        let served = self.channel.clone().ping().await.unwrap_or(Ok(()));
+        served.map_err(SelectError::Unavailable)
     }
 
     /// The value of [`ROSTER_KEY`] in the last response.
@@ -391,7 +406,7 @@ impl StoreClient {
         Ok(grpc)
     }
 
-    async fn ready(&self) -> Result<tonic::client::Grpc<Channel>, SelectError> {
+    async fn ready(&self) -> Result<tonic::client::Grpc<Verified>, SelectError> {
         let mut grpc = tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         match grpc.ready().await {
             Ok(()) => Ok(grpc),
@@ -401,7 +416,7 @@ impl StoreClient {
 }
 
 struct Metered {
-    channel: Channel,
+    channel: Verified,
     path: &'static str,
 }
 

@@ -24,7 +24,10 @@ use model::{
     time::TimeRange,
 };
 use parking_lot::RwLock;
-use proto::thanos::{EndpointInfo, SeriesStream, StoreClient};
+use proto::{
+    grpc::identity::Verifier,
+    thanos::{EndpointInfo, SeriesStream, StoreClient},
+};
 use session::RemoteSession;
 use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 use storage::chunk::{
@@ -51,6 +54,8 @@ pub struct Endpoint {
 struct Shared {
     address: String,
     client: StoreClient,
+    /// Whether a ring member is expected at the address.
+    is_member: bool,
     env: Env,
     settings: EndpointSettings,
     health: RwLock<Health>,
@@ -62,13 +67,27 @@ struct Shared {
 impl Endpoint {
     /// The endpoint at `host:port`. Nothing is sent yet. Must be called inside of the runtime.
     pub fn new(address: &str, settings: EndpointSettings, env: &Env) -> Result<Self, String> {
+        Self::verified(address, settings, env, None)
+    }
+
+    /// Like [`Self::new`]; with `verifier`, for a ring member.
+    pub(super) fn verified(
+        address: &str,
+        settings: EndpointSettings,
+        env: &Env,
+        verifier: Option<Arc<dyn Verifier>>,
+    ) -> Result<Self, String> {
         let client = match &settings.between_nodes {
             Some(security) => StoreClient::of_node(address, security)?,
             None => StoreClient::new(address, settings.tls.as_ref())?,
         };
         Ok(Self {
             shared: Arc::new(Shared {
-                client,
+                is_member: verifier.is_some(),
+                client: match verifier {
+                    Some(verifier) => client.with_verifier(address, verifier),
+                    None => client,
+                },
                 address: address.to_owned(),
                 env: env.clone(),
                 settings,
@@ -145,7 +164,7 @@ impl SelectTenants for Endpoint {
 
 impl Shared {
     async fn probe(&self) -> Result<Arc<EndpointInfo>, SelectError> {
-        let answer = self.within(self.client.info()).await;
+        let answer = self.within(self.watch_if(false, self.client.info())).await;
         self.told_of_itself(answer)
     }
 
@@ -153,7 +172,7 @@ impl Shared {
     fn told_of_itself(&self, answer: Result<EndpointInfo, SelectError>) -> Result<Arc<EndpointInfo>, SelectError> {
         let (now, monotonic) = (self.env.clock.now(), self.env.clock.monotonic());
         let mut health = self.health.write();
-        match answer {
+        match answer.and_then(|info| self.check_component(info)) {
             Ok(info) => {
                 health.described(info, now);
                 health
@@ -166,6 +185,18 @@ impl Shared {
                 Err(error)
             }
         }
+    }
+
+    /// A ring file may list Thanos receivers, which send no identity, but no other Thanos component.
+    fn check_component(&self, info: EndpointInfo) -> Result<EndpointInfo, SelectError> {
+        if !self.is_member || info.component == "receive" || (info.isolates_tenants && info.component == "rule") {
+            return Ok(info);
+        }
+        let text = format!(
+            "the process at this address is a {:?} component, not a receiver",
+            info.component
+        );
+        Err(SelectError::Unavailable(text))
     }
 
     /// Waits for `answer`, not longer than an endpoint may take.
@@ -213,6 +244,14 @@ impl Shared {
         let answer = self.begin(call).await?;
         self.health.write().served();
         Ok(answer)
+    }
+
+    /// [`Self::call`], which fails early if a Narthex endpoint hangs.
+    async fn call_watched<T>(
+        &self,
+        call: impl Future<Output = Result<T, SelectError>> + Send,
+    ) -> Result<T, SelectError> {
+        self.call(self.watch_if(false, Box::pin(call))).await
     }
 
     /// Waits for a call whose success says little yet, such as one that opens a stream; remembers only if it failed.
@@ -369,7 +408,7 @@ impl RemoteSelect {
         let names = endpoint
             .client
             .label_names(&self.tenant, &scope.matchers, range, with_hidden);
-        let mut list = endpoint.call(names).await?;
+        let mut list = endpoint.call_watched(names).await?;
         list.items.retain(|name| !scope.without.contains(name));
         if limit > 0 {
             list.items.truncate(limit);
@@ -394,7 +433,7 @@ impl RemoteSelect {
         let values = endpoint
             .client
             .label_values(&self.tenant, &name, &scope.matchers, range, limit);
-        Ok(self.in_order(endpoint.call(values).await?))
+        Ok(self.in_order(endpoint.call_watched(values).await?))
     }
 
     /// Lists come sorted from those who keep the contract.
@@ -433,7 +472,7 @@ impl RemoteSelect {
         }
         let endpoint = &self.endpoint;
         let mut found = endpoint
-            .call(endpoint.client.exemplars(&self.tenant, &asked, range))
+            .call_watched(endpoint.client.exemplars(&self.tenant, &asked, range))
             .await?;
         for series in &found.items {
             let check = |matcher: &Matcher| matcher.check_cost(series.labels.get(&matcher.name).unwrap_or(""));
@@ -459,7 +498,7 @@ impl RemoteSelect {
             return Ok(Listed::default());
         }
         let found = endpoint.client.metadata(&self.tenant, family.as_deref());
-        Ok(self.told(endpoint.call(found).await?))
+        Ok(self.told(endpoint.call_watched(found).await?))
     }
 }
 

@@ -5,9 +5,10 @@ use crate::fanout::{Fanout, Source};
 use futures::{StreamExt as _, stream};
 use model::{env::Env, external::COPY_LABELS, label::Labels, time::TimeRange};
 use parking_lot::Mutex;
+use proto::grpc::identity::Verifier;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 /// Endpoints asked at the same time what they hold.
@@ -29,6 +30,7 @@ pub struct EndpointSet {
     fanout: Arc<Fanout>,
     held: Mutex<BTreeMap<String, Endpoint>>,
     gaps: Arc<Mutex<Gaps>>,
+    verifier: OnceLock<Arc<dyn Verifier>>,
 }
 
 /// Why the set may lack endpoints.
@@ -67,7 +69,14 @@ impl EndpointSet {
             replicated,
             fanout,
             held: Mutex::default(),
+            verifier: OnceLock::new(),
         }
+    }
+
+    /// Makes this a set of ring members: a response counts only if `verifier` accepts it. Call it before
+    /// [`Self::update`]; only the first call has an effect.
+    pub fn verify_members(&self, verifier: Arc<dyn Verifier>) {
+        self.verifier.get_or_init(|| verifier);
     }
 
     /// Sets the reasons why discovery may have missed endpoints. Every response carries them as warnings.
@@ -87,7 +96,7 @@ impl EndpointSet {
             if held.contains_key(address) {
                 continue;
             }
-            match Endpoint::new(address, self.settings.clone(), &self.env) {
+            match Endpoint::verified(address, self.settings.clone(), &self.env, self.verifier.get().cloned()) {
                 Ok(endpoint) => {
                     tracing::info!(address, "new endpoint");
                     held.insert(address.clone(), endpoint);

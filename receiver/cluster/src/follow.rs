@@ -1,7 +1,7 @@
 //! Follows the ring document from outside the group, for nodes that read the ring and are not in it: queriers and routers.
 //!
-//! It asks one member after the other, beginning with another one each time, so that a member which is cut off from the group cannot
-//! keep a follower in the past for long. It knows the members from the document itself; the seeds are for the start and for the day when
+//! It asks another member each time, so that a member which is cut off from the group cannot keep a follower in the past for long,
+//! and all others if that one fails. It knows the members from the document itself; the seeds are for the start and for the day when
 //! all of them have moved.
 //!
 //! A follower stays with the ring that it knows, whatever else answers at those addresses. One that knows none hears all seeds and takes the
@@ -12,7 +12,7 @@ use crate::{
     network::Network,
     peers::{Answer, Destination, Peers, Request},
 };
-use futures::future::join_all;
+use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use model::env::{Clock, Spawn};
 use std::{
     sync::{
@@ -53,6 +53,8 @@ impl Follower {
             peers: Arc::clone(&peers),
             clock,
             document: document.clone(),
+            detours: Arc::default(),
+            is_muted: Arc::default(),
         };
         spawn.task(
             "cluster-follower",
@@ -154,12 +156,26 @@ async fn newer(network: &Network, known: &Document, seeds: &[String], turn: usiz
     let mut members = whom_to_ask(known, seeds);
     let first = turn % members.len().max(1);
     members.rotate_left(first);
+    let mut others = members.split_off(members.len().min(1));
+    // A seed that is a member's listed address may now lead to another member.
+    let listed = seeds
+        .iter()
+        .filter(|seed| known.present().any(|member| member.address == **seed));
+    others.extend(listed.map(|address| Destination {
+        id: None,
+        address: address.clone(),
+    }));
     let mut last_error = String::new();
-    for member in members {
-        let address = member.address.clone();
-        match ask(network, member, known).await {
-            Ok(document) => return Ok(document.map(|document| (address, document))),
-            Err(error) => last_error = format!("{address}: {error}"),
+    for round in [members, others] {
+        let asked = round
+            .into_iter()
+            .map(async |member| (member.address.clone(), ask(network, member, known).await));
+        let mut responses: FuturesUnordered<_> = asked.collect();
+        while let Some((address, response)) = responses.next().await {
+            match response {
+                Ok(document) => return Ok(document.map(|document| (address, document))),
+                Err(error) => last_error = format!("{address}: {error}"),
+            }
         }
     }
     Err(last_error)

@@ -8,6 +8,7 @@
 
 mod consensus;
 mod caretaker;
+mod moves;
 mod poll;
 mod reach;
 mod rings;
@@ -175,6 +176,25 @@ impl Group {
         env: GroupEnv,
         registry: &mut Registry,
     ) -> BoxFuture<'_, Result<Self, GroupError>> {
+        Self::open_with(settings, env, registry, false)
+    }
+
+    /// Like [`Self::open`], but sends no consensus messages until [`Self::unmute`]. Two processes that lead under one
+    /// id would corrupt the log, so a node first rules out that its database is a copy.
+    pub fn open_muted(
+        settings: GroupSettings,
+        env: GroupEnv,
+        registry: &mut Registry,
+    ) -> BoxFuture<'_, Result<Self, GroupError>> {
+        Self::open_with(settings, env, registry, true)
+    }
+
+    fn open_with(
+        settings: GroupSettings,
+        env: GroupEnv,
+        registry: &mut Registry,
+        is_muted: bool,
+    ) -> BoxFuture<'_, Result<Self, GroupError>> {
         Box::pin(async move {
             let config = raft_config(&settings, &*env.rng)?;
             let opened = store::open(&settings.dir, Arc::clone(&env.spawn), &*env.rng).await;
@@ -198,6 +218,8 @@ impl Group {
                 peers: Arc::clone(&env.peers),
                 clock: Arc::clone(&env.clock),
                 document: document.clone(),
+                detours: Arc::default(),
+                is_muted: Arc::new(is_muted.into()),
             };
             let (stop, stopped) = watch::channel(false);
             let inner = Arc::new(Inner {

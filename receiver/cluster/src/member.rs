@@ -181,6 +181,22 @@ pub fn check_address(address: &str) -> Result<(), MemberError> {
     }
 }
 
+/// Another spelling of `address`, with a zero before its port. The document lists no address twice, so a member is
+/// listed under this one while its address still belongs to the member that had it before.
+pub fn respelled(address: &str) -> String {
+    let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
+    format!("{host}:0{port}")
+}
+
+/// Whether two addresses are equal, or one is [`respelled`] from the other.
+pub fn is_same_address(a: &str, b: &str) -> bool {
+    fn parts(address: &str) -> Option<(&str, &str)> {
+        let (host, port) = address.rsplit_once(':')?;
+        Some((host, port.trim_start_matches('0')))
+    }
+    a == b || parts(a).is_some_and(|a| Some(a) == parts(b))
+}
+
 /// Whether `zone` can be a zone name; the empty one can.
 pub fn check_zone(zone: &str) -> Result<(), MemberError> {
     let good = zone.len() <= TEXT_BYTES_MAX && !zone.chars().any(char::is_control);
@@ -236,6 +252,15 @@ mod tests {
         ] {
             assert!(check_address(bad).is_err(), "{bad:?} was accepted");
         }
+    }
+
+    #[test]
+    fn a_respelled_address_is_valid_and_the_same() {
+        for address in ["a:1", "[2001:db8::1]:10901", "10.0.0.1:65535"] {
+            let other = respelled(&respelled(address));
+            assert!(other != address && check_address(&other).is_ok() && is_same_address(address, &other));
+        }
+        assert!(!is_same_address("a:10", "a:1") && !is_same_address("a:1", "b:01"));
     }
 
     #[test]

@@ -19,7 +19,16 @@ use openraft::{
         VoteResponse,
     },
 };
-use std::{future::Future, sync::Arc, time::Duration};
+use parking_lot::RwLock;
+use std::{
+    collections::BTreeMap,
+    future::Future,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 use tokio::sync::watch;
 
 /// Pauses between attempts to reach a peer: from the first, doubling, to the last.
@@ -33,6 +42,10 @@ pub(crate) struct Network {
     pub(crate) clock: Arc<dyn Clock>,
     /// Where members are now; the group's own list may have old addresses.
     pub(crate) document: watch::Receiver<Arc<Document>>,
+    /// Where members were found that have moved.
+    pub(crate) detours: Arc<RwLock<BTreeMap<MemberId, String>>>,
+    /// Holds back consensus messages.
+    pub(crate) is_muted: Arc<AtomicBool>,
 }
 
 /// Asks one member.
@@ -53,7 +66,15 @@ pub(crate) async fn within<T>(clock: &dyn Clock, limit: Duration, future: impl F
 
 impl Network {
     /// Sends one request and waits for the answer, no longer than `limit`.
-    pub(crate) async fn ask(&self, to: Destination, request: Request, limit: Duration) -> Result<Answer, PeerError> {
+    pub(crate) async fn ask(
+        &self,
+        mut to: Destination,
+        request: Request,
+        limit: Duration,
+    ) -> Result<Answer, PeerError> {
+        if let Some(address) = to.id.and_then(|id| self.detours.read().get(&id).cloned()) {
+            to.address = address;
+        }
         let ring = self.document.borrow().founder;
         let envelope = encode(&Envelope {
             to: to.id,
@@ -92,6 +113,10 @@ type Failure<E> = RPCError<MemberId, BasicNode, RaftError<MemberId, E>>;
 
 impl Line {
     async fn ask<E: std::error::Error>(&self, request: Request, option: &RPCOption) -> Result<Answer, Failure<E>> {
+        if self.network.is_muted.load(Ordering::Acquire) {
+            let reason = "this node has not ruled out yet that it runs on a copy of a member's data directory";
+            return Err(unreachable(&PeerError::Unreachable(reason.to_owned())));
+        }
         let to = self.network.destination(self.id, &self.address);
         let answer = self.network.ask(to, request, option.soft_ttl()).await;
         answer.map_err(|error| unreachable(&error))

@@ -92,6 +92,17 @@ pub(crate) enum Answer {
     Document(Option<Document>),
 }
 
+/// A request without effect that only `member` of the ring of `founder` accepts, in every version. Without `member`, any
+/// node of that ring does.
+pub fn identity_request(member: Option<MemberId>, founder: Option<MemberId>) -> Bytes {
+    let envelope = Envelope {
+        to: member,
+        ring: founder,
+        request: Request::Document { newer_than: u64::MAX },
+    };
+    encode(&envelope).expect("the request is short and holds only numbers")
+}
+
 /// Writes a message.
 pub(crate) fn encode<T: Serialize>(message: &T) -> Result<Bytes, PeerError> {
     let bytes = serde_json::to_vec(message).map_err(|error| PeerError::Refused(format!("write a message: {error}")))?;

@@ -31,7 +31,7 @@ impl RingAdmin {
         let inner = Everywhere {
             own,
             others: Arc::new(others),
-            asker: Arc::new(UnaryClient::new(MESSAGE_BYTES_MAX, security)),
+            asker: Arc::new(UnaryClient::new(MESSAGE_BYTES_MAX, security).with_verifier(membership.verifier())),
             env,
         };
         Self { membership, inner }
@@ -45,10 +45,17 @@ impl Administer for RingAdmin {
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> BoxFuture<'a, Result<Deleted, AdminError>> {
-        match self.membership.hindrance() {
-            Some(reason) => Box::pin(std::future::ready(Err(AdminError::Unavailable(reason.to_owned())))),
-            None => self.inner.delete_series(tenant, selectors, range),
-        }
+        Box::pin(async move {
+            if let Some(reason) = self.membership.hindrance() {
+                return Err(AdminError::Unavailable(reason.to_owned()));
+            }
+            let separate = self.membership.with_other_bucket((self.inner.others)()).await;
+            let mut deleted = self.inner.delete(tenant, selectors, range, &separate).await?;
+            deleted
+                .unreached
+                .extend(self.membership.rival_warning(Some(tenant.as_str())));
+            Ok(deleted)
+        })
     }
 
     fn clean_tombstones<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<(), AdminError>> {

@@ -1,6 +1,7 @@
 //! Forwards series deletions to every member of the ring.
 //!
-//! A member that is unreachable or refuses keeps its copies; the response names it, and the request can be repeated.
+//! A member that is unreachable or refuses keeps its copies; the response names it, and the request can be repeated. A
+//! member that does not read the caller's bucket also deletes from its own.
 
 use futures::future::{BoxFuture, Either, join_all, select};
 use model::{
@@ -12,7 +13,12 @@ use model::{
 };
 use proto::grpc::ask::{Answerer, Topic, UnaryClient};
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    pin::pin,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 /// How long another member may take.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -25,6 +31,9 @@ struct Order {
     selectors: Vec<Vec<(String, String, String)>>,
     min: i64,
     max: i64,
+    /// Whether to delete from the member's bucket too.
+    #[serde(default)]
+    bucket: bool,
 }
 
 /// What became of it.
@@ -32,6 +41,9 @@ struct Order {
 struct Done {
     series: u64,
     unreached: Vec<String>,
+    /// Whether it included the member's bucket. Older versions never do.
+    #[serde(default)]
+    bucket: bool,
 }
 
 impl Order {
@@ -46,6 +58,7 @@ impl Order {
             selectors: selectors.collect(),
             min: range.min,
             max: range.max,
+            bucket: false,
         }
     }
 
@@ -67,19 +80,30 @@ impl Order {
 }
 
 /// Answers orders of other members with the deletion of what `own` has, where the operator has `allowed` it.
-pub(crate) fn answerer(own: Arc<dyn Administer>, allowed: bool) -> Answerer {
+/// `with_bucket` extends it to this node's bucket.
+pub(crate) fn answerer(
+    own: Arc<dyn Administer>,
+    with_bucket: Arc<OnceLock<Arc<dyn Administer>>>,
+    allowed: bool,
+) -> Answerer {
     Arc::new(move |question| {
-        let own = own.clone();
+        let (own, with_bucket) = (own.clone(), with_bucket.get().cloned());
         Box::pin(async move {
             if !allowed {
                 return Err("it runs without --web.enable-admin-api".to_owned());
             }
             let order: Order = serde_json::from_slice(&question).map_err(|error| error.to_string())?;
+            let with_bucket = with_bucket.filter(|_| order.bucket);
+            let (bucket, own) = (with_bucket.is_some(), with_bucket.unwrap_or(own));
             let (tenant, selectors, range) = order.read()?;
             tracing::info!(%tenant, ?selectors, ?range, "deleting series at the request of another member");
             let deleted = own.delete_series(&tenant, selectors, range).await;
             let Deleted { series, unreached } = deleted.map_err(|error| error.to_string())?;
-            let done = serde_json::to_vec(&Done { series, unreached });
+            let done = serde_json::to_vec(&Done {
+                series,
+                unreached,
+                bucket,
+            });
             done.map(Into::into).map_err(|error| error.to_string())
         })
     })
@@ -109,6 +133,49 @@ impl Everywhere {
         };
         serde_json::from_slice(&answer.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
     }
+
+    /// Deletes here and at the others. The `separate` ones may have another bucket, and delete from it too.
+    pub(crate) async fn delete(
+        &self,
+        tenant: &Tenant,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+        separate: &BTreeSet<String>,
+    ) -> Result<Deleted, AdminError> {
+        let order = |bucket| {
+            let order = Order {
+                bucket,
+                ..Order::new(tenant, &selectors, range)
+            };
+            serde_json::to_vec(&order).map_err(|error| AdminError::Unavailable(error.to_string()))
+        };
+        let orders = [order(false)?, order(true)?];
+        let mut deleted = self.own.delete_series(tenant, selectors, range).await?;
+        let others = (self.others)();
+        let order_for = |address| orders[usize::from(separate.contains(address))].clone();
+        let answers = join_all(others.iter().map(|address| self.pass_on(address, order_for(address)))).await;
+        for (address, answer) in others.iter().zip(answers) {
+            match answer {
+                // Copies of one series: the most that any member had.
+                Ok(done) => {
+                    deleted.series = deleted.series.max(done.series);
+                    deleted.unreached.extend(done.unreached);
+                    if separate.contains(address) && !done.bucket {
+                        deleted.unreached.push(format!(
+                            "member {address} may have another bucket, from which it did not delete; send the request \
+                             to that member too"
+                        ));
+                    }
+                }
+                Err(reason) => deleted.unreached.push(format!(
+                    "member {address} did not delete its copies: {reason}; repeat the request when it is available"
+                )),
+            }
+        }
+        deleted.unreached.sort();
+        deleted.unreached.dedup();
+        Ok(deleted)
+    }
 }
 
 impl Administer for Everywhere {
@@ -118,29 +185,7 @@ impl Administer for Everywhere {
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> BoxFuture<'a, Result<Deleted, AdminError>> {
-        Box::pin(async move {
-            let order = serde_json::to_vec(&Order::new(tenant, &selectors, range));
-            let order = order.map_err(|error| AdminError::Unavailable(error.to_string()))?;
-            let mut deleted = self.own.delete_series(tenant, selectors, range).await?;
-            let others = (self.others)();
-            let answers = join_all(others.iter().map(|address| self.pass_on(address, order.clone()))).await;
-            for (address, answer) in others.iter().zip(answers) {
-                match answer {
-                    // Copies of one series: the most that any member had.
-                    Ok(done) => {
-                        deleted.series = deleted.series.max(done.series);
-                        deleted.unreached.extend(done.unreached);
-                    }
-                    Err(reason) => deleted.unreached.push(format!(
-                        "member {address} did not delete its copies: {reason}; repeat the request when it is \
-                         available"
-                    )),
-                }
-            }
-            deleted.unreached.sort();
-            deleted.unreached.dedup();
-            Ok(deleted)
-        })
+        Box::pin(async move { self.delete(tenant, selectors, range, &BTreeSet::new()).await })
     }
 
     fn clean_tombstones<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<(), AdminError>> {

@@ -7,11 +7,20 @@
 //! An all-in-one process that names no peer is standalone. It opens no consensus database, which would take more memory
 //! than the rest of an idle process.
 
+mod admission;
 mod body;
 mod bucket;
 mod current;
+mod discovery;
 mod disks;
 mod history;
+mod file_place;
+mod heartbeat;
+mod identity;
+mod lineage;
+mod readiness;
+mod sharing;
+mod writers;
 mod gossip;
 mod file;
 mod custody;
@@ -22,6 +31,7 @@ mod usage;
 
 pub use file::tenant_labels;
 pub(crate) use gossip::{Fetched, fetch_history};
+pub use identity::follower_verifier;
 
 use crate::{
     deletion,
@@ -34,14 +44,17 @@ use cluster::{
     group::{Group, GroupEnv, GroupSettings},
     limits::Limits,
     member::{Member, MemberId, State, check_address},
-    peers::MESSAGE_BYTES_MAX,
+    peers::{MESSAGE_BYTES_MAX, Peers},
 };
 use config::{reload::SettingsFiles, role::Role};
 use current::Current;
 use futures::future::BoxFuture;
 use gossip::Gossip;
+use heartbeat::{Admission, Heartbeats};
+use identity::MemberVerifier;
 use ingest::{Ingester, Labelled};
 use model::{
+    admin::Administer,
     env::{Clock, Env},
     push::{Push, PushError, WriteBatch, WriteOutcome},
     tenant::Tenant,
@@ -87,6 +100,9 @@ pub(crate) const NO_RING: &str = "this process has not joined a ring yet; see it
 /// The warning of a process that follows a ring from outside and has lost contact.
 pub(crate) const STALE_RING: &str = "no member of the ring responds, so the list of members may be out of date";
 
+/// The warning of a node that is not [admitted](admission) yet.
+const UNCHECKED: &str = "this process is checking with its ring that its data directory is not a copy";
+
 type Served = (&'static [u8], Box<dyn Fn(&[u8]) -> bytes::Bytes + Send>);
 
 /// What the process knows of its ring.
@@ -105,6 +121,19 @@ pub struct Membership {
     /// The group's newest document.
     current: Option<Arc<Current>>,
     gossip: Arc<Gossip>,
+    heartbeats: Heartbeats,
+    /// The listed address of this member at which no other process runs as it; `None` before the first check.
+    cleared: watch::Sender<Option<Option<String>>>,
+    /// 1 once this process is refused as a duplicate.
+    duplicate: Gauge,
+    /// Whether it was refused and holds samples that the ring lacks.
+    is_displaced: AtomicBool,
+    verifier: Arc<MemberVerifier>,
+    readiness: readiness::Readiness,
+    sharing: sharing::Sharing,
+    /// Reaches whatever runs at an address.
+    peers: Arc<dyn Peers>,
+    security: Security,
     repair: repair::Repair,
     /// Whether the first round of gossip has finished.
     has_gossiped: AtomicBool,
@@ -127,6 +156,8 @@ pub struct Membership {
     served: Arc<Mutex<Vec<Served>>>,
     /// Deletes series for another member.
     deleter: Answerer,
+    /// Deletes from this node and then from its bucket.
+    bucket_deleter: Arc<OnceLock<Arc<dyn Administer>>>,
     env: Env,
 }
 
@@ -134,6 +165,28 @@ pub struct Membership {
 struct Gate {
     ingester: Arc<Ingester>,
     shut: AtomicBool,
+    /// Set while this process is not [admitted](admission).
+    held: AtomicBool,
+    /// Whether another node has pushed to this one.
+    has_remote_writes: AtomicBool,
+}
+
+impl Gate {
+    fn is_open(&self) -> bool {
+        !self.shut.load(Ordering::Acquire) && !self.held.load(Ordering::Acquire)
+    }
+
+    fn refusal(&self) -> Option<&'static str> {
+        if self.shut.load(Ordering::Acquire) {
+            Some("this node is draining or no longer a member of the ring")
+        } else if self.held.load(Ordering::Acquire) && self.ingester.is_ready() {
+            Some(UNCHECKED)
+        } else if self.ingester.is_disk_hanging() {
+            Some("the write-ahead log is waiting for the disk; check whether the disk is hanging")
+        } else {
+            None
+        }
+    }
 }
 
 impl Push for Gate {
@@ -142,10 +195,10 @@ impl Push for Gate {
         batch: &'a WriteBatch,
         received: Timestamp,
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
-        if self.shut.load(Ordering::Acquire) {
-            return Box::pin(async {
+        if let Some(reason) = self.refusal() {
+            return Box::pin(async move {
                 Err(PushError::Unavailable {
-                    reason: "this node is draining or no longer a member of the ring".to_owned(),
+                    reason: reason.to_owned(),
                     retry_after: Duration::from_secs(1),
                 })
             });
@@ -173,6 +226,7 @@ impl Push for Counting {
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
         let samples = batch.floats.len() + batch.histograms.len();
         self.usage.count(&batch.tenant, samples, self.clock.monotonic());
+        self.gate.has_remote_writes.store(true, Ordering::Relaxed);
         self.gate.push(batch, received)
     }
 
@@ -197,8 +251,12 @@ impl Membership {
         let gate = Arc::new(Gate {
             ingester: ingester.clone(),
             shut: AtomicBool::new(false),
+            held: AtomicBool::new(false),
+            has_remote_writes: AtomicBool::new(false),
         });
-        let connect = Arc::new(GrpcConnect::new(env.clone(), security.clone(), registry));
+        let verifier = MemberVerifier::new(registry);
+        let connect = GrpcConnect::new(env.clone(), security.clone(), registry);
+        let connect = Arc::new(connect.with_verifier(verifier.clone()));
         let series_max = receiver::replicate::series_max(env.memory());
         let replicator = Replicator::new(env.clone(), gate.clone(), connect, series_max, registry);
         let file_hash = Gauge::default();
@@ -210,17 +268,47 @@ impl Membership {
             true => None,
             false => Some(open_group(settings, security, env, registry).await?),
         };
-        let deleter = deletion::answerer(Arc::new(Labelled(ingester.clone())), settings.web_enable_admin_api);
+        let (own, bucket_deleter) = (Arc::new(Labelled(ingester.clone())), Arc::default());
+        let deleter = deletion::answerer(own, Arc::clone(&bucket_deleter), settings.web_enable_admin_api);
         let dir = &settings.data_dir;
         let current = group
             .clone()
             .map(|group| Current::open(group, &dir.join(RING_DIR), env));
-        let gossip = Gossip::open(dir, Arc::new(GrpcPeers::new(security.clone())), env)?;
+        let peers: Arc<dyn Peers> = Arc::new(GrpcPeers::new(security.clone()));
+        let file_address = settings.ring_file.as_ref().map(|_| address.clone());
+        let gossip = Gossip::open(dir, file_address, Arc::clone(&peers), env)?;
+        // A directory that never had peers cannot displace a member.
+        let had_peers = match &group {
+            Some(group) => group.document().present().any(|member| member.id != group.id()),
+            None => settings.ring_file.is_some() && gossip.own().is_some(),
+        };
+        gate.held.store(had_peers, Ordering::Release);
+        let admission = if had_peers {
+            Admission::Pending
+        } else {
+            Admission::Admitted
+        };
+        if let Some(group) = group.as_ref().filter(|_| !had_peers) {
+            group.unmute();
+        }
+        let duplicate = Gauge::default();
+        let help = "1 if this process serves no samples because its data directory duplicates a ring member's";
+        registry.register("narthex_ring_duplicate_member", help, duplicate.clone());
+        let members = Arc::new(GrpcPeers::verified(security.clone(), verifier.clone()));
         let membership = Arc::new(Self {
             replicator,
-            bucket: OwnBucket::new(group.as_ref(), &ingester, security, settings, env),
+            bucket: OwnBucket::new(group.as_ref(), &ingester, members, settings, env),
             current: current.transpose()?.map(Arc::new),
             gossip: Arc::new(gossip),
+            heartbeats: Heartbeats::open(dir, admission, env),
+            cleared: watch::Sender::new(None),
+            duplicate,
+            is_displaced: AtomicBool::new(false),
+            verifier,
+            readiness: readiness::Readiness::new(registry),
+            sharing: sharing::Sharing::new(registry),
+            peers,
+            security: security.clone(),
             repair: repair::Repair::new(registry),
             has_gossiped: AtomicBool::new(false),
             is_new: match &group {
@@ -240,8 +328,10 @@ impl Membership {
             usage: Arc::default(),
             served: Arc::default(),
             deleter,
+            bucket_deleter,
             env: env.clone(),
         });
+        membership.verifier.attach(&membership);
         match &settings.ring_file {
             Some(path) => file::follow(&membership, path, settings, files)?,
             None => membership.begin(settings).await,
@@ -304,6 +394,13 @@ impl Membership {
     pub fn follow(self: &Arc<Self>, settings: &impl ToRingSettings, stop: CancellationToken) {
         if self.has_ring() {
             let settings = &settings.to_ring_settings();
+            let node = Arc::downgrade(self);
+            self.serve(heartbeat::PREFIX, move |request| {
+                let response = node.upgrade().map(|node| node.respond_to_heartbeat(request));
+                response.unwrap_or_default()
+            });
+            admission::start(self, settings, stop.clone());
+            sharing::start(self, settings, stop.clone());
             repair::start(self, settings, stop.clone());
             custody::start(self, settings, stop.clone());
             lifecycle::start(self, settings, stop);
@@ -317,7 +414,21 @@ impl Membership {
 
     /// Whether this node currently stores samples, as a member or standalone.
     pub fn is_storing(&self) -> bool {
-        self.is_placed() && !self.gate.shut.load(Ordering::Acquire)
+        self.is_placed() && self.gate.is_open()
+    }
+
+    /// The address under which a consensus ring lists this node. While the node moves, it is not the advertised one,
+    /// which may still be listed for another member.
+    pub fn listed_address(&self) -> String {
+        let document = self.document();
+        let mut members = document.iter().flat_map(|document| document.present());
+        let own = members.find(|member| Some(member.id) == self.id());
+        own.map_or(&self.address, |member| &member.address).clone()
+    }
+
+    /// Sets what deletes series from this node and then from its bucket, for members that have another bucket.
+    pub fn set_bucket_deleter(&self, deleter: Arc<dyn Administer>) {
+        self.bucket_deleter.get_or_init(|| deleter);
     }
 
     fn has_ring(&self) -> bool {
@@ -352,6 +463,7 @@ impl Membership {
         shut_out
             .or(is_starting.then_some(NO_RING))
             .or(is_stale.then_some(STALE_RING))
+            .or((self.gate.held.load(Ordering::Acquire) && self.ingester.is_ready()).then_some(UNCHECKED))
     }
 
     /// Takes nothing any more and is not ready again until the process is started anew.
@@ -470,6 +582,7 @@ impl Membership {
 
     /// Ends this node's part in the agreement. Writes and reads are not affected.
     pub async fn shutdown(&self) {
+        self.send_last_heartbeats().await;
         if let Some(group) = &self.group {
             group.shutdown().await;
         }
@@ -540,7 +653,7 @@ async fn open_group(
         peers: Arc::new(GrpcPeers::new(security.clone())),
     };
     let shown = dir.display().to_string();
-    let group = Group::open(GroupSettings::new(dir), group_env, registry).await;
+    let group = Group::open_muted(GroupSettings::new(dir), group_env, registry).await;
     group.with_context(|| format!("open the ring's database in {shown}"))
 }
 

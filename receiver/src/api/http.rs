@@ -116,9 +116,11 @@ pub(super) async fn receive(
 ) -> Result<WriteRequest, WriteAnswer> {
     match read(receiver, &parts.headers, body, reservation).await {
         Ok(body) => Ok(WriteRequest {
+            // A ruler sets the header: its output must stay in the tenant of the rule.
+            bound: parts.extensions.get::<BoundTenant>().is_some()
+                || parts.headers.contains_key("x-narthex-tenant-bound"),
             headers: parts.headers,
             tenant: None,
-            bound: parts.extensions.get::<BoundTenant>().is_some(),
             body,
         }),
         Err(answer) => Err(receiver.answer_unread(peer, protocol, &parts.headers, answer)),

@@ -19,6 +19,7 @@ use prometheus_client::{
     registry::Registry,
 };
 use proto::grpc::{
+    identity::Verifier,
     push_client::{Lives, PushClient, PushClientSettings},
     security::Security,
     unary::{AskError, Topic, UnaryClient},
@@ -40,6 +41,13 @@ impl GrpcPeers {
     pub fn new(security: Security) -> Self {
         Self {
             asker: Arc::new(UnaryClient::new(MESSAGE_BYTES_MAX, security)),
+        }
+    }
+
+    /// Like [`Self::new`], and accepts only responses that pass `verifier`.
+    pub fn verified(security: Security, verifier: Arc<dyn Verifier>) -> Self {
+        Self {
+            asker: Arc::new(UnaryClient::new(MESSAGE_BYTES_MAX, security).with_verifier(verifier)),
         }
     }
 }
@@ -66,6 +74,7 @@ pub struct GrpcConnect {
     placement: Arc<RwLock<Option<Arc<Placement>>>>,
     lives: Arc<Lives>,
     settings: PushClientSettings,
+    verifier: Option<Arc<dyn Verifier>>,
     clients: Arc<Clients>,
 }
 
@@ -86,8 +95,15 @@ impl GrpcConnect {
                 security,
                 ..PushClientSettings::default()
             },
+            verifier: None,
             clients,
         }
+    }
+
+    /// Pushes only to processes that pass `verifier`.
+    pub fn with_verifier(self, verifier: Arc<dyn Verifier>) -> Self {
+        let verifier = Some(verifier);
+        Self { verifier, ..self }
     }
 }
 
@@ -102,7 +118,7 @@ impl Connect for GrpcConnect {
             ring: founder.map(MemberId::get),
             ..self.settings.clone()
         };
-        let client = PushClient::new(address.to_owned(), lives, &self.env, settings);
+        let client = PushClient::verified(address.to_owned(), lives, &self.env, settings, self.verifier.clone());
         let client = Arc::new(client);
         let mut clients = self.clients.0.lock();
         clients.retain(|client| client.strong_count() > 0);

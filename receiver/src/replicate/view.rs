@@ -17,6 +17,11 @@ pub trait Peer: Push {
     /// Whether a push has a chance.
     fn is_up(&self) -> bool;
 
+    /// Whether it is known that no process runs at its address.
+    fn is_absent(&self) -> bool {
+        false
+    }
+
     /// What the upper 32 bits of all numbers are that it gives now; 0 while it cannot know. A life never comes back.
     fn life(&self) -> u32;
 
@@ -52,6 +57,10 @@ pub type Pushed = BoxFuture<'static, Result<WriteOutcome, PushError>>;
 impl Peer for PushClient {
     fn is_up(&self) -> bool {
         PushClient::is_up(self)
+    }
+
+    fn is_absent(&self) -> bool {
+        PushClient::is_absent(self)
     }
 
     fn life(&self) -> u32 {

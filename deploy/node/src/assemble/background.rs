@@ -3,6 +3,7 @@
 use ingest::Ingester;
 use membership::Membership;
 use model::env::Env;
+use receiver::Receiver;
 use std::{sync::Arc, time::Duration};
 use storage::gateway::Gateway;
 use tokio::sync::watch;
@@ -13,6 +14,9 @@ const SYNC_RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// How often a replay is asked whether it is over.
 const READINESS_PAUSE: Duration = Duration::from_millis(20);
+
+/// How often a receiver checks whether it can take writes.
+const WRITES_PAUSE: Duration = Duration::from_millis(250);
 
 /// Tells whether everything is served.
 pub(super) type IsReady = Arc<dyn Fn() -> bool + Send + Sync>;
@@ -46,6 +50,47 @@ pub(super) fn follow_readiness(is_ready: IsReady, env: &Env, stop: CancellationT
         stop.cancelled().await;
     };
     env.spawn.task("readiness", Box::pin(follow));
+    ready
+}
+
+/// Follows `started`, but is false while a receiver has a reason not to be ready. Then, and whenever it lacks a write
+/// quorum, it closes its senders' connections.
+pub(super) fn follow_writes(
+    mut started: watch::Receiver<bool>,
+    writes: Option<(Arc<Membership>, Arc<Receiver>)>,
+    env: &Env,
+    stop: CancellationToken,
+) -> watch::Receiver<bool> {
+    let Some((membership, receiver)) = writes else {
+        return started;
+    };
+    let (told, ready) = watch::channel(*started.borrow());
+    let clock = env.clock.clone();
+    let follow = async move {
+        let mut was_unready = false;
+        loop {
+            let has_started = *started.borrow_and_update();
+            let has_quorum = membership.check_writes();
+            let reason = membership.unready_reason().filter(|_| has_started);
+            match (&reason, was_unready) {
+                (Some(reason), false) => {
+                    tracing::warn!(reason, "this node is not ready, and closes its senders' connections")
+                }
+                (None, true) => tracing::info!("this node is ready again"),
+                _ => {}
+            }
+            was_unready = reason.is_some();
+            let is_ready = has_started && reason.is_none();
+            receiver.set_closes_connections(!is_ready || !has_quorum);
+            told.send_if_modified(|ready| std::mem::replace(ready, is_ready) != is_ready);
+            tokio::select! {
+                () = clock.sleep(WRITES_PAUSE) => {}
+                Ok(()) = started.changed() => {}
+                () = stop.cancelled() => return,
+            }
+        }
+    };
+    env.spawn.task("write-readiness", Box::pin(follow));
     ready
 }
 

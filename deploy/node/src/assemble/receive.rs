@@ -3,13 +3,16 @@
 use super::{Build, local::Local, translate};
 use crate::{
     ops::traces::trace_requests,
-    server::{Front, auth::Web, tenancy},
+    server::{Front, auth::Web, send_elsewhere, tenancy},
 };
 use axum::{
     Router,
     extract::{MatchedPath, Request},
+    middleware::map_response,
+    response::Response,
     routing::post,
 };
+use ingest::Labelled;
 use membership::Membership;
 use proto::grpc::Routes;
 use receiver::{Receiver, api::otlp, reach::GrpcPeers};
@@ -29,9 +32,13 @@ pub(super) fn with_otlp(services: Routes, front: &Front) -> Routes {
 
 /// The routes of all write protocols.
 pub(super) fn routes(receiver: &Arc<Receiver>) -> Router {
+    let closing = receiver.clone();
     receiver::http::routes(receiver.clone())
         .merge(receiver::api::text::routes(receiver.clone()))
         .merge(otlp::routes(receiver.clone()))
+        .route_layer(map_response(move |response: Response| {
+            std::future::ready(send_elsewhere(&closing, response))
+        }))
 }
 
 impl Build<'_> {
@@ -89,9 +96,13 @@ impl Build<'_> {
             &mut self.registry,
         );
         let membership = membership.await?;
+        if let Some(gateway) = &local.gateway {
+            membership.set_bucket_deleter(gateway.deleting_after(Arc::new(Labelled(ingester.clone()))));
+        }
         let (ring, dir) = (membership.clone(), &self.settings.data_dir);
         self.book.follow_ring(ring, dir, &self.env, self.stop.clone());
-        membership.share_limits(Arc::new(GrpcPeers::new(self.security.clone())), self.stop.clone());
+        let peers = GrpcPeers::verified(self.security.clone(), membership.verifier());
+        membership.share_limits(Arc::new(peers), self.stop.clone());
         membership.follow(&self.settings.base, self.stop.clone());
         Ok(Some(membership))
     }

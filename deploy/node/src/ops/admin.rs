@@ -93,14 +93,18 @@ async fn nothing_here(State(admin): State<Arc<Admin>>) -> (StatusCode, &'static 
     (StatusCode::NOT_FOUND, text)
 }
 
-/// 200 once everything is served, before that 503 with the progress of the start; 503 again for who has lost its place in the ring.
+/// 200 once everything is served, before that 503 with the progress of the start; 503 again while senders should write elsewhere.
 async fn ready(State(admin): State<Arc<Admin>>) -> Response {
-    let hindrance = admin.membership.as_ref().and_then(|membership| membership.hindrance());
+    let hindrance = admin
+        .membership
+        .as_ref()
+        .and_then(|membership| membership.unready_reason());
     if *admin.ready.borrow() && hindrance.is_none() {
         return "Narthex is ready.\n".into_response();
     }
     let text = match (&admin.ingester, hindrance) {
         (Some(ingester), Some(hindrance)) if ingester.is_ready() => format!("Narthex is not ready: {hindrance}.\n"),
+        (Some(ingester), None) if ingester.is_ready() => "Narthex is not ready yet.\n".to_owned(),
         (Some(ingester), _) => {
             let progress = ingester.progress();
             format!(

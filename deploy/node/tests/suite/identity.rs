@@ -148,7 +148,7 @@ fn with_one_list_for_all_a_founder_that_lost_its_disk_comes_back_into_its_ring()
 }
 
 #[test]
-fn who_runs_beside_a_copy_of_itself_stores_nothing_that_readers_do_not_find() {
+fn a_copy_of_a_data_directory_does_not_displace_the_running_original() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let (first_grpc, second_grpc) = (free_address(), free_address());
@@ -161,7 +161,9 @@ fn who_runs_beside_a_copy_of_itself_stores_nothing_that_readers_do_not_find() {
         .args([dir.join("second"), dir.join("copy")])
         .status();
     assert!(copied.unwrap().success());
-    let _second = start(dir, "second", second_grpc, None);
-    let _copy = start(dir, "copy", free_address(), None);
-    until_log_says(dir, "second", "has replaced this one in the ring");
+    let second = start(dir, "second", second_grpc, None);
+    let copy = launch(dir, "copy", free_address(), &[]);
+    until_log_says(dir, "copy", "runs as this ring member");
+    assert_eq!((second.is_ready(), copy.is_ready()), (true, false));
+    assert_eq!(said(&first, &second_grpc.to_string()), 1);
 }

@@ -3,6 +3,7 @@
 mod between_nodes;
 mod bucket;
 mod commands;
+mod hanging_disk;
 mod identity;
 mod import;
 mod kubernetes;

@@ -4,6 +4,7 @@ use super::{Session, Shared, State};
 use crate::{
     grpc::{
         causes, endpoint,
+        identity::{Check, IDENTITY_KEY},
         push_server::{PATH, RING},
         raw::Raw,
         said,
@@ -93,7 +94,18 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>), String> {
             shared.foreign.store(is_foreign, Ordering::Relaxed);
             said(&status)
         };
-        let mut messages = answer.map_err(refused)?.into_inner();
+        let response = answer.map_err(refused)?;
+        let identity = response.metadata().get(IDENTITY_KEY).map(|value| value.as_bytes());
+        // Older versions check the ring themselves.
+        let check = shared
+            .verifier
+            .as_ref()
+            .map(|verifier| verifier.verify(&shared.address, identity));
+        if let Some(Check::Reject(reason)) = check {
+            shared.foreign.store(false, Ordering::Relaxed);
+            return Err(reason);
+        }
+        let mut messages = response.into_inner();
         let hello = messages.message().await.map_err(refused)?;
         shared.foreign.store(false, Ordering::Relaxed);
         let hello = hello.ok_or("the session ended before it began")?;
@@ -112,6 +124,21 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>), String> {
     let limit = shared.settings.open_time_max;
     let opened = within(&*shared.clock, limit, opening).await;
     opened.unwrap_or_else(|| Err(format!("no session within {limit:?}")))
+}
+
+/// Whether the error of a connection attempt shows that no process runs at the address. The resolver's errors have no
+/// kind, so this goes by the messages of glibc, musl and macOS.
+pub(super) fn means_absent(reason: &str) -> bool {
+    let signs = [
+        "connection refused",
+        "name or service not known",
+        "no address associated",
+        "name does not resolve",
+        "name has no usable address",
+        "nodename nor servname",
+    ];
+    let reason = reason.to_ascii_lowercase();
+    signs.iter().any(|sign| reason.contains(sign))
 }
 
 /// How often silence is looked at.

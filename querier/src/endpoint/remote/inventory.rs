@@ -19,7 +19,7 @@ impl Endpoint {
         let list = async {
             // Thanos shows everything to every caller, so only the default tenant may see it.
             match shared.info().await?.isolates_tenants || *tenant == shared.settings.default_tenant {
-                true => shared.within(call).await,
+                true => shared.within(shared.watch_if(false, Box::pin(call))).await,
                 false => Ok(Listed::default()),
             }
         };

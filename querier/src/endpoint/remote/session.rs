@@ -14,28 +14,41 @@ use proto::thanos::{
 };
 use std::{pin::pin, sync::Arc, time::Duration};
 
-/// How often an endpoint is pinged while a divided read waits for it, and how long it has to respond.
+/// How often an endpoint is pinged while a read waits for it, and how long it has to respond.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Shared {
-    /// Awaits a call. If it `is_watched`, it fails early when the endpoint hangs, but not when only the call is slow.
+    /// Awaits a call. If it `is_watched`, or goes to a ring member or another Narthex process, it fails early when the
+    /// endpoint hangs, but not when only the call is slow. Later calls then fail at once until the endpoint is back.
     pub(super) async fn watch_if<T>(
         &self,
         is_watched: bool,
         call: impl Future<Output = Result<T, SelectError>>,
     ) -> Result<T, SelectError> {
-        if !is_watched {
+        let is_native = || {
+            self.health
+                .read()
+                .info
+                .as_ref()
+                .is_some_and(|info| info.isolates_tenants)
+        };
+        if !(is_watched || self.is_member || is_native()) {
             return call.await;
         }
         let hangs = async {
-            loop {
+            let error = loop {
                 self.env.clock.sleep(PING_INTERVAL).await;
-                let (ping, timeout) = (Box::pin(self.client.info()), self.env.clock.sleep(PING_TIMEOUT));
-                if matches!(select(ping, timeout).await, Either::Right(_)) {
-                    return SelectError::Unavailable("it stopped responding".to_owned());
+                let (ping, timeout) = (Box::pin(self.client.ping()), self.env.clock.sleep(PING_TIMEOUT));
+                match select(ping, timeout).await {
+                    Either::Left((Ok(()), _)) => {}
+                    Either::Left((Err(error), _)) => break error,
+                    Either::Right(_) => break SelectError::Unavailable("it stopped responding".to_owned()),
                 }
-            }
+            };
+            let clock = &self.env.clock;
+            self.health.write().silent(&error, clock.now(), clock.monotonic());
+            error
         };
         match select(pin!(call), pin!(hangs)).await {
             Either::Left((result, _)) => result,
@@ -77,7 +90,8 @@ impl RemoteSelect {
             return Ok((None, None));
         }
         let read = Read::new(request, self.resolution);
-        self.endpoint.begin(self.endpoint.catalog(&self.tenant, read)).await
+        let catalog = Box::pin(self.endpoint.catalog(&self.tenant, read));
+        self.endpoint.begin(self.endpoint.watch_if(true, catalog)).await
     }
 }
 

@@ -15,10 +15,8 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use ingest::Ingester;
 use model::env::Env;
 use object_store::{ObjectStore, ObjectStoreExt as _, path::Path};
-use proto::grpc::security::Security;
-use receiver::reach::GrpcPeers;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
 /// How long a member may take to look into its bucket, and how long to ask all.
@@ -64,7 +62,7 @@ impl OwnBucket {
     pub(super) fn new(
         group: Option<&Group>,
         ingester: &Ingester,
-        security: &Security,
+        peers: Arc<dyn Peers>,
         settings: &RingSettings,
         env: &Env,
     ) -> Self {
@@ -74,7 +72,7 @@ impl OwnBucket {
             id: group.map_or_else(|| MemberId::from_random(env.rng.next_u64()), Group::id),
             document: group.map_or_else(|| watch::channel(Arc::default()).1, Group::watch),
             bucket: ingester.bucket(),
-            peers: Arc::new(GrpcPeers::new(security.clone())),
+            peers,
             env: env.clone(),
             shown: match is_named {
                 true => "the bucket of its --objstore.config".to_owned(),
@@ -146,6 +144,31 @@ impl OwnBucket {
         // One that stays is written over the next time.
         let _ = self.bucket.delete(&object).await;
         shared
+    }
+
+    /// Whether each node at `addresses` reads the bucket of this node. Those that cannot tell in time are left out.
+    pub(super) async fn readers(&self, addresses: Vec<String>) -> BTreeMap<String, bool> {
+        let mut readers = BTreeMap::new();
+        if addresses.is_empty() {
+            return readers;
+        }
+        let check = async {
+            let _turn = self.turn.lock().await;
+            let (object, mark) = (object_of(self.id), format!("{:016x}", self.env.rng.next_u64()));
+            if self.bucket.put(&object, mark.clone().into()).await.is_err() {
+                return;
+            }
+            let question = &Question::HoldsMark { member: self.id, mark };
+            let ask =
+                |address: String| async move { (self.ask::<bool>(&address, question, LOOK_TIME_MAX).await, address) };
+            let mut answers: FuturesUnordered<_> = addresses.into_iter().map(ask).collect();
+            while let Some((answer, address)) = answers.next().await {
+                readers.extend(answer.ok().map(|reads| (address, reads)));
+            }
+            let _ = self.bucket.delete(&object).await;
+        };
+        tokio::select! { () = check => {}, () = self.env.clock.sleep(ASK_TIME_MAX) => {} }
+        readers
     }
 
     fn advice(&self) -> String {
@@ -262,6 +285,9 @@ mod tests {
             "{reason}"
         );
         assert_eq!(second.is_shared_of(&ring.members[0]).await, Shared::No(reason));
+
+        let readers = first.readers(["b:1", "c:1", "d:1"].map(String::from).into()).await;
+        assert_eq!(readers, [("b:1".to_owned(), false), ("c:1".to_owned(), true)].into());
 
         is(2, &one);
         assert_eq!(first.is_shared().await, Shared::Yes);

@@ -3,7 +3,7 @@
 //! A member publishes what its disk holds. A node that finds itself outside the ring uploads its samples and reports
 //! its disk as drained.
 
-use super::{Membership, PEERS_PER_ROUND, bucket::Shared, disks::Disk, file, sample};
+use super::{Membership, PEERS_PER_ROUND, bucket::Shared, disks::Disk, file, heartbeat::Admission, sample};
 use crate::settings::RingSettings;
 use cluster::member::State;
 use model::time::{TimeRange, Timestamp};
@@ -100,9 +100,29 @@ impl Membership {
         }
     }
 
+    /// Reports this disk as one that readers do not reach, because another process runs as this member. It is then
+    /// handed over like that of a removed member.
+    pub(super) async fn report_displaced(&self, has_bucket: bool) {
+        let oldest = self.ingester.uploaded_until().filter(|_| has_bucket);
+        let copies = self.document().map(|document| document.replication_factor as usize);
+        let disk = Disk {
+            member: format!("displaced {}", self.gossip.id()),
+            address: self.address.clone(),
+            oldest: oldest.unwrap_or(Timestamp::MIN),
+            quorum: Rule::new(copies.unwrap_or(self.copies_and_nodes().0))
+                .accept_at()
+                .into(),
+            ..Disk::default()
+        };
+        self.gossip.publish(disk).await;
+        self.is_displaced.store(true, Ordering::Release);
+        // The next round of gossip repeats it.
+        let _ = self.share_disks(usize::MAX).await;
+    }
+
     /// How the ring names this node, while it stores samples for the ring.
     fn storing_as(&self) -> Option<String> {
-        if self.gate.shut.load(Ordering::Acquire) || !self.is_placed() {
+        if !self.is_storing() {
             return None;
         }
         let Some(document) = self.document() else {
@@ -143,6 +163,7 @@ impl Membership {
 
     pub(super) fn is_out(&self) -> bool {
         match &self.current {
+            _ if self.is_displaced.load(Ordering::Acquire) => true,
             Some(current) => current.is_removed(),
             None => file::own_name(self).is_none(),
         }
@@ -153,7 +174,9 @@ impl Membership {
         let mut logged = None;
         loop {
             self.env.clock.sleep(INTERVAL).await;
-            let is_due = self.gossip.own().is_some_and(|disk| !disk.drained);
+            // A copy must not report the original's disk as drained.
+            let is_own = self.admission() == Admission::Admitted || self.is_displaced.load(Ordering::Acquire);
+            let is_due = is_own && self.gossip.own().is_some_and(|disk| !disk.drained);
             if !is_due || !self.has_gossiped.load(Ordering::Acquire) || !self.is_out() {
                 continue;
             }

@@ -98,6 +98,16 @@ impl Disks {
         self.members.as_ref().is_some_and(|members| members.contains(member))
     }
 
+    pub(super) fn members(&self) -> impl Iterator<Item = &str> {
+        self.members.iter().flatten().map(String::as_str)
+    }
+
+    /// The disk that `member` runs on, if it has reported one.
+    pub(super) fn disk_of(&self, member: &str) -> Option<u64> {
+        let disks = self.records.iter().filter(|(_, disk)| disk.member == member);
+        disks.max_by_key(|(id, disk)| (disk.version, **id)).map(|(id, _)| *id)
+    }
+
     /// Stores the owner's description of its disk. It supersedes earlier disks of that member, whatever their clocks said.
     pub(super) fn publish(&mut self, id: u64, mut disk: Disk, now: Timestamp) {
         let earlier = self

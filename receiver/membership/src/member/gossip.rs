@@ -5,6 +5,7 @@
 
 use super::{
     disks::{Disk, Disks, Records, is_thin_repaired},
+    file_place::{FilePlace, is_foreign},
     history::zones_of_document,
 };
 use anyhow::Context;
@@ -23,7 +24,10 @@ use std::{
     collections::BTreeMap,
     io::ErrorKind,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -39,12 +43,19 @@ struct Report {
     disk: u64,
     /// The founder of the sender's consensus ring.
     founder: Option<MemberId>,
+    /// The sender's place in its ring file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    file: Option<FilePlace>,
     disks: Records,
 }
 
 pub(super) struct Gossip {
     /// Identifies this node's disk.
-    pub(super) id: u64,
+    id: AtomicU64,
+    /// Whether the file is left as it is.
+    is_detached: AtomicBool,
+    /// The advertised address of a node with a ring file.
+    file_address: Option<String>,
     pub(super) disks: RwLock<Disks>,
     /// The essentials of the saved records; `None` while there is no file.
     saved: tokio::sync::Mutex<Option<Records>>,
@@ -54,7 +65,12 @@ pub(super) struct Gossip {
 }
 
 impl Gossip {
-    pub(super) fn open(data_dir: &Path, peers: Arc<dyn Peers>, env: &Env) -> anyhow::Result<Self> {
+    pub(super) fn open(
+        data_dir: &Path,
+        file_address: Option<String>,
+        peers: Arc<dyn Peers>,
+        env: &Env,
+    ) -> anyhow::Result<Self> {
         let path = data_dir.join(FILE);
         let context = || {
             format!(
@@ -70,7 +86,9 @@ impl Gossip {
             }
         };
         Ok(Self {
-            id,
+            id: id.into(),
+            is_detached: false.into(),
+            file_address,
             saved: records.as_ref().map(essentials).into(),
             disks: RwLock::new(Disks::new(records.unwrap_or_default())),
             path,
@@ -79,16 +97,51 @@ impl Gossip {
         })
     }
 
+    pub(super) fn id(&self) -> u64 {
+        self.id.load(Ordering::Acquire)
+    }
+
+    /// Continues as another disk. The previous one goes missing once the new one is published.
+    pub(super) async fn renew_id(&self) {
+        let mut saved = self.saved.lock().await;
+        self.id.store(self.env.rng.next_u64(), Ordering::Release);
+        *saved = None;
+    }
+
+    /// Continues as disk `id` until the process ends, and no longer writes the file.
+    pub(super) async fn detach(&self, id: u64) {
+        let _saving = self.saved.lock().await;
+        self.is_detached.store(true, Ordering::Release);
+        self.id.store(id, Ordering::Release);
+    }
+
+    /// The address under which the ring file lists this node.
+    pub(super) fn file_name(&self) -> Option<String> {
+        let (address, disks) = (self.file_address.as_ref()?, self.disks.read());
+        let alias = disks.records.get(&self.id()).map(|disk| &disk.member);
+        std::iter::once(address)
+            .chain(alias)
+            .find(|name| disks.is_member(name))
+            .cloned()
+    }
+
+    /// `None` without a ring file.
+    pub(super) fn file_place(&self) -> Option<FilePlace> {
+        self.file_address.as_ref()?;
+        let name = self.file_name();
+        Some(FilePlace::new(self.disks.read().members(), name.as_deref()))
+    }
+
     /// The record of this node's disk.
     pub(super) fn own(&self) -> Option<Disk> {
-        self.disks.read().records.get(&self.id).cloned()
+        self.disks.read().records.get(&self.id()).cloned()
     }
 
     /// Updates that record. An id that is not durable is not published: a restart would look like a lost disk.
     pub(super) async fn publish(&self, disk: Disk) {
         let is_durable = self.saved.lock().await.is_some();
         if is_durable || self.save().await.is_ok() {
-            self.disks.write().publish(self.id, disk, self.env.clock.now());
+            self.disks.write().publish(self.id(), disk, self.env.clock.now());
         }
     }
 
@@ -109,22 +162,31 @@ impl Gossip {
 
     async fn exchange_with(&self, address: String, request: Bytes, founder: Option<MemberId>) -> Option<String> {
         let report = send(&*self.peers, address.clone(), request, &self.env).await?;
-        let is_self = report.disk == self.id;
+        let is_self = report.disk == self.id();
         self.merge(report, founder);
         is_self.then_some(address)
     }
 
     fn merge(&self, report: Report, founder: Option<MemberId>) {
-        if report.founder == founder {
+        if report.founder == founder && !self.is_of_another_file(&report) {
             self.disks
                 .write()
                 .merge(report.disk, report.disks, self.env.clock.now());
         }
     }
 
+    /// Whether the sender claims a member's address, but belongs to the ring of an unrelated file.
+    fn is_of_another_file(&self, report: &Report) -> bool {
+        let (is_member, disks) = (self.file_name().is_some(), self.disks.read());
+        let claimed = report.disks.get(&report.disk).map(|disk| &disk.member);
+        let claimed = claimed.filter(|name| report.file.is_some() && disks.is_member(name));
+        claimed.is_some_and(|name| is_foreign(&disks, is_member, name, report.disk, report.file.as_ref()))
+    }
+
     fn encode(&self, founder: Option<MemberId>) -> Bytes {
         let report = Report {
-            disk: self.id,
+            file: self.file_place(),
+            disk: self.id(),
             founder,
             disks: self.disks.read().records.clone(),
         };
@@ -137,7 +199,7 @@ impl Gossip {
     pub(super) async fn save(&self) -> anyhow::Result<()> {
         let mut saved = self.saved.lock().await;
         let current = Some(essentials(&self.disks.read().records));
-        if *saved == current {
+        if *saved == current || self.is_detached.load(Ordering::Acquire) {
             return Ok(());
         }
         let (fs, path, bytes) = (self.env.fs.clone(), self.path.clone(), self.encode(None));
@@ -188,6 +250,7 @@ pub(crate) async fn fetch_history(peers: &dyn Peers, document: &Document, env: &
     let request = Report {
         disk: 0,
         founder: None,
+        file: None,
         disks: Records::new(),
     };
     let request = Bytes::from(serde_json::to_vec(&request).expect("a report holds only plain values"));

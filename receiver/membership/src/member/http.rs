@@ -56,6 +56,10 @@ async fn shown(membership: &Membership) -> Value {
     let mut shown = shown_members(membership).await;
     shown["incomplete"] = membership.gap(TimeRange::ALL).is_some().into();
     shown["under_replicated"] = membership.under_replicated().into();
+    let unready = membership
+        .unready_reason()
+        .map(|reason| format!("this node is not ready: {reason}"));
+    shown["warnings"] = unready.into_iter().chain(membership.bucket_warnings()).collect();
     let disks = membership.gossip.disks.read();
     let missing = disks.missing().filter(|(disk, _)| !disk.accepted).map(|(disk, span)| {
         let from = (span.min > Timestamp::MIN).then_some(span.min);
@@ -67,7 +71,8 @@ async fn shown(membership: &Membership) -> Value {
 
 async fn shown_members(membership: &Membership) -> Value {
     let up: HashMap<String, bool> = membership.replicator.peers().into_iter().collect();
-    let reachable = |address: &str| up.get(address).copied().unwrap_or(address == membership.address);
+    let own = membership.listed_address();
+    let reachable = |address: &str| up.get(address).copied().unwrap_or(address == own);
     let (Some(group), Some(document)) = (&membership.group, membership.document()) else {
         return shown_placement(membership, reachable);
     };
@@ -164,6 +169,14 @@ pub fn text(shown: &Value) -> String {
         if let Some(reason) = member["stays"].as_str() {
             let _ = writeln!(text, "member {} cannot leave yet: {reason}\n", plain(&member["id"]));
         }
+    }
+    for warning in shown["warnings"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+    {
+        let _ = writeln!(text, "warning: {warning}\n");
     }
     text += &missing_disks(shown);
     let widths: [usize; 7] = std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));

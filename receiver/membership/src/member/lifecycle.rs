@@ -4,12 +4,12 @@
 //! until readers have listed the bucket, and removes itself; it stays while no other member reads its bucket. A restart
 //! resumes in the same state. A GONE node only routes requests until an operator joins it again.
 
-use super::{Membership, PEERS_PER_ROUND, bucket::Shared, current::Current};
+use super::{Membership, PEERS_PER_ROUND, bucket::Shared, current::Current, heartbeat::Admission};
 use crate::settings::RingSettings;
 use cluster::{
-    document::{Command, Document},
+    document::{Command, Document, DocumentError},
     group::{Group, ProposeError},
-    member::State,
+    member::{State, is_same_address, respelled},
 };
 use receiver::replicate::quorum::Rule;
 use std::{
@@ -75,29 +75,73 @@ impl Me {
                 self.current.poll(&seeds, PEERS_PER_ROUND).await;
             }
         };
-        tokio::join!(self.announce(&seeds), self.place(), self.live(), poll);
+        let act = async {
+            let mut admission = self.membership.heartbeats.admission.subscribe();
+            let _ = admission.wait_for(|admission| *admission != Admission::Pending).await;
+            let refused = async { drop(admission.wait_for(|admission| *admission == Admission::Refused).await) };
+            let work = async { tokio::join!(self.stay_listed(&seeds), self.live()) };
+            tokio::select! { biased; () = refused => {}, _ = work => {} }
+        };
+        tokio::join!(act, self.place(), poll);
+    }
+
+    /// Announces this node whenever the ring lists it differently than it should.
+    async fn stay_listed(&self, others: &[String]) {
+        loop {
+            let seen = self.current.document();
+            self.announce(others).await;
+            self.current.changed(&seen).await;
+        }
+    }
+
+    /// The spelling of this node's address that no other member is listed under. Members that swap addresses could
+    /// otherwise never announce them.
+    fn free_address(&self, document: &Document) -> String {
+        let mut address = self.membership.address.clone();
+        let id = self.group.id();
+        while document.member(id).is_some()
+            && document
+                .present()
+                .any(|other| other.id != id && other.address == address)
+        {
+            address = respelled(&address);
+        }
+        address
+    }
+
+    /// Whether it was checked that no other process runs as this member at its listed address.
+    fn is_cleared(&self, document: &Document) -> bool {
+        let listed = document
+            .member(self.group.id())
+            .filter(|_| document.present().count() > 1);
+        let moved = listed.filter(|member| !is_same_address(&member.address, &self.membership.address));
+        let cleared = self.membership.cleared.borrow();
+        cleared
+            .as_ref()
+            .is_some_and(|cleared| moved.is_none_or(|member| cleared.as_ref() == Some(&member.address)))
     }
 
     /// Tells the ring where this node is, until it has heard. Without a ring it founds one if that is its part.
     async fn announce(&self, others: &[String]) {
-        let address = &self.membership.address;
-        let known = self.current.document();
-        let known = known.member(self.group.id());
-        if known.is_some_and(|member| member.address == *address && member.zone == self.zone) {
-            return;
-        }
-        // A member tells at once where it is now; what a newcomer brings along is known when its log is replayed.
-        let newest_ms = match known {
-            Some(_) => None,
-            None => self.membership.newest_sample().await,
-        };
         let (zone, weight) = (self.zone.as_str(), self.weight);
-        let mut told = None;
+        let (mut told, mut cleared) = (None, self.membership.cleared.subscribe());
         loop {
+            let document = self.current.document();
+            let (known, address) = (document.member(self.group.id()), &self.free_address(&document));
+            if self.current.is_removed()
+                || known.is_some_and(|member| member.address == *address && member.zone == zone)
+            {
+                return;
+            }
+            // What a newcomer brings along is known when its log is replayed.
+            let newest_ms = match known {
+                Some(_) => None,
+                None => self.membership.newest_sample().await,
+            };
             // Announcing would undo a removal, so a member first makes sure that there was none.
             let is_current = self.current.is_confirmed() || self.group.status().leader == Some(self.group.id());
-            if self.current.is_removed() || (known.is_some() && !is_current) {
-                self.pause().await;
+            if !self.is_cleared(&document) || (known.is_some() && !is_current) {
+                tokio::select! { () = self.pause() => {}, _ = cleared.changed() => {} }
                 continue;
             }
             let announced = match self.is_to_found().await {
@@ -107,8 +151,11 @@ impl Me {
             match announced {
                 Ok(epoch) => {
                     tracing::info!(epoch, address, "announced to the ring");
+                    self.membership.wait_placed(epoch, PAUSE * 10).await;
                     return;
                 }
+                // This node's document is outdated; the next one shows which spelling is free.
+                Err(ProposeError::Refused(DocumentError::AddressTaken { .. })) if known.is_some() => {}
                 // It is tried again every second, since somebody may be removing the lost member that is in the way.
                 Err(ProposeError::Refused(error)) if told.as_ref() == Some(&error) => {}
                 Err(ProposeError::Refused(error)) => {
@@ -175,27 +222,12 @@ impl Me {
 
     /// Follows the document.
     async fn live(&self) {
-        let (mut was_here, mut told) = (false, None);
+        let mut told = None;
         loop {
             self.membership
                 .wait_placed(self.current.document().epoch, PAUSE * 10)
                 .await;
             let current = self.current.document();
-            let here = current.member(self.group.id());
-            let here = here.map(|member| (member.address == self.membership.address, &member.address));
-            if let (true, Some((false, address))) = (was_here, here) {
-                // Both would take samples as one member, and readers ask only one.
-                tracing::error!(
-                    address,
-                    "another process, running on a copy of this data directory, has replaced this one in the ring. \
-                     This one no longer stores samples: stop one of the two, and start new nodes on empty \
-                     directories"
-                );
-                return self
-                    .membership
-                    .shut_out("another process has replaced this one in the ring");
-            }
-            was_here |= here.is_some_and(|(is_here, _)| is_here);
             let again = match self.state(&current) {
                 Some(State::Joining) => self.activate().await,
                 Some(State::Leaving) => self.leave(&mut told).await,

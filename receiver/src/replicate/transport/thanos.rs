@@ -93,6 +93,10 @@ impl Peer for MixedPeer {
         }
     }
 
+    fn is_absent(&self) -> bool {
+        self.client.is_absent()
+    }
+
     fn life(&self) -> u32 {
         match self.client.is_foreign() {
             true => self.thanos.labels.lock().life,

@@ -1,0 +1,240 @@
+//! A ring knows its members: strangers at their addresses, copied data directories, new addresses, and buckets.
+
+use crate::cluster::{
+    gaps::{
+        SERIES, bucket_flag, count, eventually, file_ring, launch, server, wait_for_records, wait_for_voters, write,
+    },
+    ring::{Cluster, PATIENCE, grpc_of},
+    wires::Wires,
+};
+use anyhow::{Result, ensure};
+use loadtest::{
+    clock::now_ms,
+    http::Client,
+    process::{Launch, Server, free_port},
+};
+use std::{
+    process::Command,
+    time::{Duration, Instant},
+};
+
+/// `launch` with `flag` set to `value`.
+fn set(launch: &Launch, flag: &str, value: &str) -> Launch {
+    let mut launch = launch.clone();
+    launch
+        .arguments
+        .retain(|argument| !argument.starts_with(&format!("{flag}=")));
+    launch.with(&format!("{flag}={value}"))
+}
+
+fn shows(server: &Server, path: &str, phrase: &str) -> Result<String> {
+    eventually(|| {
+        let text = server.api().get(path)?.text();
+        ensure!(text.contains(phrase), "{path}: {text}\n{}", server.log_tail());
+        Ok(text)
+    })
+}
+
+fn delete(server: &Server, name: &str) -> Result<(u16, String)> {
+    let mut client = Client::new(&server.launch().url, &[], PATIENCE);
+    let response = client.post(&format!("/api/v1/admin/tsdb/delete_series?match[]={name}"), "", b"")?;
+    Ok((response.status, response.text()))
+}
+
+/// A copy of a stopped node's data directory, at other addresses.
+fn copy_of(cluster: &Cluster, number: usize) -> Result<Launch> {
+    let copy = launch(cluster.dir.path(), "copy", "receive")?.with(&bucket_flag(cluster.dir.path()));
+    let directories = [&cluster.nodes[number].launch.data, &copy.data];
+    ensure!(Command::new("cp").arg("-r").args(directories).status()?.success());
+    Ok(copy)
+}
+
+fn a_stranger_is_a_failed_member(mut cluster: Cluster, by_consensus: bool) -> Result<()> {
+    write(server(&cluster, 0), "m")?;
+    wait_for_records(&cluster)?;
+    let follower = launch(cluster.dir.path(), "follower", "query")?;
+    let follower = follower.with(&format!("--cluster.join={}", cluster.nodes[0].grpc));
+    let follower = by_consensus.then(|| follower.start()).transpose()?;
+    cluster.kill(1)?;
+    let mut stranger = launch(cluster.dir.path(), "stranger", "receive")?.with("--web.enable-admin-api");
+    stranger.arguments.remove(0);
+    let stranger = set(&stranger, "--grpc.address", &cluster.nodes[1].grpc).start()?;
+    write(&stranger, "foreign")?;
+    for reader in follower.iter().chain([server(&cluster, 0)]) {
+        for path in ["query?query=foreign", "label/__name__/values", "metadata", "rules"] {
+            let text = shows(reader, &format!("/api/v1/{path}"), "standalone")?;
+            assert!(!text.contains("foreign"), "{text}");
+        }
+    }
+    write(server(&cluster, 0), "later")?;
+    assert_eq!(count(&stranger, "later")?, 0);
+    if by_consensus {
+        let (_, text) = delete(server(&cluster, 0), "foreign")?;
+        assert!(text.contains("did not delete its copies"), "{text}");
+        assert_eq!(count(&stranger, "foreign")?, SERIES);
+    }
+    drop(stranger);
+    cluster.restart(1)?;
+    assert_eq!(count(server(&cluster, 0), "m")?, SERIES);
+    Ok(())
+}
+
+#[test]
+fn a_stranger_in_a_consensus_ring_is_neither_read_nor_written_to() -> Result<()> {
+    a_stranger_is_a_failed_member(Cluster::start(2, 1)?, true)
+}
+
+#[test]
+fn a_stranger_under_a_ring_file_is_neither_read_nor_written_to() -> Result<()> {
+    a_stranger_is_a_failed_member(file_ring(2, 1)?, false)
+}
+
+#[test]
+fn an_outdated_copy_is_refused_whether_or_not_the_original_runs() -> Result<()> {
+    let mut cluster = Cluster::start(2, 1)?;
+    cluster.kill(1)?;
+    let copy = copy_of(&cluster, 1)?;
+    cluster.restart(1)?;
+    write(server(&cluster, 0), "m")?;
+    let same_name = copy
+        .clone()
+        .with(&format!("--cluster.advertise={}", cluster.nodes[1].grpc));
+    for launch in [&copy, &same_name] {
+        shows(&launch.spawn()?, "/-/ready", "another process runs as this ring member")?;
+        assert_eq!(count(server(&cluster, 0), "m")?, SERIES);
+    }
+    cluster.kill(1)?;
+    let copy = copy.spawn()?;
+    shows(&copy, "/-/ready", "outdated copy")?;
+    shows(server(&cluster, 0), "/api/v1/query?query=m", "may be incomplete")?;
+    cluster.restart(1)?;
+    assert_eq!(count(server(&cluster, 0), "m")?, SERIES);
+    Ok(())
+}
+
+#[test]
+fn an_original_that_returns_after_its_copy_took_over_uploads_what_the_copy_lacks() -> Result<()> {
+    let mut cluster = Cluster::start(2, 1)?;
+    wait_for_records(&cluster)?;
+    cluster.kill(0)?;
+    cluster.kill(1)?;
+    let copy = copy_of(&cluster, 1)?;
+    // No peer learns of this run.
+    cluster.restart(1)?;
+    write(server(&cluster, 1), "m")?;
+    cluster.kill(1)?;
+    cluster.restart(0)?;
+    let copy = copy.start()?;
+    shows(server(&cluster, 0), "/ring", &grpc_of(copy.launch())?)?;
+    let original = cluster.nodes[1].launch.spawn()?;
+    shows(&original, "/-/ready", "another process runs as this ring member")?;
+    eventually(|| {
+        ensure!(count(server(&cluster, 0), "m")? == SERIES, "{}", original.log_tail());
+        Ok(())
+    })
+}
+
+#[test]
+fn a_member_that_is_restored_in_place_counts_as_a_lost_disk() -> Result<()> {
+    let mut cluster = Cluster::start(2, 1)?;
+    wait_for_records(&cluster)?;
+    cluster.kill(1)?;
+    let backup = copy_of(&cluster, 1)?.data;
+    cluster.restart(1)?;
+    write(server(&cluster, 0), "m")?;
+    cluster.nodes[1].server.take().unwrap().terminate(PATIENCE)?;
+    let _restored = set(&cluster.nodes[1].launch, "--data.dir", &backup.display().to_string()).start()?;
+    shows(
+        server(&cluster, 0),
+        "/api/v1/query?query=m",
+        "no longer reads the disks",
+    )
+    .map(drop)
+}
+
+#[test]
+fn all_members_can_move_at_once_also_to_each_others_addresses() -> Result<()> {
+    let mut cluster = Cluster::start(3, 3)?;
+    wait_for_voters(&cluster)?;
+    write(server(&cluster, 0), "before")?;
+    let old = Vec::from_iter(cluster.nodes.iter().map(|node| node.grpc.clone()));
+    let follower = launch(cluster.dir.path(), "follower", "query")?;
+    let follower = follower.with(&format!("--cluster.join={}", old[0])).start()?;
+    let new = [old[1].clone(), old[0].clone(), format!("127.0.0.1:{}", free_port()?)];
+    (0..3).try_for_each(|number| cluster.kill(number))?;
+    for (node, address) in cluster.nodes.iter_mut().zip(&new) {
+        node.launch = set(&set(&node.launch, "--grpc.address", address), "--cluster.join", &new[0]);
+        node.start()?;
+    }
+    cluster.wait("each member is listed at its new address", |ring| {
+        let mut members = ring["members"].as_array().into_iter().flatten();
+        members.all(|member| new.iter().any(|address| member["address"] == **address))
+    })?;
+    write(server(&cluster, 2), "after")?;
+    for reader in [server(&cluster, 0), server(&cluster, 1), &follower] {
+        assert_eq!((count(reader, "before")?, count(reader, "after")?), (SERIES, SERIES));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_cut_off_member_warns_soon_and_sends_its_senders_elsewhere() -> Result<()> {
+    let wires = Wires::default();
+    let cluster = Cluster::start_over(Some(wires.clone()), 3, 3)?;
+    let alone = server(&cluster, 0);
+    write(alone, "m")?;
+    assert_eq!(count(alone, "m")?, SERIES);
+    [1, 2].into_iter().for_each(|other| wires.cut(0, other));
+    let begun = Instant::now();
+    assert!(
+        alone
+            .api()
+            .get("/api/v1/query?query=m")?
+            .text()
+            .contains("may be incomplete")
+    );
+    assert!(begun.elapsed() < Duration::from_secs(8), "{:?}", begun.elapsed());
+    shows(alone, "/-/ready", "write quorum not reachable")?;
+    let refused = alone.probe().push_one("m", now_ms(), 1.0)?;
+    assert_eq!((refused.status, refused.header("connection")), (503, Some("close")));
+    assert_eq!(server(&cluster, 1).api().get("/-/ready")?.status, 200);
+    wires.mend();
+    shows(alone, "/-/ready", "is ready").map(drop)
+}
+
+#[test]
+fn members_with_their_own_buckets_warn_and_delete_from_each() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let member = |name| anyhow::Ok(launch(dir.path(), name, "receive")?.with("--web.enable-admin-api"));
+    let first = member("first")?.start()?;
+    let second = member("second")?
+        .with(&format!("--cluster.join={}", grpc_of(first.launch())?))
+        .start()?;
+    shows(&first, "/ring", "do not share one bucket")?;
+    shows(&first, "/metrics", "narthex_ring_members_with_other_bucket 1")?;
+    write(&first, "m")?;
+    for node in [&first, &second] {
+        let cut = Client::new(&node.launch().url, &[], PATIENCE).post("/api/v1/admin/cut", "", b"")?;
+        assert!(cut.text().contains("ulid"), "{}", cut.text());
+    }
+    assert_eq!(delete(&first, "m")?, (204, String::new()));
+    assert_eq!((count(&first, "m")?, count(&second, "m")?), (0, 0));
+    Ok(())
+}
+
+#[test]
+fn two_rings_that_write_one_stream_to_one_bucket_warn() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let ring = |name| {
+        let launch = launch(dir.path(), name, "receive")?.with(&bucket_flag(dir.path()));
+        let server = launch.with("--web.enable-admin-api").start()?;
+        write(&server, "m").map(|()| server)
+    };
+    let rings = [ring("first")?, ring("second")?];
+    for ring in &rings {
+        shows(ring, "/metrics", "narthex_ring_foreign_writers 1")?;
+        shows(ring, "/api/v1/cluster/ring", "another ring")?;
+    }
+    assert!(delete(&rings[0], "m")?.1.contains("another ring"));
+    Ok(())
+}

@@ -1,0 +1,122 @@
+//! Checks that each response comes from the process that the caller expects at an address.
+//!
+//! Addresses outlive their processes. A ring member sends its identity with every response, and the caller's
+//! [`Verifier`] compares it with the ring. A rejected response becomes `UNAVAILABLE` before its body is read.
+
+use super::{causes, raw::Raw, said, unary::Topic};
+use bytes::Bytes;
+use futures::future::{BoxFuture, poll_fn};
+use http::{HeaderValue, header::CONTENT_TYPE, uri::PathAndQuery};
+use std::{
+    fmt,
+    sync::Arc,
+    task::{Context, Poll},
+};
+use tonic::{Code, Request, Status, body::Body, client::Grpc, codegen::Service, transport::Channel};
+
+/// The response header in which a process identifies itself.
+pub const IDENTITY_KEY: &str = "narthex-identity";
+
+/// A method that no process implements. A ring member that cannot serve reads responds with `UNAVAILABLE` instead.
+pub const PING_PATH: &str = "/narthex.v1.Reads/Ping";
+
+/// What to do with a response.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Check {
+    /// It comes from the expected process.
+    Accept,
+    /// It does not, for this reason.
+    Reject(String),
+    /// It has no identity, as in older versions. It counts if the process also accepts this [`Topic::Ring`] request.
+    Confirm(Bytes),
+}
+
+/// Knows which process is expected at each address.
+pub trait Verifier: fmt::Debug + Send + Sync {
+    /// Checks a response from `address` by the value of its [`IDENTITY_KEY`] header.
+    fn verify(&self, address: &str, identity: Option<&[u8]>) -> Check;
+}
+
+/// A channel whose responses are verified, if it has a verifier.
+#[derive(Debug, Clone)]
+pub(crate) struct Verified {
+    channel: Channel,
+    expected: Option<(Arc<str>, Arc<dyn Verifier>)>,
+}
+
+impl Verified {
+    pub(crate) fn new(channel: Channel) -> Self {
+        Self {
+            channel,
+            expected: None,
+        }
+    }
+
+    pub(crate) fn by(self, address: &str, verifier: Arc<dyn Verifier>) -> Self {
+        let expected = Some((address.into(), verifier));
+        Self { expected, ..self }
+    }
+
+    /// Makes a call without effect. The outer error means that no response came, the inner one that the process is
+    /// not the expected one or cannot serve reads.
+    pub(crate) async fn ping(mut self) -> Result<Result<(), String>, String> {
+        let mut request = http::Request::new(Body::empty());
+        *request.method_mut() = http::Method::POST;
+        *request.uri_mut() = http::Uri::from_static(PING_PATH);
+        *request.version_mut() = http::Version::HTTP_2;
+        let headers = request.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        headers.insert("te", HeaderValue::from_static("trailers"));
+        let ready = poll_fn(|context| self.poll_ready(context)).await;
+        ready.map_err(|error| causes(&error))?;
+        let response = self.call(request).await.map_err(|error| causes(&error))?;
+        let refusal = Status::from_header_map(response.headers()).filter(|status| status.code() == Code::Unavailable);
+        Ok(refusal.map_or(Ok(()), |status| Err(said(&status))))
+    }
+}
+
+impl Service<http::Request<Body>> for Verified {
+    type Response = http::Response<Body>;
+    type Error = tonic::transport::Error;
+    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.channel.poll_ready(context)
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let response = self.channel.call(request);
+        let Some((address, verifier)) = self.expected.clone() else {
+            return Box::pin(response);
+        };
+        let channel = self.channel.clone();
+        Box::pin(async move {
+            let response = response.await?;
+            let identity = response.headers().get(IDENTITY_KEY).map(HeaderValue::as_bytes);
+            let checked = match verifier.verify(&address, identity) {
+                Check::Accept => Ok(()),
+                Check::Reject(reason) => Err(reason),
+                Check::Confirm(request) => Box::pin(confirm(channel, request)).await,
+            };
+            Ok(checked.map_or_else(|reason| Status::unavailable(reason).into_http(), |()| response))
+        })
+    }
+}
+
+/// Uses the connection of the response, so that the same process replies.
+async fn confirm(channel: Channel, request: Bytes) -> Result<(), String> {
+    let mut grpc = Grpc::new(channel);
+    grpc.ready().await.map_err(|error| causes(&error))?;
+    let path = PathAndQuery::from_static(Topic::Ring.path());
+    let confirmed = grpc.unary(Request::new(request), path, Raw).await;
+    confirmed.map(drop).map_err(|status| {
+        let reason = said(&status);
+        format!("the process at this address did not confirm that it is the ring member: {reason}")
+    })
+}
+
+/// The response of a process that cannot serve a call now.
+pub fn unavailable<B: Default>(reason: &str) -> http::Response<B> {
+    Status::unavailable(reason).into_http()
+}

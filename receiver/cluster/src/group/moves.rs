@@ -1,0 +1,25 @@
+//! Consensus among members that are not where the document lists them.
+//!
+//! A new address is committed like any other change, which takes a majority. When a majority has moved, its members
+//! must first reach each other at addresses that the document does not have yet.
+
+use super::Group;
+use crate::member::MemberId;
+use std::{collections::BTreeMap, sync::atomic::Ordering};
+
+impl Group {
+    /// Sends the messages for these members to these addresses instead of the listed ones.
+    pub fn set_detours(&self, addresses: BTreeMap<MemberId, String>) {
+        *self.inner.network.detours.write() = addresses;
+    }
+
+    /// The addresses of the last [`Self::set_detours`].
+    pub fn detours(&self) -> BTreeMap<MemberId, String> {
+        self.inner.network.detours.read().clone()
+    }
+
+    /// Lets a group from [`Self::open_muted`] campaign and lead.
+    pub fn unmute(&self) {
+        self.inner.network.is_muted.store(false, Ordering::Release);
+    }
+}

@@ -1,0 +1,178 @@
+//! One round of [heartbeats](super::heartbeat): finds members that have moved, and other processes with this node's
+//! data directory.
+
+use super::{
+    Membership, PEERS_PER_ROUND, file,
+    heartbeat::{Admission, Heartbeat, Reply},
+    lineage::Lineage,
+    sample,
+};
+use cluster::{
+    member::is_same_address,
+    peers::{PeerError, Peers, identity_request},
+};
+use futures::future::join_all;
+use receiver::reach::GrpcPeers;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Peers contacted in one round by a node that has lost its ring.
+const PEERS_PER_SEARCH: usize = 16;
+
+type Replies = BTreeMap<String, Result<Reply, PeerError>>;
+
+/// How many peers a round contacts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reach {
+    /// A few.
+    Some,
+    /// More, and the seeds.
+    Search,
+    /// All, and the seeds.
+    All,
+}
+
+/// What a round found out about this node.
+#[derive(Default)]
+pub(super) struct Findings {
+    /// Where the ring expects this node's data directory.
+    pub(super) listed: Option<String>,
+    /// The epoch of the newest ring that says so; 0 with a ring file.
+    pub(super) epoch: u64,
+    /// Whether that address leads to this process.
+    pub(super) is_here: bool,
+    /// Another process with this directory runs there. Its heartbeat is empty if it is an older version.
+    pub(super) twin: Option<Heartbeat>,
+    /// The states of this disk that peers have seen.
+    pub(super) seen: Vec<Lineage>,
+    /// Whether another node of the ring responded.
+    pub(super) has_peers: bool,
+}
+
+impl Membership {
+    /// `home` is the address at which this directory was last admitted.
+    pub(super) async fn discover(&self, reach: Reach, seeds: &[String], home: &str) -> Findings {
+        let mut listed = self.listed_by_ring(home);
+        let limit = match reach {
+            Reach::Some => PEERS_PER_ROUND,
+            Reach::Search => PEERS_PER_SEARCH,
+            Reach::All => usize::MAX,
+        };
+        let mut addresses = BTreeSet::from_iter(sample(self.other_addresses(), limit, &self.env));
+        addresses.extend(self.addresses_of_moved());
+        addresses.extend(listed.as_ref().map(|(_, address)| address.clone()));
+        let seeds = seeds
+            .iter()
+            .filter(|seed| reach != Reach::Some && !addresses.contains(*seed));
+        // A name may lead to several nodes, so each round connects anew.
+        let fresh = GrpcPeers::new(self.security.clone());
+        let (mut replies, of_seeds) = tokio::join!(
+            self.send_heartbeats(&*self.peers, addresses.iter()),
+            self.send_heartbeats(&fresh, seeds)
+        );
+        replies.extend(of_seeds);
+        self.take_detours(&replies);
+
+        let process = self.replicator.process();
+        let others = replies
+            .values()
+            .flatten()
+            .filter(|reply| reply.sender.process != process);
+        let mut findings = Findings::default();
+        for reply in others {
+            findings.has_peers = true;
+            findings.seen.extend(reply.seen.clone());
+            listed = listed.max(reply.listed.clone());
+        }
+        let Some((epoch, address)) = listed else {
+            return findings;
+        };
+        let reply = match replies.remove(&address) {
+            Some(reply) => reply,
+            None => self.send_heartbeat(&*self.peers, &address).await,
+        };
+        findings.is_here = is_same_address(&address, &self.address);
+        match reply {
+            Ok(Reply { sender, .. }) if sender.process == process => findings.is_here = true,
+            Ok(Reply { sender, .. }) => {
+                let is_same =
+                    sender.disk == self.gossip.id() || (sender.member.is_some() && sender.member == self.id());
+                findings.twin = (is_same && sender.admission != Admission::Refused).then_some(sender);
+            }
+            Err(PeerError::Refused(_)) if self.group.is_some() => {
+                let request = identity_request(self.id(), self.founder());
+                let is_same = self.send(&*self.peers, &address, request).await.is_ok();
+                findings.twin = is_same.then(|| Heartbeat::of_older_version(self.gossip.id()));
+            }
+            Err(_) => {}
+        }
+        (findings.listed, findings.epoch) = (Some(address), epoch);
+        findings
+    }
+
+    pub(super) async fn send_heartbeats(&self, peers: &dyn Peers, addresses: impl Iterator<Item = &String>) -> Replies {
+        let replies = addresses.map(async |address| (address.clone(), self.send_heartbeat(peers, address).await));
+        join_all(replies).await.into_iter().collect()
+    }
+
+    /// The epoch of this node's ring and the address at which it expects this directory. The copy of a ring with a
+    /// single member is a ring of its own, and displaces nobody.
+    fn listed_by_ring(&self, home: &str) -> Option<(u64, String)> {
+        let Some(document) = self.document() else {
+            let was_listed = self.admission() == Admission::Pending && self.gossip.disks.read().is_member(home);
+            let name = was_listed.then(|| home.to_owned()).or_else(|| file::own_name(self));
+            return name.map(|name| (0, name));
+        };
+        let member = document.present().find(|member| Some(member.id) == self.id())?;
+        (document.present().count() > 1).then(|| (document.epoch, member.address.clone()))
+    }
+
+    /// The listed addresses of the other members.
+    pub(super) fn other_addresses(&self) -> Vec<String> {
+        let Some(document) = self.document() else {
+            return self.peer_addresses();
+        };
+        let others = document.present().filter(|member| Some(member.id) != self.id());
+        others.map(|member| member.address.clone()).collect()
+    }
+
+    /// The listed and the advertised address of each member for which they differ.
+    pub(super) fn addresses_of_moved(&self) -> Vec<String> {
+        let Some(group) = &self.group else { return Vec::new() };
+        let (document, mut addresses) = (group.document(), Vec::new());
+        self.heartbeats.state.lock().leads.retain(|id, advertised| {
+            let member = document.present().find(|member| member.id == *id);
+            let moved = member.filter(|member| !is_same_address(&member.address, advertised));
+            addresses.extend(
+                moved
+                    .into_iter()
+                    .flat_map(|member| [member.address.clone(), advertised.clone()]),
+            );
+            moved.is_some()
+        });
+        addresses
+    }
+
+    /// Directs consensus to the members that respond at their advertised address and not at their listed one.
+    fn take_detours(&self, replies: &Replies) {
+        let Some(group) = &self.group else { return };
+        let (document, mut detours) = (group.document(), BTreeMap::new());
+        self.heartbeats.state.lock().leads.retain(|id, advertised| {
+            let admission_at = |address: &str| {
+                let sender = replies.get(address)?.as_ref().ok().map(|reply| &reply.sender);
+                let sender = sender.filter(|sender| sender.member == Some(*id));
+                Some(sender.map_or(Admission::Refused, |sender| sender.admission))
+            };
+            let listed = document.member(*id).and_then(|member| admission_at(&member.address));
+            let found = admission_at(advertised);
+            if (listed, found) == (Some(Admission::Refused), Some(Admission::Admitted)) {
+                detours.insert(*id, advertised.clone());
+            }
+            found != Some(Admission::Refused)
+        });
+        let known = group.detours();
+        for (id, address) in detours.iter().filter(|(id, _)| !known.contains_key(id)) {
+            tracing::info!(member = %id, address, "found a member at a new address");
+        }
+        group.set_detours(detours);
+    }
+}

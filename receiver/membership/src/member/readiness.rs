@@ -1,0 +1,204 @@
+//! Whether senders should write to this node: its disk responds, and it reaches a write quorum.
+//!
+//! Orchestrators start a node, or publish its name, only once others are ready. So the lack of a quorum does not count
+//! while waiting for one could keep the missing members from ever starting.
+
+use super::Membership;
+use cluster::member::is_same_address;
+use parking_lot::Mutex;
+use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
+use receiver::replicate::{Link, quorum::Rule};
+use std::{collections::BTreeSet, time::Duration};
+
+/// A quorum may be out of reach this long, for instance while a connection is opened again.
+const LOSS_TOLERATED: Duration = Duration::from_secs(2);
+
+/// A node that has just started is ready this long without a quorum, so that the next one is started.
+const START_GRACE: Duration = Duration::from_secs(30);
+
+/// When the missing members have not been running for this long, they may be waiting for this node to be ready.
+const ABSENCE_MAX: Duration = Duration::from_secs(60);
+
+/// How long a peer's report of a hanging disk applies.
+const REPORT_LIFE: Duration = Duration::from_secs(5);
+
+const DISK_HANGS: &str = "its disk does not respond";
+
+/// What a node reaches at one moment, in members, or in zones where a quorum must span zones.
+#[derive(Debug, Clone, Copy)]
+struct Reach {
+    needed: usize,
+    /// How many the ring has.
+    total: usize,
+    connected: usize,
+    /// Whether no process runs at the address of any member that is not connected.
+    are_others_absent: bool,
+}
+
+/// The history of [`Reach`] in this process.
+#[derive(Debug, Default)]
+struct Quorum {
+    was_reached: bool,
+    lost_since: Option<Duration>,
+    absent_since: Option<Duration>,
+}
+
+impl Quorum {
+    /// Whether the node is ready at `now`.
+    fn update(&mut self, reach: Reach, now: Duration) -> bool {
+        if reach.connected >= reach.needed || reach.total < reach.needed {
+            self.was_reached |= reach.connected >= reach.needed;
+            (self.lost_since, self.absent_since) = (None, None);
+            return true;
+        }
+        let lost_for = now.saturating_sub(*self.lost_since.get_or_insert(now));
+        self.absent_since = reach.are_others_absent.then(|| self.absent_since.unwrap_or(now));
+        let absent_for = self.absent_since.map(|since| now.saturating_sub(since));
+        match self.was_reached {
+            true => lost_for < LOSS_TOLERATED || absent_for >= Some(ABSENCE_MAX),
+            false => lost_for < START_GRACE || absent_for.is_some(),
+        }
+    }
+}
+
+pub(super) struct Readiness {
+    /// With the reason why the node is not ready, if it is not.
+    quorum: Mutex<(Quorum, Option<String>)>,
+    quorum_reachable: Gauge,
+    disk_hanging: Gauge,
+}
+
+impl Readiness {
+    pub(super) fn new(registry: &mut Registry) -> Self {
+        let (quorum_reachable, disk_hanging) = (Gauge::default(), Gauge::default());
+        let help = "1 while this node reaches enough members for a write quorum";
+        registry.register("narthex_ring_write_quorum_reachable", help, quorum_reachable.clone());
+        let help = "1 while a write of the WAL has been waiting for the disk for 5 s or more";
+        registry.register("narthex_ring_disk_hanging", help, disk_hanging.clone());
+        Self {
+            quorum: Mutex::default(),
+            quorum_reachable,
+            disk_hanging,
+        }
+    }
+}
+
+impl Membership {
+    /// Why this node is not ready although it has started, as of the last [`Self::check_writes`].
+    pub fn unready_reason(&self) -> Option<String> {
+        let hangs = || self.ingester.is_disk_hanging().then_some(DISK_HANGS);
+        let reason = self.hindrance().or_else(hangs).map(str::to_owned);
+        reason.or_else(|| self.readiness.quorum.lock().1.clone())
+    }
+
+    /// Updates readiness and its metrics, and returns whether a write quorum is in reach. Call it a few times a second.
+    pub fn check_writes(&self) -> bool {
+        let is_hanging = self.ingester.is_disk_hanging();
+        self.readiness.disk_hanging.set(is_hanging.into());
+        let Some((reach, unit)) = self.reach(is_hanging) else {
+            self.readiness.quorum_reachable.set(0);
+            return false;
+        };
+        let (quorum, reason) = &mut *self.readiness.quorum.lock();
+        // The grace period after a start begins when the node could be ready.
+        let is_ready = !self.ingester.is_ready() || quorum.update(reach, self.monotonic());
+        let (needed, connected, total) = (reach.needed, reach.connected, reach.total);
+        *reason = (!is_ready)
+            .then(|| format!("write quorum not reachable (need {needed} {unit}, reach {connected} of {total})"));
+        self.readiness.quorum_reachable.set((connected >= needed).into());
+        connected >= needed
+    }
+
+    /// `None` until the ring is known.
+    fn reach(&self, is_hanging: bool) -> Option<(Reach, &'static str)> {
+        let placement = self.replicator.placement()?;
+        let (links, now) = (self.replicator.links(), self.monotonic());
+        let hanging: Vec<String> = {
+            let state = self.heartbeats.state.lock();
+            let heard = state.heard.iter();
+            let hanging = heard.filter(|(_, heard)| heard.is_disk_hanging && now < heard.at + REPORT_LIFE);
+            hanging.map(|(address, _)| address.clone()).collect()
+        };
+        let is_zoned = placement.is_zoned();
+        let (mut all, mut connected) = (BTreeSet::new(), BTreeSet::new());
+        // The old addresses of a ring that has moved say nothing about its members.
+        let mut are_others_absent = is_same_address(&self.listed_address(), &self.address);
+        for (node, link) in &links {
+            let unit = if is_zoned { &node.zone } else { &node.address };
+            all.insert(unit);
+            let is_usable = match link {
+                Link::Local => !is_hanging,
+                Link::Connected => !hanging.iter().any(|address| is_same_address(address, &node.address)),
+                _ => false,
+            };
+            connected.extend(is_usable.then_some(unit));
+            are_others_absent &= is_usable || *link == Link::Absent;
+        }
+        let reach = Reach {
+            needed: Rule::new(placement.replication_factor()).accept_at().into(),
+            total: all.len(),
+            connected: connected.len(),
+            are_others_absent,
+        };
+        Some((reach, if is_zoned { "zones" } else { "members" }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks steps of (second, members connected, whether the others are absent, expected readiness).
+    fn check(total: usize, steps: &[(u64, usize, bool, bool)]) {
+        let mut quorum = Quorum::default();
+        for &(second, connected, are_others_absent, expected) in steps {
+            let reach = Reach {
+                needed: 2,
+                total,
+                connected,
+                are_others_absent,
+            };
+            assert_eq!(
+                quorum.update(reach, Duration::from_secs(second)),
+                expected,
+                "at {second} s"
+            );
+        }
+    }
+
+    #[test]
+    fn a_cut_off_node_is_not_ready_until_it_reaches_a_quorum_again() {
+        check(
+            3,
+            &[
+                (0, 3, true, true),
+                (5, 2, false, true),
+                (10, 1, false, true),
+                (12, 1, false, false),
+                (9000, 1, false, false),
+                (9001, 2, false, true),
+            ],
+        );
+    }
+
+    #[test]
+    fn no_node_waits_for_others_to_start() {
+        check(1, &[(0, 1, true, true), (9000, 1, true, true)]);
+        check(3, &[(0, 1, true, true), (9000, 1, true, true)]);
+        check(3, &[(0, 1, false, true), (29, 1, false, true), (30, 1, false, false)]);
+    }
+
+    #[test]
+    fn the_survivor_of_stopped_members_becomes_ready_again() {
+        check(
+            3,
+            &[
+                (0, 3, true, true),
+                (10, 1, true, true),
+                (12, 1, true, false),
+                (70, 1, true, true),
+                (71, 1, false, false),
+            ],
+        );
+    }
+}

@@ -1,0 +1,167 @@
+//! Warns when members do not share one bucket, or when [another ring](super::writers) writes to it as well.
+
+use super::{Membership, writers::Writers};
+use crate::settings::RingSettings;
+use parking_lot::Mutex;
+use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use tokio_util::sync::CancellationToken;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// A member's bucket is checked when its process is new, and again after this time.
+const RECHECK_AFTER: Duration = Duration::from_secs(3600);
+
+/// The pause after a check without a result.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
+
+/// Most addresses in one warning.
+const NAMED_MAX: usize = 5;
+
+pub(super) struct Sharing {
+    /// The members that do not read this node's bucket.
+    separate: Mutex<BTreeSet<String>>,
+    /// The nodes of other rings that write the same streams to it, with those tenants.
+    rivals: Mutex<BTreeMap<String, BTreeSet<String>>>,
+    separate_count: Gauge,
+    rival_count: Gauge,
+}
+
+impl Sharing {
+    pub(super) fn new(registry: &mut Registry) -> Self {
+        let (separate_count, rival_count) = (Gauge::default(), Gauge::default());
+        let help = "Ring members that do not read this node's bucket";
+        registry.register("narthex_ring_members_with_other_bucket", help, separate_count.clone());
+        let help = "Nodes of other rings that write to this node's bucket with the same tenant and external labels";
+        registry.register("narthex_ring_foreign_writers", help, rival_count.clone());
+        Self {
+            separate: Mutex::default(),
+            rivals: Mutex::default(),
+            separate_count,
+            rival_count,
+        }
+    }
+}
+
+/// Starts the background task.
+pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
+    let node = Arc::clone(membership);
+    let writers = settings
+        .has_bucket
+        .then(|| Writers::new(settings.store_sync_interval, &node.env));
+    let task = async move {
+        let work = async { tokio::join!(node.watch_buckets(), node.watch_writers(writers)) };
+        stop.run_until_cancelled(work).await;
+    };
+    membership.env.spawn.task("ring-sharing", Box::pin(task));
+}
+
+fn named<'a>(addresses: impl Iterator<Item = &'a String>) -> Option<String> {
+    let named = Vec::from_iter(addresses.take(NAMED_MAX).map(String::as_str));
+    (!named.is_empty()).then(|| named.join(", "))
+}
+
+impl Membership {
+    /// Whether every member reads this node's bucket, as far as is known.
+    pub fn shares_bucket(&self) -> bool {
+        self.sharing.separate.lock().is_empty()
+    }
+
+    /// What is wrong with the ring's use of its bucket.
+    pub(super) fn bucket_warnings(&self) -> Vec<String> {
+        self.separate_warning()
+            .into_iter()
+            .chain(self.rival_warning(None))
+            .collect()
+    }
+
+    fn separate_warning(&self) -> Option<String> {
+        let members = named(self.sharing.separate.lock().iter())?;
+        Some(format!(
+            "the members do not share one bucket: this node's is not read by {members}. A member's blocks are \
+             unavailable while it is down, and drains and repairs may not finish; give all members the same \
+             --objstore.config"
+        ))
+    }
+
+    /// A warning if another ring writes the stream of `tenant`, or of any tenant.
+    pub(crate) fn rival_warning(&self, tenant: Option<&str>) -> Option<String> {
+        let rivals = self.sharing.rivals.lock();
+        let affected = rivals
+            .iter()
+            .filter(|(_, tenants)| tenant.is_none_or(|tenant| tenants.contains(tenant)));
+        let nodes = named(affected.map(|(address, _)| address))?;
+        Some(format!(
+            "another ring (at {nodes}) writes to this bucket with the same tenant and external labels. Queries mix \
+             the blocks of both rings, and a deletion covers those but not the other ring's recent samples; give each \
+             ring its own bucket or --label"
+        ))
+    }
+
+    /// Those of `addresses` that do not confirm now that they read this node's bucket.
+    pub(crate) async fn with_other_bucket(&self, mut addresses: BTreeSet<String>) -> BTreeSet<String> {
+        let readers = self.bucket.readers(Vec::from_iter(addresses.iter().cloned())).await;
+        addresses.retain(|address| readers.get(address) != Some(&true));
+        addresses
+    }
+
+    async fn watch_buckets(&self) {
+        // By address: the process that was checked, and when the next check is due.
+        let mut checked = BTreeMap::<String, (Option<u64>, Duration)>::new();
+        loop {
+            self.env.clock.sleep(INTERVAL).await;
+            let peers = Vec::from_iter(self.replicator.peers().into_iter().filter(|_| self.is_storing()));
+            checked.retain(|address, _| peers.iter().any(|(peer, _)| peer == address));
+            let (now, mut due) = (self.monotonic(), Vec::new());
+            for (address, _) in peers.into_iter().filter(|(_, is_up)| *is_up) {
+                let process = self
+                    .heartbeats
+                    .state
+                    .lock()
+                    .heard
+                    .get(&address)
+                    .map(|heard| heard.process);
+                if checked
+                    .get(&address)
+                    .is_none_or(|(known, next)| *known != process || now >= *next)
+                {
+                    checked.insert(address.clone(), (process, now + RETRY_AFTER));
+                    due.push(address);
+                }
+            }
+            let mut separate = self.sharing.separate.lock().clone();
+            separate.retain(|address| checked.contains_key(address));
+            for (address, reads) in self.bucket.readers(due).await {
+                checked
+                    .entry(address.clone())
+                    .and_modify(|(_, next)| *next = now + RECHECK_AFTER);
+                separate.remove(&address);
+                separate.extend((!reads).then_some(address));
+            }
+            self.sharing.separate_count.set(separate.len() as i64);
+            let before = std::mem::replace(&mut *self.sharing.separate.lock(), separate.clone());
+            if let Some(warning) = self.separate_warning().filter(|_| !separate.is_subset(&before)) {
+                tracing::warn!("{warning}");
+            }
+        }
+    }
+
+    async fn watch_writers(&self, writers: Option<Writers>) {
+        let Some(mut writers) = writers else { return };
+        loop {
+            self.env.clock.sleep(INTERVAL).await;
+            let Some(rivals) = writers.update(self).await else {
+                continue;
+            };
+            self.sharing.rival_count.set(rivals.len() as i64);
+            let before = std::mem::replace(&mut *self.sharing.rivals.lock(), rivals);
+            if let Some(warning) = self.rival_warning(None).filter(|_| before.is_empty()) {
+                tracing::warn!("{warning}");
+            }
+        }
+    }
+}

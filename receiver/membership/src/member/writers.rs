@@ -1,0 +1,254 @@
+//! Finds other rings that write the same streams (tenant and visible external labels) to this node's bucket.
+//!
+//! Each member keeps a *claim* with the hashes of its streams in the bucket, and renews it regularly. Only a claim that
+//! was renewed after this process's first one counts, so a ring that takes over a bucket from a stopped one does not warn.
+
+use super::Membership;
+use futures::TryStreamExt as _;
+use model::{env::Env, time::Timestamp};
+use object_store::{ObjectStore, ObjectStoreExt as _, path::Path};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::Ordering,
+    time::Duration,
+};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Holds the claims, named `RING-DISK-TIME.json`. Readers of blocks ignore it.
+const DIR: &str = "narthex-writers";
+
+const RENEW_MS: i64 = 10 * 60_000;
+
+/// An older claim does not count.
+const EXPIRY_MS: i64 = 3 * RENEW_MS;
+
+/// An older claim is deleted.
+const DELETE_MS: i64 = 86_400_000;
+
+const CLAIM_BYTES_MAX: u64 = 4 << 20;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct Claim {
+    address: String,
+    streams: BTreeSet<u64>,
+}
+
+/// The name of a claim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Name {
+    /// The founder; 0 with a ring file.
+    ring: u64,
+    disk: u64,
+    written: Timestamp,
+}
+
+impl Name {
+    fn path(self) -> Path {
+        Path::from(format!("{DIR}/{}-{}-{}.json", self.ring, self.disk, self.written))
+    }
+
+    fn parse(path: &Path) -> Option<Self> {
+        let mut parts = path.filename()?.strip_suffix(".json")?.splitn(3, '-');
+        Some(Self {
+            ring: parts.next()?.parse().ok()?,
+            disk: parts.next()?.parse().ok()?,
+            written: parts.next()?.parse().ok()?,
+        })
+    }
+}
+
+/// Nodes of other rings by address, with the tenants whose streams they write too.
+type Rivals = BTreeMap<String, BTreeSet<String>>;
+
+pub(super) struct Writers {
+    list_every: Duration,
+    /// When the claims were last listed, on the monotonic clock.
+    listed: Option<Duration>,
+    /// The streams of the last attempt.
+    attempted: BTreeSet<u64>,
+    /// The time of this process's first claim.
+    since: Option<Timestamp>,
+    /// Its current claim; `None` when that must be renewed.
+    own: Option<(Name, BTreeSet<u64>)>,
+    /// Claims never change, so each is read once.
+    foreign: BTreeMap<Name, Claim>,
+    rivals: Rivals,
+    env: Env,
+}
+
+impl Writers {
+    pub(super) fn new(list_every: Duration, env: &Env) -> Self {
+        Self {
+            list_every,
+            listed: None,
+            attempted: BTreeSet::new(),
+            since: None,
+            own: None,
+            foreign: BTreeMap::new(),
+            rivals: Rivals::new(),
+            env: env.clone(),
+        }
+    }
+
+    /// The rivals of `node`, if it was time to look and the bucket responded.
+    pub(super) async fn update(&mut self, node: &Membership) -> Option<Rivals> {
+        // The ingesters behind a router each have a ring of their own, and are meant to write the same streams.
+        let is_routed = node.gate.has_remote_writes.load(Ordering::Relaxed) && node.peer_addresses().is_empty();
+        let mut streams = BTreeMap::new();
+        if node.is_storing() && !is_routed {
+            for (tenant, _) in node
+                .ingester
+                .series_by_tenant()
+                .into_iter()
+                .filter(|(_, series)| *series > 0)
+            {
+                let labels = node.ingester.visible_labels(&tenant);
+                let stream = serde_json::to_vec(&(tenant.as_str(), Vec::from_iter(labels.iter()))).ok()?;
+                streams.insert(xxh3_64(&stream), tenant.to_string());
+            }
+        }
+        if streams.is_empty() {
+            return Some(Rivals::new());
+        }
+        let now = node.monotonic();
+        let is_due = self
+            .listed
+            .is_none_or(|listed| now.saturating_sub(listed) >= self.list_every);
+        if !is_due && streams.keys().all(|stream| self.attempted.contains(stream)) {
+            return None;
+        }
+        (self.listed, self.attempted) = (Some(now), streams.keys().copied().collect());
+        let own = Name {
+            ring: node.founder().map_or(0, |founder| founder.get()),
+            disk: node.gossip.id(),
+            written: node.env.clock.now(),
+        };
+        let is_ours = |name: Name| {
+            (name.ring != 0 && name.ring == own.ring) || node.gossip.disks.read().records.contains_key(&name.disk)
+        };
+        let (bucket, timeout) = (node.ingester.bucket(), self.env.clock.sleep(TIMEOUT));
+        let found = tokio::select! {
+            found = self.exchange(&*bucket, own, &node.address, &streams, is_ours) => found,
+            () = timeout => return None,
+        };
+        found
+            .inspect_err(|error| tracing::debug!(%error, "cannot check the bucket for other writers"))
+            .ok()
+    }
+
+    /// Renews this node's claim as `own` if that is due, and compares it with those of other rings.
+    async fn exchange(
+        &mut self,
+        bucket: &dyn ObjectStore,
+        own: Name,
+        address: &str,
+        streams: &BTreeMap<u64, String>,
+        is_ours: impl Fn(Name) -> bool,
+    ) -> object_store::Result<Rivals> {
+        let age = |name: &Name| own.written.saturating_sub(name.written);
+        let current = self.own.as_ref().filter(|(name, claimed)| {
+            (0..RENEW_MS).contains(&age(name)) && streams.keys().all(|stream| claimed.contains(stream))
+        });
+        let current = match current {
+            Some((name, _)) => *name,
+            None => {
+                let claim = Claim {
+                    address: address.to_owned(),
+                    streams: streams.keys().copied().collect(),
+                };
+                let bytes = serde_json::to_vec(&claim).expect("a claim holds only plain values");
+                bucket.put(&own.path(), bytes.into()).await?;
+                self.own.insert((own, claim.streams)).0
+            }
+        };
+        let since = *self.since.get_or_insert(current.written);
+        let mut foreign = BTreeMap::new();
+        for object in bucket.list(Some(&Path::from(DIR))).try_collect::<Vec<_>>().await? {
+            let Some(name) = Name::parse(&object.location).filter(|name| *name != current) else {
+                continue;
+            };
+            if name.disk == own.disk || age(&name) > DELETE_MS {
+                // The next round tries again.
+                let _ = bucket.delete(&object.location).await;
+            } else if name.written > since && age(&name) < EXPIRY_MS && !is_ours(name) && object.size <= CLAIM_BYTES_MAX
+            {
+                let claim = match self.foreign.remove(&name) {
+                    Some(claim) => claim,
+                    None => {
+                        serde_json::from_slice(&bucket.get(&object.location).await?.bytes().await?).unwrap_or_default()
+                    }
+                };
+                foreign.insert(name, claim);
+            }
+        }
+        let mut rivals = Rivals::new();
+        for claim in foreign.values() {
+            for tenant in claim.streams.iter().filter_map(|stream| streams.get(stream)) {
+                rivals.entry(claim.address.clone()).or_default().insert(tenant.clone());
+            }
+        }
+        // A rival that started later counts this node only once its claim is renewed.
+        if rivals.keys().any(|address| !self.rivals.contains_key(address)) {
+            self.own = None;
+        }
+        (self.foreign, self.rivals) = (foreign, rivals.clone());
+        Ok(rivals)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::env::{
+        Rng,
+        memory::MemoryFs,
+        testing::{TestClock, TestSpawn},
+    };
+    use object_store::memory::InMemory;
+    use std::sync::Arc;
+
+    struct Zero;
+
+    impl Rng for Zero {
+        fn next_u64(&self) -> u64 {
+            0
+        }
+    }
+
+    #[tokio::test]
+    async fn only_rings_that_write_the_same_stream_at_the_same_time_are_rivals() {
+        let env = Env {
+            clock: TestClock::new(0),
+            rng: Arc::new(Zero),
+            spawn: Arc::new(TestSpawn::Tokio),
+            fs: Arc::new(MemoryFs::new()),
+        };
+        let bucket = InMemory::new();
+        let mut nodes = [(); 4].map(|()| Writers::new(Duration::ZERO, &env));
+        // Nodes 0 and 1 form one ring. Node 3 has other labels.
+        let mut rivals = async |node: usize, written| {
+            let (ring, stream, disk) = ([1, 1, 2, 3][node], [7, 7, 7, 8][node], node as u64);
+            let (own, address) = (Name { ring, disk, written }, node.to_string());
+            let streams = BTreeMap::from([(stream, "tenant".to_owned())]);
+            let found = nodes[node].exchange(&bucket, own, &address, &streams, |name| name.ring == ring);
+            Vec::from_iter(found.await.unwrap().into_keys()).concat()
+        };
+        for node in 0..4 {
+            assert_eq!(
+                rivals(node, 10 + node as i64).await,
+                "",
+                "the earlier ones may have stopped"
+            );
+        }
+        assert_eq!(rivals(0, 20).await, "2");
+        assert_eq!(rivals(0, 21).await, "2");
+        assert_eq!(rivals(2, 22).await, "0");
+        assert_eq!(rivals(3, 23).await, "");
+        assert_eq!(rivals(0, 30 + EXPIRY_MS).await, "");
+        assert_eq!(rivals(0, 2 * DELETE_MS).await, "");
+        assert_eq!(bucket.list(None).try_collect::<Vec<_>>().await.unwrap().len(), 1);
+    }
+}

@@ -1,0 +1,34 @@
+//! Which of the nodes that take series can be reached now.
+
+use super::{Replicator, view::Taker};
+use crate::ring::Node;
+
+/// The connection to a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Link {
+    /// It is this node.
+    Local,
+    /// It accepts pushes.
+    Connected,
+    /// The network works, but no process runs there: the connection is refused, or the name does not exist.
+    Absent,
+    /// It does not respond, or something else is in its place.
+    Unreachable,
+}
+
+impl Replicator {
+    /// The nodes that take series, each with its connection.
+    pub fn links(&self) -> Vec<(Node, Link)> {
+        let Some(view) = self.view.read().clone() else {
+            return Vec::new();
+        };
+        let links = view.takers.iter().map(|taker| match taker {
+            Taker::Near => Link::Local,
+            Taker::Far(peer) if peer.is_absent() => Link::Absent,
+            Taker::Far(peer) if peer.is_up() && peer.life() != 0 => Link::Connected,
+            Taker::Far(_) => Link::Unreachable,
+        });
+        view.placement.nodes().iter().cloned().zip(links).collect()
+    }
+}
