@@ -167,7 +167,7 @@ impl Ring {
         match self {
             Ring::Own(membership) => {
                 let zones = membership.zones();
-                fanout.set_zones(zones.get(&membership.address).cloned(), zones);
+                fanout.set_zones(zones.get(&membership.listed_address()).cloned(), zones);
             }
             Ring::Other(follower) => fanout.set_zones(None, fetched.zones(&follower.document())),
         }
@@ -216,13 +216,13 @@ impl Ring {
             return Unqueried::default();
         };
         let own = match self {
-            Ring::Own(membership) => Some(&*membership.address),
+            Ring::Own(membership) => Some(membership.listed_address()),
             Ring::Other(_) => None,
         };
         let reported = responded
             .iter()
             .filter_map(|&address| Some((address, set.endpoint(address)?.roster()?)));
-        roster.unqueried(queried.iter().copied().chain(own), reported)
+        roster.unqueried(queried.iter().copied().chain(own.as_deref()), reported)
     }
 
     /// Addresses of the others that may have samples.
@@ -246,10 +246,11 @@ impl Ring {
             factor = placement.replication_factor().max(1);
             addresses.extend(placement.nodes().iter().map(|node| node.address.clone()));
         }
-        addresses.remove(&membership.address);
+        let own = membership.listed_address();
+        addresses.remove(&own);
         let mut spare = spare_of_file(addresses.len() + 1, factor, membership.file_thin_until());
         if let Some(document) = membership.document() {
-            addresses.extend(readable(&document).filter(|address| *address != membership.address));
+            addresses.extend(readable(&document).filter(|address| *address != own));
             spare = spare_of(&document, membership.is_thin_repaired(&document));
         }
         (addresses, spare)

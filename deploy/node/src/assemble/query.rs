@@ -132,6 +132,11 @@ impl Build<'_> {
             labels::watch_members(own, reading.members.clone(), settings, env, self.stop.clone());
         }
         if let Some(ring) = self.ring(membership) {
+            if let Ring::Other(follower) = &ring {
+                reading
+                    .members
+                    .verify_members(membership::member::follower_verifier(follower.clone()));
+            }
             let (set, fanout) = (reading.members.clone(), reading.fanout.clone());
             let asked = readers::follow(ring, set, fanout, interval, env, self.stop.clone());
             needed.extend((self.role == Role::Query).then_some(asked));
