@@ -1,7 +1,8 @@
 //! The printer: from a tree back to text.
 //!
 //! `Display` gives one line that parses to the same tree, in the words and order in which Prometheus prints queries; matchers
-//! are sorted. [`pretty()`] breaks long queries over several lines and [`json()`] describes the tree for tools.
+//! are sorted, except where that would change the result. [`pretty()`] breaks long queries over several lines and
+//! [`json()`] describes the tree for tools.
 
 mod json;
 mod pretty;
@@ -10,12 +11,13 @@ pub use json::json;
 pub use pretty::pretty;
 
 use crate::ast::{
-    Aggregate, At, Binary, Call, Cardinality, DurationExpr, DurationKind, Expr, Extension, MatrixSelector, Number,
-    Shift, Subquery, Unary, VectorSelector, whole_milliseconds,
+    Aggregate, At, Binary, Call, Cardinality, DurationExpr, DurationKind, Expr, Extension, Function, MatrixSelector,
+    Number, Shift, Subquery, Unary, VectorSelector, whole_milliseconds,
 };
 use crate::format::{duration, float_f, float_g, quote};
 use model::label::{METRIC_NAME, is_legacy_name};
 use model::matcher::{MatchOp, Matcher};
+use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter, Write};
 
 impl Display for Expr {
@@ -27,6 +29,7 @@ impl Display for Expr {
             Expr::Matrix(node) => node.fmt(f),
             Expr::Subquery(node) => node.fmt(f),
             Expr::Number(node) => node.fmt(f),
+            Expr::Paren(node) if f.alternate() => write!(f, "({:#})", node.expr),
             Expr::Paren(node) => write!(f, "({})", node.expr),
             Expr::String(node) => f.write_str(&node.quoted()),
             Expr::Unary(node) => node.fmt(f),
@@ -99,6 +102,9 @@ fn binary_modifiers(node: &Binary, out: &mut impl Write) -> fmt::Result {
 
 impl Display for Call {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        if let Some(selector) = ordered_argument(self) {
+            return write!(f, "{}({selector:#})", self.function);
+        }
         write!(f, "{}(", self.function)?;
         for (index, arg) in self.args.iter().enumerate() {
             let comma = if index > 0 { ", " } else { "" };
@@ -106,6 +112,37 @@ impl Display for Call {
         }
         f.write_char(')')
     }
+}
+
+/// The argument of `absent` or `absent_over_time`, if the labels of the result depend on the order of its matchers: of
+/// several matchers for one label, only a sole equality at their end sets it.
+fn ordered_argument(call: &Call) -> Option<&Expr> {
+    let argument = call
+        .args
+        .first()
+        .filter(|_| matches!(call.function, Function::Absent | Function::AbsentOverTime))?;
+    let mut inner = argument;
+    let matchers = loop {
+        match inner {
+            Expr::Paren(node) => inner = &node.expr,
+            Expr::Vector(selector) => break &selector.matchers,
+            Expr::Matrix(matrix) => break &matrix.selector.matchers,
+            _ => return None,
+        }
+    };
+    let mut labels = BTreeMap::<&str, (usize, usize)>::new();
+    for matcher in matchers.iter().filter(|matcher| &*matcher.name != METRIC_NAME) {
+        let (equalities, others) = labels.entry(&matcher.name).or_default();
+        *(if matcher.op == MatchOp::Equal {
+            equalities
+        } else {
+            others
+        }) += 1;
+    }
+    labels
+        .values()
+        .any(|(equalities, others)| *equalities == 1 && *others > 0)
+        .then_some(argument)
 }
 
 impl Display for MatrixSelector {
@@ -123,7 +160,7 @@ impl Display for VectorSelector {
     }
 }
 
-/// Name and matchers.
+/// Name and matchers. The alternate form keeps their order.
 fn series(selector: &VectorSelector, f: &mut Formatter<'_>) -> fmt::Result {
     let name = selector.name.as_deref().unwrap_or("");
     let repeats_name = |matcher: &&Matcher| {
@@ -135,7 +172,9 @@ fn series(selector: &VectorSelector, f: &mut Formatter<'_>) -> fmt::Result {
         .filter(|matcher| !repeats_name(matcher))
         .map(print_matcher)
         .collect();
-    matchers.sort();
+    if !f.alternate() {
+        matchers.sort();
+    }
     f.write_str(name)?;
     if matchers.is_empty() && !name.is_empty() {
         return Ok(());

@@ -1,7 +1,7 @@
 //! Long queries over several lines, as `/api/v1/format_query` answers: what fits stays on its line, what does not is
 //! opened and its parts indented.
 
-use super::{aggregate_head, binary_modifiers, subquery_suffix};
+use super::{aggregate_head, binary_modifiers, ordered_argument, subquery_suffix};
 use crate::ast::Expr;
 use std::fmt::{self, Display, Write};
 
@@ -71,6 +71,7 @@ fn write_open(expr: &Expr, level: usize, out: &mut String) -> fmt::Result {
             out.push('\n');
             write_pretty(&node.right, level + 1, out)?;
         }
+        Expr::Call(node) if ordered_argument(node).is_some() => write!(out, "{expr}")?,
         Expr::Call(node) => {
             writeln!(out, "{}(", node.function)?;
             for (index, arg) in node.args.iter().enumerate() {

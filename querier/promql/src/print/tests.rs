@@ -140,3 +140,18 @@ fn duration_expressions_are_described_as_json() {
     assert_eq!(tree["stepExpr"]["op"], "step");
     assert_eq!(tree.get("offsetExpr"), Some(&json!(null)));
 }
+
+#[test]
+fn matchers_keep_their_order_where_it_decides_the_labels_of_absent() {
+    let long = format!(r#"absent(m{{b="x",b!="{}"}})"#, "y".repeat(100));
+    for text in [
+        r#"absent(m{b="x",b!~"y",a="z"})"#,
+        r#"absent_over_time((m{b="x",b!="y"}[5m]))"#,
+        &long,
+    ] {
+        assert_eq!(printed(text), text);
+        assert_eq!(pretty(&parse(text, ParserOptions::ALL).unwrap()), text);
+    }
+    assert_eq!(printed(r#"absent(m{b="x",a="z"})"#), r#"absent(m{a="z",b="x"})"#);
+    assert_eq!(printed(r#"m{b="x",b!="y"}"#), r#"m{b!="y",b="x"}"#);
+}
