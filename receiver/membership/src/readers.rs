@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// How often the members' zones and repairs are looked up.
-const HISTORY_INTERVAL: Duration = Duration::from_millis(500);
+const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A ring as its readers see it.
 #[derive(Clone)]
@@ -130,13 +130,13 @@ impl SelectTenants for Served {
 }
 
 /// How many members of this ring may fail while some other still has each sample.
-fn spare_of(document: &Document, is_thin_repaired: bool) -> Spare {
+fn spare_of(document: &Document, is_thin_repaired: bool, restored_until: Option<Timestamp>) -> Spare {
+    let thin = document.thin.filter(|_| !is_thin_repaired);
+    let thin = thin.map(|thin| (thin.until_ms, document.spare_since(i64::MIN) as usize));
+    let restored = restored_until.map(|until| (until.max(thin.map_or(until, |(thin_until, _)| thin_until)), 0));
     Spare {
         now: document.spare_since(i64::MAX) as usize,
-        thin: document
-            .thin
-            .filter(|_| !is_thin_repaired)
-            .map(|thin| (thin.until_ms, document.spare_since(i64::MIN) as usize)),
+        thin: restored.or(thin),
     }
 }
 
@@ -176,12 +176,10 @@ impl Ring {
     /// Keeps the zones up to date, which depend on what the members report. A process outside the ring fetches that.
     async fn follow_history(self, fanout: Arc<Fanout>, fetched: Arc<RwLock<Fetched>>, env: Env) {
         loop {
-            if let Ring::Other(follower) = &self {
-                let document = follower.document();
-                let is_wanted = document.thin.is_some() || document.present().any(|member| !member.zone.is_empty());
-                if is_wanted && let Some(newer) = fetch_history(follower.peers(), &document, &env).await {
-                    *fetched.write() = newer;
-                }
+            if let Ring::Other(follower) = &self
+                && let Some(newer) = fetch_history(follower.peers(), &follower.document(), &env).await
+            {
+                *fetched.write() = newer;
             }
             self.set_zones(&fanout, &fetched.read());
             env.clock.sleep(HISTORY_INTERVAL).await;
@@ -236,7 +234,11 @@ impl Ring {
             Ring::Own(membership) => membership,
             Ring::Other(follower) => {
                 let document = follower.document();
-                let spare = spare_of(&document, fetched.is_thin_repaired(&document));
+                let spare = spare_of(
+                    &document,
+                    fetched.is_thin_repaired(&document),
+                    fetched.restored_until(&document),
+                );
                 return (readable(&document).collect(), spare);
             }
         };
@@ -251,7 +253,11 @@ impl Ring {
         let mut spare = spare_of_file(addresses.len() + 1, factor, membership.file_thin_until());
         if let Some(document) = membership.document() {
             addresses.extend(readable(&document).filter(|address| *address != own));
-            spare = spare_of(&document, membership.is_thin_repaired(&document));
+            spare = spare_of(
+                &document,
+                membership.is_thin_repaired(&document),
+                membership.restored_until(&document),
+            );
         }
         (addresses, spare)
     }

@@ -19,7 +19,9 @@ use membership::{
 };
 use model::{admin::Administer, quota::Quota};
 use querier::{
-    EndpointSet, EndpointSettings, Fanout, Policy, Querier, Scans, cluster::Cluster, frontend::Frontend,
+    EndpointSet, EndpointSettings, Fanout, Policy, Querier, Scans,
+    cluster::Cluster,
+    frontend::{Frontend, FrontendSettings},
     limits::ReadLimits,
 };
 use receiver::replicate::transport::GrpcPeers;
@@ -39,6 +41,7 @@ pub(super) struct Reading {
     pub(super) members: Arc<EndpointSet>,
     /// This process and both sets, for cluster-wide views.
     pub(super) cluster: Arc<Cluster>,
+    frontend: FrontendSettings,
 }
 
 impl Build<'_> {
@@ -80,6 +83,7 @@ impl Build<'_> {
             members,
             fanout,
             scans,
+            frontend: self.settings.embedded_frontend(&self.env)?,
             quota: translate::read_quota(self.settings, &self.env),
         })
     }
@@ -201,7 +205,7 @@ impl Build<'_> {
             &mut self.registry,
         ));
         querier.set_cluster(reading.cluster.clone());
-        let frontend = self.settings.frontend.embedded(&env);
+        let frontend = reading.frontend.clone();
         querier.set_frontend(Frontend::new(env.clone(), frontend, &mut self.registry));
         let routes = querier::http::routes(querier.clone());
         (

@@ -194,7 +194,6 @@ impl FrontendFlags {
 
 impl ServerSettings {
     /// The settings of the frontend inside a querier.
-    #[allow(dead_code)]
     pub(crate) fn embedded_frontend(&self, env: &Env) -> anyhow::Result<FrontendSettings> {
         let file = self
             .objstore_config_file

@@ -6,7 +6,7 @@
 use super::{
     disks::{Disk, Disks, Records, is_thin_repaired},
     file_place::{FilePlace, is_foreign},
-    history::zones_of_document,
+    history::{restored_until, zones_of_document},
 };
 use anyhow::Context;
 use bytes::Bytes;
@@ -234,6 +234,11 @@ impl Fetched {
     /// See [`is_thin_repaired`].
     pub(crate) fn is_thin_repaired(&self, document: &Document) -> bool {
         self.epoch == document.epoch && is_thin_repaired(&self.records, document)
+    }
+
+    /// See [`restored_until`].
+    pub(crate) fn restored_until(&self, document: &Document) -> Option<model::time::Timestamp> {
+        restored_until(&self.records, document)
     }
 
     /// See [`zones_of_document`].

@@ -81,6 +81,20 @@ pub(super) fn zones_of_document(records: &Records, document: &Document) -> BTree
     )
 }
 
+/// The time up to which samples may lack a copy because a current member runs on an older copy of its disk. The ring
+/// document knows only of disks that left with their member.
+pub(super) fn restored_until(records: &Records, document: &Document) -> Option<Timestamp> {
+    let is_member = |disk: &&Disk| document.present().any(|member| member.id.to_string() == disk.member);
+    let unrepaired = records
+        .values()
+        .filter(|disk| !disk.repaired && disk.missing_since.is_some());
+    let since = unrepaired
+        .filter(is_member)
+        .filter_map(|disk| disk.missing_since)
+        .max()?;
+    Some(since.saturating_add(AHEAD_MS))
+}
+
 /// The newest sample time that disks outside the ring, or repairs that rely on the bucket, account for.
 fn departed_until(records: &Records) -> Option<Timestamp> {
     let until = |disk: &Disk| match disk.missing_since {
@@ -121,6 +135,11 @@ impl Membership {
             records,
             nodes.map(|node| (node.address.clone(), &*node.address, &*node.zone)),
         )
+    }
+
+    /// See [`restored_until`].
+    pub(crate) fn restored_until(&self, document: &Document) -> Option<Timestamp> {
+        restored_until(&self.gossip.disks.read().records, document)
     }
 
     /// The time from which the current members hold all copies that the ring acknowledged, apart from those that
