@@ -92,8 +92,8 @@ impl Check {
             if findings.twin.is_some() || is_replaced {
                 return self.refuse(DUPLICATE, &findings).await;
             }
-            let has_moved = !is_same_address(&self.home, &node.address)
-                && !(findings.is_here && findings.listed.as_ref() == Some(&self.home));
+            let is_renamed = findings.is_here && findings.listed.as_ref() == Some(&self.home);
+            let has_moved = !is_renamed && !is_same_address(&self.home, &node.address);
             if !has_moved {
                 node.unmute();
             }

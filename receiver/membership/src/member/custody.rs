@@ -57,8 +57,12 @@ impl Membership {
             changes.mark_unchanged();
             let member = self.storing_as();
             if let Some(member) = member.clone() {
-                // The default bucket is in the data directory and is lost with it.
-                let oldest = self.ingester.uploaded_until().filter(|_| has_bucket);
+                // The default bucket is in the data directory and is lost with it. A bucket that others do not read leaves the
+                // ring with this node.
+                let oldest = self
+                    .ingester
+                    .uploaded_until()
+                    .filter(|_| has_bucket && self.shares_bucket());
                 let disk = Disk {
                     address: if self.from_file {
                         member.clone()
