@@ -29,6 +29,11 @@ pub(crate) fn metric_names(rule: &RuleSpec) -> impl Iterator<Item = &str> {
     names.into_iter().flatten()
 }
 
+/// The series `ALERTS` of an alert.
+pub(crate) fn state_series(labels: &Labels, state: AlertState) -> Labels {
+    labels.with(METRIC_NAME, "ALERTS").with("alertstate", state.as_str())
+}
+
 /// Whether the rule's alerts prove that it is evaluated, so that they must expire while it is not.
 pub(crate) fn is_watchdog(rule: &RuleSpec) -> bool {
     rule.alerting.is_some() && rule.labels.get("watchdog").is_some_and(|value| value == "true")
@@ -139,10 +144,7 @@ impl Alerts {
     /// The series `ALERTS` and `ALERTS_FOR_STATE`.
     pub(crate) fn samples(&self, at: Timestamp) -> Vec<VectorSample> {
         let both = |alert: &Alert| {
-            let state = alert
-                .labels
-                .with(METRIC_NAME, "ALERTS")
-                .with("alertstate", alert.state.as_str());
+            let state = state_series(&alert.labels, alert.state);
             let since = alert.active_at.div_euclid(1000) as f64;
             [
                 float(state, at, 1.0),

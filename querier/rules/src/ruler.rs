@@ -75,6 +75,8 @@ pub struct RulerOptions {
     pub groups_dir: Option<PathBuf>,
     /// Labels that storage adds to output or removes from it. They are ignored when state is restored.
     pub restore_ignored_labels: Vec<String>,
+    /// Slots beyond [`RulerParts::concurrency`] that only a tenant without a running evaluation may take.
+    pub spare_slots: usize,
 }
 
 /// Schedules rule groups.
@@ -87,6 +89,7 @@ pub struct Ruler {
     notifier: Arc<Notifier>,
     slots: Gate,
     concurrency: usize,
+    spare_slots: usize,
     ready: watch::Receiver<bool>,
     /// Held during a reload.
     texts: tokio::sync::Mutex<Texts>,
@@ -173,7 +176,10 @@ impl Ruler {
             expander: Some(Expander::new(env, quota.clone(), registry)),
             quota: Some(quota),
             spawn: Some(env.spawn.clone()),
-            catch_up_slots: Some(gate(catch_up_concurrency(concurrency), |_, _| {})),
+            catch_up_slots: Some(gate(
+                catch_up_concurrency(concurrency) + options.spare_slots / 4,
+                |_, _| {},
+            )),
             ignored_labels: options.restore_ignored_labels,
             watchdog_fired: metrics.watchdog_fired.clone(),
             intervals: Default::default(),
@@ -187,7 +193,10 @@ impl Ruler {
             parser,
             peers,
             notifier,
-            slots: gate(concurrency, move |_, count| _ = waiting.set(count as i64)),
+            spare_slots: options.spare_slots,
+            slots: gate(concurrency + options.spare_slots, move |_, count| {
+                _ = waiting.set(count as i64)
+            }),
             concurrency,
             ready,
             texts: texts.into(),
@@ -344,12 +353,14 @@ impl Ruler {
         });
     }
 
-    /// Keeps a slot for each further tenant, up to half of all. With the API, another tenant can appear at any time.
+    /// Without spare slots, keeps one for each further tenant, up to half of all. With the API, another tenant can appear
+    /// at any time.
     fn reserve_slots(&self, tenants: usize) {
         let others = (tenants + usize::from(self.store.is_some())).saturating_sub(1);
-        self.slots.reserve(others.min(self.concurrency / 2));
+        let reserved = |slots: usize, spare: usize| if spare > 0 { spare } else { others.min(slots / 2) };
+        self.slots.reserve(reserved(self.concurrency, self.spare_slots));
         if let Some(slots) = &self.services.catch_up_slots {
-            slots.reserve(others.min(catch_up_concurrency(self.concurrency) / 2));
+            slots.reserve(reserved(catch_up_concurrency(self.concurrency), self.spare_slots / 4));
         }
     }
 

@@ -1,7 +1,7 @@
 //! Wiring of the ruler: its rules, where it reads and writes, its Alertmanagers and its peers.
 
 use super::{Build, labels, local::Local, translate};
-use crate::settings::{ServerSettings, endpoints::SystemDns, relabel::relabel_rules};
+use crate::settings::{ServerSettings, endpoints::SystemDns, relabel::relabel_rules, rules::CONCURRENCY_DEFAULT};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use cluster::peers::{Destination, Peers as _};
@@ -27,6 +27,9 @@ use rules::{
 };
 use std::{path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::watch;
+
+/// By default, this many slow tenants delay no other.
+const SPARE_SLOTS: usize = 64;
 
 /// What the ruler's settings refer to, loaded and validated.
 struct Loaded {
@@ -189,7 +192,7 @@ impl Build<'_> {
         );
         let peers = RingPeers {
             membership: membership.clone(),
-            transport: GrpcPeers::new(self.security.clone()),
+            transport: GrpcPeers::verified(self.security.clone(), membership.verifier()),
         };
         let parts = RulerParts {
             context: Context {
@@ -209,6 +212,12 @@ impl Build<'_> {
         };
         let (mut options, ignored) = (RulerOptions::default(), flags.restore_ignored_labels.iter());
         options.groups_dir = Some(settings.data_dir.join("rule-groups"));
+        // An explicit limit is never exceeded.
+        if flags.rule_concurrency == CONCURRENCY_DEFAULT
+            && !settings.given.iter().any(|flag| flag == "rule.concurrency")
+        {
+            options.spare_slots = SPARE_SLOTS;
+        }
         // The receiver removes the label that names the tenant.
         options.restore_ignored_labels = ignored.chain(&settings.tenancy.series_label).cloned().collect();
         let ruler = Ruler::start_with(parts, options, env, registry, stop.clone())?;

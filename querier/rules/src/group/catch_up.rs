@@ -173,10 +173,7 @@ impl CatchUp {
         let (mut failures, mut waiting) = (0, 0);
         for gap in due.chunk_by(|a, b| b.0 - a.0 == interval) {
             let (success, end) = (gap[0].1, gap[gap.len() - 1].0);
-            if matches!(
-                self.has_arrived(&attempt, success, end, now).await,
-                Ok(false) | Err(Failure::Temporary(_))
-            ) {
+            if self.has_arrived(&attempt, success, end, now).await != Ok(true) {
                 waiting += 1;
                 match waiting < SETBACKS_MAX {
                     true => continue,
@@ -285,8 +282,8 @@ impl CatchUp {
         for (selector, interval) in &attempt.recorded {
             match self.newest(&format!("max(timestamp({}))", selector.text), at).await {
                 Ok(Some(newest)) if newest + interval <= at => return false,
-                Err(Failure::Temporary(_)) => return false,
-                _ => {}
+                Ok(_) => {}
+                Err(_) => return false,
             }
         }
         true

@@ -11,7 +11,7 @@ use super::{
     stored::{LOOKBACK_MS, Stored},
 };
 use crate::{
-    alerts::{Alerts, FOR_STATE},
+    alerts::{Alerts, FOR_STATE, state_series},
     backend::Failure,
     spec::{AlertingSpec, RuleSpec},
 };
@@ -68,6 +68,8 @@ pub(super) struct Restoration {
     retry_at: Timestamp,
     /// Alerts that have got their state.
     restored: HashSet<Labels>,
+    /// The `ALERTS` series that those had before the gap, which need stale markers when they end.
+    pub(super) inherited: Vec<Labels>,
 }
 
 /// The alerts that were active at the last stored evaluation.
@@ -169,6 +171,12 @@ impl Restoration {
                 (None, _) => continue,
                 (Some(since), _) => {
                     let was_firing = last - since >= spec.hold_ms;
+                    let state = if was_firing {
+                        AlertState::Firing
+                    } else {
+                        AlertState::Pending
+                    };
+                    self.inherited.push(state_series(labels, state));
                     let bridged = window_ms(inputs).max(if was_firing { spec.keep_firing_ms } else { 0 });
                     if seen - resumed > bridged {
                         if never_gone.is_none() && seen - resumed <= LATE_MS {

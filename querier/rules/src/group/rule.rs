@@ -187,6 +187,7 @@ impl Rule {
         let mut found = self.expand(inputs, &samples, at).await?;
         if let Some(restoration) = &mut self.restoration {
             (restoration.apply(evaluation, (&self.alerts, &mut found), &mut self.memory, timeouts)).await;
+            self.previous.extend(restoration.inherited.drain(..));
         }
         let mut alerts = self.alerts.lock();
         alerts.update(

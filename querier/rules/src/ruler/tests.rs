@@ -29,6 +29,15 @@ fn write(fs: &MemoryFs, tenant: &str, groups: &str) {
 }
 
 async fn start(site: &Arc<Site>, fs: &MemoryFs, bucket: Option<Arc<dyn ObjectStore>>) -> (Arc<Ruler>, DropGuard) {
+    start_with(site, fs, bucket, 0).await
+}
+
+async fn start_with(
+    site: &Arc<Site>,
+    fs: &MemoryFs,
+    bucket: Option<Arc<dyn ObjectStore>>,
+    spare_slots: usize,
+) -> (Arc<Ruler>, DropGuard) {
     let (env, stop, registry) = (
         site.time.env(fs.clone()),
         CancellationToken::new(),
@@ -50,6 +59,7 @@ async fn start(site: &Arc<Site>, fs: &MemoryFs, bucket: Option<Arc<dyn ObjectSto
     };
     let options = RulerOptions {
         groups_dir: Some("/rule-groups".into()),
+        spare_slots,
         ..RulerOptions::default()
     };
     let ruler = Ruler::start_with(parts, options, &env, registry, stop.clone()).unwrap();
@@ -100,20 +110,22 @@ fn a_group_keeps_its_place_in_the_interval() {
 
 #[tokio::test(start_paused = true)]
 async fn hanging_tenants_delay_only_themselves() {
-    let (site, fs) = (Site::new(), MemoryFs::new());
-    site.disturb(|expr, _| (expr == "slow").then_some(Fault::Hang));
-    let slow = (0..10).map(|n| format!("{{name: g{n}, interval: 1s, rules: [{{alert: A, expr: slow}}]}},"));
-    let slow: String = slow.collect();
-    ["b", "c", "d"].into_iter().for_each(|name| write(&fs, name, &slow));
-    write(
-        &fs,
-        "z",
-        "{name: g, interval: 1s, rules: [{record: quick, expr: time()}]}",
-    );
-    let (ruler, _running) = start(&site, &fs, None).await;
-    pass(31).await;
-    assert_eq!(site.value("count_over_time(quick[30s])", 30_000).await, Some(30.0));
-    assert_eq!(ruler.metrics.late.get(), 0);
+    for (tenants, spare_slots) in [(4, 0), (20, 24)] {
+        let (site, fs) = (Site::new(), MemoryFs::new());
+        site.disturb(|expr, _| (expr == "slow").then_some(Fault::Hang));
+        let slow = (0..10).map(|n| format!("{{name: g{n}, interval: 1s, rules: [{{alert: A, expr: slow}}]}},"));
+        let slow: String = slow.collect();
+        (0..tenants).for_each(|number| write(&fs, &format!("t{number}"), &slow));
+        write(
+            &fs,
+            "z",
+            "{name: g, interval: 1s, rules: [{record: quick, expr: time()}]}",
+        );
+        let (ruler, _running) = start_with(&site, &fs, None, spare_slots).await;
+        pass(31).await;
+        assert_eq!(site.value("count_over_time(quick[30s])", 30_000).await, Some(30.0));
+        assert_eq!(ruler.metrics.late.get(), 0);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -187,3 +187,12 @@ async fn a_rule_that_reads_itself_is_not_caught_up() {
     assert_eq!(group.evaluate(4 * MINUTE).await.missed, 2);
     assert_eq!(count(&site, "total", 4).await, Some(3.0));
 }
+
+#[tokio::test]
+async fn an_alert_that_fires_after_a_restart_is_no_longer_pending() {
+    let site = Site::new();
+    load(&site, "up 0x20", 0).await;
+    run(&mut start(&site, DOWN), 0..5).await;
+    assert_eq!(run(&mut start(&site, DOWN), 5..6).await, Some(5));
+    assert_eq!(site.value("count(ALERTS)", 5 * MINUTE).await, Some(1.0));
+}
