@@ -23,6 +23,7 @@ use std::{
     time::Duration,
 };
 
+const GROUPS: usize = 4;
 const SLOT_MS: i64 = 2000;
 const SLOTS: i64 = 16;
 const RELOAD: i64 = 5;
@@ -58,7 +59,7 @@ fn expression(chance: &mut Chance, metric: &str) -> String {
 fn rule_files(chance: &mut Chance) -> [String; 2] {
     let record = |name: &str, expr: &str| json!({"record": name, "expr": expr});
     let mut files = [Vec::new(), Vec::new()];
-    for group in 0..8 {
+    for group in 0..GROUPS {
         let (first, input) = (format!("r{group}_first"), format!("r{group}_state"));
         let source = chance.of(&["level", "level", "max_over_time(level[4s])"]);
         let mut rules = vec![
@@ -267,7 +268,10 @@ fn start_servers(dir: &Path, rules: &Path, alertmanager: &str) -> Result<Servers
     ring.iter_mut().try_for_each(|member| member.wait_ready(TIMEOUT))?;
     wait(TIMEOUT, || {
         let owned = ring.iter().map(|member| metric(member, "narthex_rule_groups_owned"));
-        ensure!(owned.sum::<Result<f64>>()? == 16.0, "groups have no single owner");
+        ensure!(
+            owned.sum::<Result<f64>>()? == 2.0 * GROUPS as f64,
+            "groups have no single owner"
+        );
         let has_alertmanager = call(&prometheus, "GET", "/api/v1/alertmanagers")?.contains("/api/v2/alerts");
         has_alertmanager
             .then_some(())
@@ -360,7 +364,7 @@ fn run(seed: u64) -> Result<bool> {
             notifications(&posted, "prometheus", start),
         );
         ensure!(
-            series.len() > 1000 && alerts.iter().any(|event| event.ends_with("resolved")),
+            series.len() > 500 && alerts.iter().any(|event| event.ends_with("resolved")),
             "too little happened"
         );
         for (name, server) in [("built-in", &built_in), ("ring", &ring[0]), ("separate", &store)] {

@@ -34,7 +34,11 @@ use parking_lot::{Mutex, RwLock};
 use prometheus_client::metrics::gauge::Gauge;
 use promql::value::VectorSample;
 use rule::Rule;
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
 
 /// No other member takes a group over in less time.
 pub(crate) const GAP_MIN_MS: i64 = 5_000;
@@ -297,7 +301,15 @@ impl Group {
             Some(spawn) => offload(&**spawn, "rule-analysis", work).await.unwrap_or_default(),
             None => work(),
         };
-        (self.rules.iter_mut().zip(all)).for_each(|(rule, reads)| rule.reads = Arc::new(reads));
+        let names: HashSet<_> = all
+            .iter()
+            .flat_map(|reads| &reads.0)
+            .map(|selector| selector.name.clone())
+            .collect();
+        for (rule, reads) in self.rules.iter_mut().zip(all) {
+            rule.is_read = names.contains(&None) || names.contains(&Some(rule.spec.name.as_str().into()));
+            rule.reads = Arc::new(reads);
+        }
     }
 
     async fn mark_orphans(&mut self, at: Timestamp) {

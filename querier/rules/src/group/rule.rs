@@ -23,6 +23,8 @@ use parking_lot::Mutex;
 use promql::value::{Point, VectorSample};
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
+const RECALL_TIME: Duration = Duration::from_secs(2);
+
 pub(super) struct Rule {
     pub(super) spec: Arc<RuleSpec>,
     pub(super) reads: Arc<Reads>,
@@ -34,6 +36,10 @@ pub(super) struct Rule {
     memory: RuleMemory,
     /// The series of the last output.
     pub(super) previous: HashSet<Labels>,
+    /// Another process may have written series that `previous` lacks.
+    is_previous_unknown: bool,
+    /// Whether a rule of the group may read the output.
+    pub(super) is_read: bool,
     pub(super) backlog: Arc<Mutex<Backlog>>,
     last_error: Option<Failure>,
     pub(super) last_evaluation: Option<Timestamp>,
@@ -107,6 +113,8 @@ impl Rule {
             restoration: None,
             memory: RuleMemory::default(),
             previous: HashSet::new(),
+            is_previous_unknown: false,
+            is_read: false,
             backlog: Arc::default(),
             last_error: None,
             last_evaluation: None,
@@ -117,7 +125,7 @@ impl Rule {
     /// Takes over the state of the rule that this one replaces.
     pub(super) fn inherit(&mut self, old: Self, has_same_interval: bool) {
         (self.alerts, self.updated, self.restoration) = (old.alerts, old.updated, old.restoration);
-        (self.previous, self.memory) = (old.previous, old.memory);
+        (self.previous, self.is_previous_unknown, self.memory) = (old.previous, old.is_previous_unknown, old.memory);
         if has_same_interval {
             self.backlog = old.backlog;
         }
@@ -125,8 +133,24 @@ impl Rule {
 
     /// Notes that another process may evaluate the rule before this one does again.
     pub(super) fn interrupt(&mut self, is_pause: bool) {
-        if self.spec.alerting.is_some() {
-            Restoration::begin(&mut self.restoration, self.updated, is_pause);
+        match self.spec.alerting {
+            Some(_) => Restoration::begin(&mut self.restoration, self.updated, is_pause),
+            None => self.is_previous_unknown = true,
+        }
+    }
+
+    /// Finds the series of the last stored evaluation. Without their stale markers, the next rules would read those that
+    /// have ended until the gap is caught up.
+    async fn recall_previous(&mut self, inputs: &Inputs, at: Timestamp, timeouts: &mut u32) {
+        let (spec, memory, now) = (&self.spec, &mut self.memory, inputs.data_time(at));
+        let recall = async {
+            let newest = format!("max(timestamp({}))", inputs.selector(&spec.name, spec));
+            let age = now - (inputs.number(&newest, now - 1).await.ok()?? * 1000.0).round() as i64;
+            Some(record(inputs, spec, at - age, memory).await.ok()?.1)
+        };
+        match inputs.within(RECALL_TIME, recall).await {
+            Some(series) => self.previous.extend(series.unwrap_or_default()),
+            None => *timeouts += 1,
         }
     }
 
@@ -168,6 +192,9 @@ impl Rule {
             }
             None => record(inputs, &rule, at, &mut self.memory).await?,
         };
+        if std::mem::take(&mut self.is_previous_unknown) && self.is_read && *timeouts == 0 {
+            self.recall_previous(inputs, at, timeouts).await;
+        }
         let has_output = !(samples.is_empty() && self.previous.is_empty());
         let written = inputs.write(&samples).await;
         if !matches!(written, Err(Failure::Temporary(_))) {

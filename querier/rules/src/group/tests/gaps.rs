@@ -196,3 +196,14 @@ async fn an_alert_that_fires_after_a_restart_is_no_longer_pending() {
     assert_eq!(run(&mut start(&site, DOWN), 5..6).await, Some(5));
     assert_eq!(site.value("count(ALERTS)", 5 * MINUTE).await, Some(1.0));
 }
+
+#[tokio::test]
+async fn a_rule_does_not_read_output_that_ended_during_a_restart() {
+    let site = Site::new();
+    load(&site, "level{n='a'} 1x9", 0).await;
+    load(&site, "level{n='b'} 1x2 stale", 0).await;
+    let rules = "{record: copy, expr: level}, {record: total, expr: sum(copy)}";
+    run(&mut start(&site, rules), 0..3).await;
+    start(&site, rules).evaluate_present(5 * MINUTE).await;
+    assert_eq!(site.value("total", 5 * MINUTE).await, Some(1.0));
+}
