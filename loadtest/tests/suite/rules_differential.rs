@@ -205,7 +205,10 @@ fn notifications(posted: &Posted, sender: &str, start: i64) -> BTreeSet<String> 
             events.extend((firing.remove(&labels) && ends < SLOTS).then(|| format!("slot {ends}: {labels} resolved")));
         } else if firing.insert(labels.clone()) && starts < SLOTS {
             let starts = if OUTAGE.contains(&starts) { KILL } else { starts };
-            events.insert(format!("slot {starts}: {labels} fires with {}", alert["annotations"]));
+            events.insert(format!(
+                "slot {starts}: {labels} fires with {}",
+                alert["annotations"]["summary"]
+            ));
         }
     }
     events
