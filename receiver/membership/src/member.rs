@@ -582,7 +582,7 @@ impl Membership {
 
     /// Ends this node's part in the agreement. Writes and reads are not affected.
     pub async fn shutdown(&self) {
-        self.send_last_heartbeats().await;
+        self.report_lineage().await;
         if let Some(group) = &self.group {
             group.shutdown().await;
         }

@@ -29,8 +29,11 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// How often to check whether the WAL replay has finished.
 const REPLAY_PAUSE: Duration = Duration::from_millis(10);
 
-/// How long a shutdown waits for its last heartbeats.
-const FAREWELL_TIME_MAX: Duration = Duration::from_millis(300);
+/// How long a start waits for its run to be saved.
+const SAVE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// How long a start or a shutdown waits for peers to hear of it.
+const REPORT_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Why a process is not ready, by the reason of its refusal.
 const DUPLICATE: &str = "another process runs as this ring member, on a copy or the original of this data directory; \
@@ -119,8 +122,11 @@ impl Check {
             let is_first = self.admit();
             node.cleared.send_replace(Some(findings.listed));
             if is_first {
-                // From here on, an earlier copy of this directory is recognised.
-                tokio::select! { _ = node.heartbeats.save() => {}, () = node.env.clock.sleep(INTERVAL) => {} }
+                // Peers learn of this run before it stores anything, so that they recognise every earlier copy.
+                tokio::select! { _ = node.heartbeats.save() => {}, () = node.env.clock.sleep(SAVE_TIME_MAX) => {} }
+                node.report_lineage().await;
+                node.gate.held.store(false, Ordering::Release);
+                node.tell_change();
                 reach = Reach::All;
                 continue;
             }
@@ -144,7 +150,7 @@ impl Check {
         }
     }
 
-    /// Begins this process's run and lets it store samples. Returns false if that was done before.
+    /// Begins this process's run. Returns false if that was done before.
     fn admit(&mut self) -> bool {
         let node = &self.node;
         {
@@ -158,10 +164,8 @@ impl Check {
             state.saved.address = Some(node.address.clone());
         }
         self.home.clone_from(&node.address);
-        node.gate.held.store(false, Ordering::Release);
         node.heartbeats.admission.send_replace(Admission::Admitted);
         node.unmute();
-        node.tell_change();
         true
     }
 
@@ -237,12 +241,12 @@ impl Membership {
         group.is_some_and(|group| group.status().leader.is_none())
     }
 
-    /// Tells some peers the final state of this disk.
-    pub(super) async fn send_last_heartbeats(&self) {
+    /// Tells some peers the current state of this disk.
+    pub(super) async fn report_lineage(&self) {
         if self.has_ring() && self.admission() == Admission::Admitted {
             let addresses = sample(self.other_addresses(), super::PEERS_PER_ROUND, &self.env);
             let sent = self.send_heartbeats(&*self.peers, addresses.iter());
-            tokio::select! { _ = sent => {}, () = self.env.clock.sleep(FAREWELL_TIME_MAX) => {} }
+            tokio::select! { _ = sent => {}, () = self.env.clock.sleep(REPORT_TIME_MAX) => {} }
         }
     }
 }
