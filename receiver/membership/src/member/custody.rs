@@ -31,8 +31,11 @@ pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
     let (node, sync_interval) = (Arc::clone(membership), settings.store_sync_interval);
     let task = async move {
         let work = async {
-            let brought = node.newest_sample().await.filter(|_| node.is_new);
-            tokio::join!(node.report(has_bucket, brought), node.hand_over_when_out(sync_interval))
+            let at_start = node.newest_sample().await;
+            tokio::join!(
+                node.report(has_bucket, at_start),
+                node.hand_over_when_out(sync_interval)
+            )
         };
         tokio::select! { _ = work => {}, () = stop.cancelled() => {} }
     };
@@ -48,9 +51,10 @@ impl Membership {
         self.ingester.newest()
     }
 
-    /// Gossips with a few peers every [`INTERVAL`], and with all when this node's part in the ring changes. `brought` is
-    /// the newest sample that the disk held before it joined.
-    async fn report(&self, has_bucket: bool, brought: Option<Timestamp>) {
+    /// Gossips with a few peers every [`INTERVAL`], and with all when this node's part in the ring changes. `at_start` is
+    /// the newest sample that the disk held when the process started.
+    async fn report(&self, has_bucket: bool, at_start: Option<Timestamp>) {
+        let brought = at_start.filter(|_| self.is_new);
         let mut changes = self.changes();
         let (mut announced, mut last_state, mut save_failed) = (None, (0, false), false);
         loop {
@@ -69,7 +73,7 @@ impl Membership {
                     } else {
                         self.address.clone()
                     },
-                    history: (self.replicator.placement()).map(|placement| self.history(&placement, &member)),
+                    history: (self.replicator.placement()).map(|placement| self.history(&placement, &member, at_start)),
                     member,
                     oldest: oldest.map_or(Timestamp::MIN, |at| at.saturating_sub(at.rem_euclid(HOUR_MS))),
                     quorum: Rule::new(self.copies_and_nodes().0).accept_at().into(),

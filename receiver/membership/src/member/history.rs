@@ -109,8 +109,9 @@ fn departed_until(records: &Records) -> Option<Timestamp> {
 }
 
 impl Membership {
-    /// This disk's account under `placement`, in which it is called `member`.
-    pub(super) fn history(&self, placement: &Placement, member: &str) -> History {
+    /// This disk's account under `placement`, in which it is called `member`. Until its first record it has stored
+    /// samples only under that placement, apart from those up to `at_start`.
+    pub(super) fn history(&self, placement: &Placement, member: &str, at_start: Option<Timestamp>) -> History {
         let document = self.document();
         let in_document = document.as_ref().and_then(|document| document.find(member));
         let in_file = || placement.nodes().iter().find(|node| node.address == member);
@@ -118,9 +119,15 @@ impl Membership {
         // A released version may send two copies to one zone.
         let is_released = |disk: &Disk| is_live(disk) && disk.history.is_none() && disk.member != member;
         let is_zoned = placement.is_zoned() && !self.gossip.disks.read().records.values().any(is_released);
-        let before = self.gossip.own().and_then(|disk| disk.history);
+        let own = self.gossip.own();
+        let newest = if own.is_some() {
+            self.ingester.newest()
+        } else {
+            at_start
+        };
+        let before = own.and_then(|disk| disk.history);
         let (zone, now) = (zone.map_or("", |zone| zone), self.env.clock.now());
-        History::next(before.as_ref(), zone, is_zoned, self.ingester.newest(), now)
+        History::next(before.as_ref(), zone, is_zoned, newest, now)
     }
 
     /// The zones of the members by address, as far as readers may rely on them.
