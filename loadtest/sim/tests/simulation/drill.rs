@@ -39,6 +39,10 @@ enum ZoneFault {
 pub(crate) async fn run(operator: &Operator<'_>, tenants: &[Tenant<'_>], end: Duration) -> Result<()> {
     let cluster = operator.cluster;
     operator.wait_for_redundancy().await;
+    if cluster.has_ring_file {
+        // A ring file has no history, so a new disk trusts no copies of the samples before its start.
+        tokio::time::sleep(NOTICE).await;
+    }
     while world::elapsed() < end {
         let zone = world::pick(&["a", "b", "c"]);
         match world::between(0..6) {
