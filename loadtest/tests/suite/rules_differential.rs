@@ -31,8 +31,8 @@ const KILL: i64 = 7;
 const RESTART: i64 = 9;
 const DELIVERY: i64 = 11;
 
-/// Alerting rules are not evaluated for a part of these slots, and not caught up.
-const OUTAGE: RangeInclusive<i64> = KILL..=12;
+/// Alerting rules are not evaluated for a part of these slots, and not caught up. The kill may cut the first short.
+const OUTAGE: RangeInclusive<i64> = KILL - 1..=12;
 
 /// The input of alerts stays the same, since an alert that ends in an outage gets no resolution.
 const STEADY: RangeInclusive<i64> = 5..=12;
