@@ -18,7 +18,7 @@ QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 .PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard protocols speed gate model crash s3s buckets fuzz parsers soak overload scale repair sim outages rules-differential planted
 
 help: ## list the verbs
-	@grep -hE '^[a-z0-9]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9]+):.*## /\1\t/' | expand -t 10
+	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
 
 # The tests bring the binary with them: built apart from them, with other features of its libraries, all of these would be built twice.
 test: peers verify ## everything that must pass: style, unit, format, language and end-to-end tests on real peers, and the gate

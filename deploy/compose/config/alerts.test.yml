@@ -26,6 +26,18 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: critical}
             exp_annotations: {summary: bad cannot write its WAL and refuses writes, runbook: "docs/runbook.md#narthexwalunwritable"}
+  - name: NarthexDiskHanging
+    interval: 1m
+    input_series:
+      - {series: 'narthex_ring_disk_hanging{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_ring_disk_hanging{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexDiskHanging, eval_time: 0m}
+      - alertname: NarthexDiskHanging
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: critical}
+            exp_annotations: {summary: bad waits for its disk and takes no writes, runbook: "docs/runbook.md#narthexdiskhanging"}
   - name: NarthexWritesFailing
     interval: 1m
     input_series:
@@ -77,6 +89,18 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, demand: new_series, severity: critical}
             exp_annotations: {summary: bad keeps refusing work for lack of memory, runbook: "docs/runbook.md#narthexmemoryexhausted"}
+  - name: NarthexNoWriteQuorum
+    interval: 1m
+    input_series:
+      - {series: 'narthex_ring_write_quorum_reachable{job="narthex", instance="bad"}', values: 0x90}
+      - {series: 'narthex_ring_write_quorum_reachable{job="narthex", instance="good"}', values: 1x90}
+    alert_rule_test:
+      - {alertname: NarthexNoWriteQuorum, eval_time: 1m}
+      - alertname: NarthexNoWriteQuorum
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: critical}
+            exp_annotations: {summary: bad cannot reach a write quorum, runbook: "docs/runbook.md#narthexnowritequorum"}
   - name: NarthexPeerUnreachable
     interval: 1m
     input_series:
@@ -89,6 +113,54 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: warning}
             exp_annotations: {summary: bad cannot replicate to a ring member, runbook: "docs/runbook.md#narthexpeerunreachable"}
+  - name: NarthexWrongNodeAtAddress
+    interval: 1m
+    input_series:
+      - {series: 'narthex_ring_identity_mismatches_total{job="narthex", instance="bad"}', values: 0+1x90}
+      - {series: 'narthex_ring_identity_mismatches_total{job="narthex", instance="good"}', values: 5x90}
+    alert_rule_test:
+      - {alertname: NarthexWrongNodeAtAddress, eval_time: 9m}
+      - alertname: NarthexWrongNodeAtAddress
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad finds another process at the address of a ring member, runbook: "docs/runbook.md#narthexwrongnodeataddress"}
+  - name: NarthexDuplicateMember
+    interval: 1m
+    input_series:
+      - {series: 'narthex_ring_duplicate_member{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_ring_duplicate_member{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexDuplicateMember, eval_time: 0m}
+      - alertname: NarthexDuplicateMember
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad runs on a copy of a data directory and serves nothing, runbook: "docs/runbook.md#narthexduplicatemember"}
+  - name: NarthexBucketNotShared
+    interval: 1m
+    input_series:
+      - {series: 'narthex_ring_members_with_other_bucket{job="narthex", instance="bad"}', values: 2x90}
+      - {series: 'narthex_ring_members_with_other_bucket{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexBucketNotShared, eval_time: 9m}
+      - alertname: NarthexBucketNotShared
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad has another bucket than other members, runbook: "docs/runbook.md#narthexbucketnotshared"}
+  - name: NarthexForeignWriter
+    interval: 1m
+    input_series:
+      - {series: 'narthex_ring_foreign_writers{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_ring_foreign_writers{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexForeignWriter, eval_time: 9m}
+      - alertname: NarthexForeignWriter
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad shares its bucket and labels with another ring, runbook: "docs/runbook.md#narthexforeignwriter"}
   - name: NarthexUnderReplicated
     interval: 1m
     input_series:
@@ -187,6 +259,54 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: critical}
             exp_annotations: {summary: bad fails to evaluate rules, runbook: "docs/runbook.md#narthexrulesfailing"}
+  - name: NarthexRulesDelayed
+    interval: 1m
+    input_series:
+      - {series: 'narthex_rule_groups_waiting{job="narthex", instance="bad"}', values: 3x90}
+      - {series: 'narthex_rule_groups_waiting{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexRulesDelayed, eval_time: 14m}
+      - alertname: NarthexRulesDelayed
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad has rule groups that wait for an evaluation slot, runbook: "docs/runbook.md#narthexrulesdelayed"}
+  - name: NarthexRuleGroupInvalid
+    interval: 1m
+    input_series:
+      - {series: 'narthex_rule_groups_invalid{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_rule_groups_invalid{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexRuleGroupInvalid, eval_time: 4m}
+      - alertname: NarthexRuleGroupInvalid
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad skips stored rule groups that are invalid, runbook: "docs/runbook.md#narthexrulegroupinvalid"}
+  - name: NarthexTemplatesFailing
+    interval: 1m
+    input_series:
+      - {series: 'narthex_rule_template_failures_total{job="narthex", instance="bad"}', values: 0+1x90}
+      - {series: 'narthex_rule_template_failures_total{job="narthex", instance="good"}', values: 5x90}
+    alert_rule_test:
+      - {alertname: NarthexTemplatesFailing, eval_time: 9m}
+      - alertname: NarthexTemplatesFailing
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad sends alerts with an error in place of a label or annotation, runbook: "docs/runbook.md#narthextemplatesfailing"}
+  - name: NarthexRuleOutputNotSent
+    interval: 1m
+    input_series:
+      - {series: 'narthex_rule_remote_write_errors_total{job="narthex", instance="bad"}', values: 0+1x90}
+      - {series: 'narthex_rule_remote_write_errors_total{job="narthex", instance="good"}', values: 5x90}
+    alert_rule_test:
+      - {alertname: NarthexRuleOutputNotSent, eval_time: 9m}
+      - alertname: NarthexRuleOutputNotSent
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad cannot send the output of its rules, runbook: "docs/runbook.md#narthexruleoutputnotsent"}
   - name: NarthexRulerSilent
     interval: 1m
     input_series:

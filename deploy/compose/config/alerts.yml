@@ -12,6 +12,11 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} cannot write its WAL and refuses writes", runbook: "docs/runbook.md#narthexwalunwritable"}
+      - alert: NarthexDiskHanging
+        expr: narthex_ring_disk_hanging == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} waits for its disk and takes no writes", runbook: "docs/runbook.md#narthexdiskhanging"}
       - alert: NarthexWritesFailing
         expr: >-
           sum by (job, instance) (rate(narthex_receiver_write_requests_total{code=~"5.."}[5m]))
@@ -34,11 +39,36 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} keeps refusing work for lack of memory", runbook: "docs/runbook.md#narthexmemoryexhausted"}
+      - alert: NarthexNoWriteQuorum
+        expr: narthex_ring_write_quorum_reachable == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} cannot reach a write quorum", runbook: "docs/runbook.md#narthexnowritequorum"}
       - alert: NarthexPeerUnreachable
         expr: min by (job, instance) (narthex_receiver_peer_up) == 0
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} cannot replicate to a ring member", runbook: "docs/runbook.md#narthexpeerunreachable"}
+      - alert: NarthexWrongNodeAtAddress
+        expr: sum by (job, instance) (increase(narthex_ring_identity_mismatches_total[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} finds another process at the address of a ring member", runbook: "docs/runbook.md#narthexwrongnodeataddress"}
+      - alert: NarthexDuplicateMember
+        expr: narthex_ring_duplicate_member == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} runs on a copy of a data directory and serves nothing", runbook: "docs/runbook.md#narthexduplicatemember"}
+      - alert: NarthexBucketNotShared
+        expr: narthex_ring_members_with_other_bucket > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has another bucket than other members", runbook: "docs/runbook.md#narthexbucketnotshared"}
+      - alert: NarthexForeignWriter
+        expr: narthex_ring_foreign_writers > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} shares its bucket and labels with another ring", runbook: "docs/runbook.md#narthexforeignwriter"}
       - alert: NarthexUnderReplicated
         expr: narthex_ring_under_replicated == 1
         for: 45m
@@ -81,6 +111,26 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} fails to evaluate rules", runbook: "docs/runbook.md#narthexrulesfailing"}
+      - alert: NarthexRulesDelayed
+        expr: narthex_rule_groups_waiting > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has rule groups that wait for an evaluation slot", runbook: "docs/runbook.md#narthexrulesdelayed"}
+      - alert: NarthexRuleGroupInvalid
+        expr: narthex_rule_groups_invalid > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} skips stored rule groups that are invalid", runbook: "docs/runbook.md#narthexrulegroupinvalid"}
+      - alert: NarthexTemplatesFailing
+        expr: sum by (job, instance) (increase(narthex_rule_template_failures_total[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} sends alerts with an error in place of a label or annotation", runbook: "docs/runbook.md#narthextemplatesfailing"}
+      - alert: NarthexRuleOutputNotSent
+        expr: sum by (job, instance) (increase(narthex_rule_remote_write_errors_total[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} cannot send the output of its rules", runbook: "docs/runbook.md#narthexruleoutputnotsent"}
       - alert: NarthexRulerSilent
         expr: >-
           time() - max by (job) (narthex_rule_watchdog_last_firing_timestamp_seconds) > 180
