@@ -179,6 +179,10 @@ impl<'a> Replay<'a> {
             }
         }
         self.segments(&sources.segments, sources.first)?;
+        // The count goes on after a checkpoint, also if no record has followed it.
+        if let (0, Some(last)) = (self.found.sequence, self.found.segments.last()) {
+            self.found.sequence = last.first_sequence.saturating_sub(1);
+        }
         self.found.next_segment = self.found.next_segment.max(sources.taken + 1);
         if self.core.is_closing() {
             return Err(io::Error::new(io::ErrorKind::Interrupted, "the ingester is shutting down").into());

@@ -147,6 +147,7 @@ struct Zones {
     /// Of those in this process.
     own: Option<Zone>,
     by_name: BTreeMap<String, Zone>,
+    lost: Option<Zone>,
 }
 
 /// Returns the reasons why data in a time range may be missing from every source.
@@ -248,9 +249,10 @@ impl Fanout {
     }
 
     /// Sets the zones of the replicated sources: of those in this process, and of the others by name. Sources of one
-    /// zone that fail together count as one against [`Spare`].
-    pub fn set_zones(&self, own: Option<Zone>, by_name: BTreeMap<String, Zone>) {
-        *self.rules.zones.write() = Zones { own, by_name };
+    /// zone that fail together count as one against [`Spare`]. `lost` is the zone of all lost disks, if nothing else
+    /// accounts for [`Spare::thin`].
+    pub fn set_zones(&self, own: Option<Zone>, by_name: BTreeMap<String, Zone>, lost: Option<Zone>) {
+        *self.rules.zones.write() = Zones { own, by_name, lost };
     }
 
     /// The sources as they are now.

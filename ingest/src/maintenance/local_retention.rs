@@ -168,15 +168,17 @@ fn ids<'a>(blocks: impl IntoIterator<Item = &'a Arc<LocalBlock>>) -> BTreeSet<Ul
 
 /// Deletes the copies of blocks that [`confirm`] gave.
 pub(crate) fn remove(core: &Core, confirmed: &[Arc<LocalBlock>]) {
+    if confirmed.is_empty() {
+        return;
+    }
     core.blocks.announce_drop(newest_sample(confirmed));
-    let is_recorded = confirmed.is_empty() || core.blocks.save_shipped().is_ok();
     for local in confirmed.iter().filter(|local| local.state().shipped.is_some()) {
         if let Err(error) = core.blocks.remove(local) {
             tracing::warn!(block = %local.ulid, %error, "a local block could not be deleted");
         }
     }
-    // A full disk has room now.
-    if !is_recorded && let Err(error) = core.blocks.save_shipped() {
+    // Until this is written, the next start finds the blocks listed and missing, and assumes the worst.
+    if let Err(error) = core.blocks.save_shipped() {
         tracing::warn!(%error, "cannot record which samples are in the bucket only");
     }
 }

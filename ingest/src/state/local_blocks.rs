@@ -310,14 +310,13 @@ impl LocalBlocks {
                         state.forgotten = true;
                     });
                 }
-                Err(error) => {
-                    // Its samples are older than the block.
-                    let cut = Timestamp::try_from(ulid.timestamp_ms()).ok();
-                    blocks.announce_drop(cut.filter(|_| shipped.blocks.contains_key(&ulid)));
-                    blocks.set_aside(ulid, &error.to_string());
-                }
+                Err(error) => blocks.set_aside(ulid, &error.to_string()),
             }
         }
+        // The samples of an uploaded block that is gone are older than the block.
+        let found: HashSet<Ulid> = blocks.all().iter().map(|local| local.ulid).collect();
+        let gone = shipped.blocks.keys().rfind(|ulid| !found.contains(ulid));
+        blocks.announce_drop(gone.and_then(|ulid| Timestamp::try_from(ulid.timestamp_ms()).ok()));
         blocks.remove_parents()?;
         Ok(blocks)
     }

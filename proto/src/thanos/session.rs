@@ -188,14 +188,18 @@ pub struct CatalogResponse {
 struct WireBucket {
     #[prost(fixed64, tag = "1")]
     name: u64,
-    #[prost(fixed64, optional, tag = "2")]
-    oldest: Option<u64>,
+    #[prost(fixed64, repeated, tag = "2")]
+    anchors: Vec<u64>,
     #[prost(bool, tag = "3")]
     is_whole: bool,
     #[prost(bool, tag = "4")]
     is_current: bool,
     #[prost(string, repeated, tag = "5")]
     warnings: Vec<String>,
+    #[prost(bool, tag = "6")]
+    is_covered: bool,
+    #[prost(string, repeated, tag = "7")]
+    ring_blocks: Vec<String>,
 }
 
 #[derive(Message)]
@@ -230,10 +234,12 @@ impl CatalogResponse {
             view_is_all: view.is_some_and(|view| view.is_all),
             bucket: catalog.bucket.map(|status| WireBucket {
                 name: status.name,
-                oldest: status.oldest,
+                anchors: status.anchors,
                 is_whole: status.is_whole,
                 is_current: status.is_current,
                 warnings: status.warnings,
+                is_covered: status.is_covered,
+                ring_blocks: status.ring_blocks,
             }),
         }
     }
@@ -251,8 +257,9 @@ impl CatalogResponse {
         catalog.warnings = self.warnings;
         catalog.bucket = self.bucket.map(|wire| {
             let mut status = BucketStatus::default();
-            (status.name, status.oldest, status.warnings) = (wire.name, wire.oldest, wire.warnings);
+            (status.name, status.anchors, status.warnings) = (wire.name, wire.anchors, wire.warnings);
             (status.is_whole, status.is_current) = (wire.is_whole, wire.is_current);
+            (status.is_covered, status.ring_blocks) = (wire.is_covered, wire.ring_blocks);
             status
         });
         let is_all = self.view_is_all;

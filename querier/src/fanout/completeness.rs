@@ -87,6 +87,8 @@ pub(super) struct Read<'a> {
     /// The start of its time range.
     pub(super) oldest: Timestamp,
     pub(super) spare: Spare,
+    /// The zone of all lost disks, if nothing else has left samples with fewer copies since its time.
+    pub(super) lost_zone: Option<&'a Zone>,
     /// Members that exist but are not among the sources.
     pub(super) unqueried: usize,
     pub(super) sources: &'a [Report<'a>],
@@ -105,11 +107,17 @@ impl Report<'_> {
         let Some((own, theirs)) = self.bucket.zip(other.bucket) else {
             return false;
         };
-        // Members share a bucket, so their oldest blocks differ only because one listing is older.
+        if self.view.zip(other.view).is_some_and(|(a, b)| a.id == b.id) {
+            return true;
+        }
+        // Members share a bucket, however old one listing is. Two sites may well use the same name for two.
         let are_members = self.member.is_some() && other.member.is_some();
-        let is_same = theirs.oldest.is_none() || own.oldest == theirs.oldest || (are_members && own.oldest.is_some());
-        let is_same_part = self.view.zip(other.view).is_some_and(|(a, b)| a.id == b.id);
-        own.name == theirs.name && is_same && (own.is_whole || is_same_part)
+        let is_same = match (&own.anchors[..], &theirs.anchors[..]) {
+            ([], []) => are_members || other.view.is_some(),
+            ([], _) => false,
+            (own, theirs) => are_members || own.iter().any(|anchor| theirs.contains(anchor)),
+        };
+        own.name == theirs.name && is_same && own.is_whole
     }
 }
 
@@ -131,6 +139,25 @@ impl Read<'_> {
         !self.has_copies_without(|_| false)
     }
 
+    /// Whether the members that respond hold on their disks all that their ring has uploaded of the range.
+    pub(super) fn is_held_by_members(&self) -> bool {
+        let is_covered = |member: usize| {
+            let mut own = self
+                .sources
+                .iter()
+                .filter(|source| source.member.is_some_and(|of| of.index == member));
+            own.any(|source| source.bucket.is_some_and(|bucket| bucket.is_covered))
+        };
+        let replicas = self
+            .sources
+            .iter()
+            .filter(|source| source.is_replica && !source.has_failed);
+        let mut members = replicas.filter_map(|source| source.member).peekable();
+        members.peek().is_some()
+            && members.all(|member| is_covered(member.index))
+            && self.has_copies_without(|other| other.has_failed && other.is_replica)
+    }
+
     /// Whether every write quorum has a member that is not `lost`.
     fn has_copies_without(&self, is_lost: impl Fn(&Report<'_>) -> bool) -> bool {
         let lost = self.sources.iter().filter(|source| is_lost(source));
@@ -138,7 +165,13 @@ impl Read<'_> {
             let zone = member.zone.filter(|zone| zone.since <= self.oldest);
             zone.map_or(Domain::Member(member.index), |zone| Domain::Zone(&zone.name))
         });
-        domains.collect::<BTreeSet<_>>().len() + self.unqueried <= self.spare.since(self.oldest)
+        let mut domains: BTreeSet<_> = domains.collect();
+        if domains.len() + self.unqueried <= self.spare.since(self.oldest) {
+            return true;
+        }
+        let lost_zone = self.lost_zone.filter(|zone| zone.since <= self.oldest);
+        domains.extend(lost_zone.map(|zone| Domain::Zone(&zone.name)));
+        lost_zone.is_some() && domains.len() + self.unqueried <= self.spare.now
     }
 
     /// Whether `failed` is only a store gateway, and a source that responds serves the same blocks.

@@ -26,12 +26,14 @@ pub(super) struct Plan {
     pub(super) failures: Failures,
     /// By source, the session that carried its catalog.
     pub(super) sessions: Vec<Option<Box<dyn Session>>>,
+    /// Whether blocks are not read because the members have their samples.
+    skips_blocks: bool,
 }
 
 impl Plan {
     /// Whether a plain read would read a block twice, or ask for a bucket that is left out.
     fn is_worthwhile(&self) -> bool {
-        self.division.saves_reads() || self.leaves_out_a_bucket()
+        self.division.saves_reads() || self.skips_blocks || self.leaves_out_a_bucket()
     }
 
     fn leaves_out_a_bucket(&self) -> bool {
@@ -39,17 +41,28 @@ impl Plan {
     }
 }
 
-/// Removes from the catalogs the blocks and warnings of the buckets that other sources make up for.
-fn leave_out_replaced_buckets(catalogs: &mut [Option<Option<Catalog>>], failures: &mut Failures) {
+/// Removes from the catalogs the blocks and warnings of the buckets that other sources make up for, and the blocks
+/// whose samples the members hold. Returns whether there were any of the latter.
+fn narrow_catalogs(catalogs: &mut [Option<Option<Catalog>>], failures: &mut Failures) -> bool {
     let bucket = |catalog: &mut Option<Option<Catalog>>| {
         let catalog = catalog.as_mut()?.as_mut()?;
         Some(Bucket {
             status: catalog.bucket.take()?,
-            needs_blocks: !catalog.bucket_blocks.is_empty(),
+            needs_blocks: false,
             is_left_out: false,
         })
     };
     failures.buckets = catalogs.iter_mut().map(bucket).collect();
+    let held = failures.blocks_held_by_members();
+    for catalog in catalogs.iter_mut().flatten().flatten() {
+        catalog.bucket_blocks.retain(|block| !held.contains(&*block.id));
+    }
+    let skips_blocks = !held.is_empty();
+    for (catalog, bucket) in catalogs.iter().zip(&mut failures.buckets) {
+        if let (Some(Some(catalog)), Some(bucket)) = (catalog, bucket) {
+            bucket.needs_blocks = !catalog.bucket_blocks.is_empty();
+        }
+    }
     failures.leave_out_replaced_buckets();
     for (catalog, bucket) in catalogs.iter_mut().zip(&failures.buckets) {
         if let (Some(Some(catalog)), Some(bucket)) = (catalog, bucket.as_ref().filter(|bucket| bucket.is_left_out)) {
@@ -59,6 +72,7 @@ fn leave_out_replaced_buckets(catalogs: &mut [Option<Option<Catalog>>], failures
                 .retain(|warning| !bucket.status.warnings.contains(warning));
         }
     }
+    skips_blocks
 }
 
 /// Fails unless all `assigned` blocks were `read`.
@@ -101,7 +115,7 @@ impl TenantFanout {
         if let [None] = catalogs[..] {
             return Ok(None);
         }
-        leave_out_replaced_buckets(&mut catalogs, &mut failures);
+        let skips_blocks = narrow_catalogs(&mut catalogs, &mut failures);
         let (mut offers, mut plain) = (Vec::new(), Vec::new());
         for (source, catalog) in catalogs.iter().enumerate() {
             match catalog {
@@ -121,6 +135,7 @@ impl TenantFanout {
         Ok(Some(Plan {
             division: Division::new(&offers),
             plain,
+            skips_blocks,
             failures,
             sessions: sessions.into_iter().map(Option::flatten).collect(),
         }))
@@ -172,6 +187,7 @@ impl TenantFanout {
             plain,
             mut failures,
             sessions,
+            ..
         } = plan;
         drop(sessions);
         let open = async |source: usize, request: SelectRequest, assigned: &[String]| {

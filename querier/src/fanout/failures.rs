@@ -10,7 +10,7 @@ use model::{
     select::{BucketStatus, BucketView, SelectError},
     time::Timestamp,
 };
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 pub(super) struct Failures {
     pub(super) sources: Arc<[Source]>,
@@ -67,6 +67,7 @@ impl Failures {
         decide(&Read {
             oldest: self.oldest,
             spare,
+            lost_zone: zones.lost.as_ref(),
             unqueried,
             sources: &sources,
         })
@@ -86,6 +87,27 @@ impl Failures {
         for (bucket, is_replaced) in self.buckets.iter_mut().zip(replaced) {
             bucket.iter_mut().for_each(|bucket| bucket.is_left_out = is_replaced);
         }
+    }
+
+    /// The blocks that need not be read from the bucket, because the members have their samples.
+    pub(super) fn blocks_held_by_members(&self) -> HashSet<&str> {
+        let own = self.sources[..self.near].iter().any(|source| source.replicated);
+        let is_member = |index: usize| {
+            if index < self.near {
+                own
+            } else {
+                self.sources[index].replicated
+            }
+        };
+        let buckets = self.buckets.iter().enumerate().filter(|(index, _)| is_member(*index));
+        let ids = buckets
+            .flat_map(|(_, bucket)| bucket)
+            .flat_map(|bucket| &bucket.status.ring_blocks);
+        let mut ids: HashSet<&str> = ids.map(String::as_str).collect();
+        if !ids.is_empty() && !self.with_read(&[], self.unqueried, |read| read.is_held_by_members()) {
+            ids.clear();
+        }
+        ids
     }
 
     /// The sources whose bucket was left out, with its status.

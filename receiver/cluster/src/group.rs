@@ -312,7 +312,7 @@ impl Group {
         newest_ms: Option<i64>,
     ) -> BoxFuture<'a, Result<u64, ProposeError>> {
         Box::pin(async move {
-            self.inner.check_seeds(seeds).await?;
+            let seeds = &self.inner.check_seeds(seeds).await?;
             self.inner
                 .propose(
                     Command::Join {

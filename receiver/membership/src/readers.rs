@@ -167,9 +167,16 @@ impl Ring {
         match self {
             Ring::Own(membership) => {
                 let zones = membership.zones();
-                fanout.set_zones(zones.get(&membership.listed_address()).cloned(), zones);
+                fanout.set_zones(
+                    zones.get(&membership.listed_address()).cloned(),
+                    zones,
+                    membership.lost_zone(),
+                );
             }
-            Ring::Other(follower) => fanout.set_zones(None, fetched.zones(&follower.document())),
+            Ring::Other(follower) => {
+                let document = follower.document();
+                fanout.set_zones(None, fetched.zones(&document), fetched.lost_zone(&document));
+            }
         }
     }
 

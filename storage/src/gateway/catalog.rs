@@ -29,13 +29,13 @@ impl TenantBlocks {
             matchers: &request.matchers,
             range: request.range,
             overdue: shared.freshness.check(&*shared.env.clock).await,
-            // The querier decides that for all copies of a block together.
-            reads_local_blocks: false,
+            is_catalog: true,
         };
         let state = shared.state();
         let mut blocks = state.chosen(&self.tenant, request.range, self.resolution_for(request));
         let mut catalog = Catalog::default();
-        catalog.warnings = shared.narrow(&state, &read, &mut blocks);
+        let narrowed = shared.narrow(&state, &read, &mut blocks);
+        catalog.warnings = narrowed.warnings;
         for block in blocks {
             if rewrite_matchers(&request.matchers, &block.visible).is_some() {
                 catalog.bucket_blocks.push(CatalogBlock {
@@ -47,7 +47,10 @@ impl TenantBlocks {
         }
         catalog.bucket = shared.name.get().map(|name| {
             let mut status = BucketStatus::default();
-            (status.name, status.oldest) = (*name, state.oldest.map(|ulid| xxh3_64(&ulid.to_bytes())));
+            let recalled = shared.history.lock().recalled.clone();
+            (status.name, status.anchors) = (*name, recalled.as_ref().unwrap_or(&state).anchors.clone());
+            status.is_covered = narrowed.ring_blocks.is_some();
+            status.ring_blocks = Vec::from_iter(narrowed.ring_blocks.iter().flatten().map(ToString::to_string));
             status.is_whole =
                 settings.min_time.is_none() && settings.max_time.is_none() && settings.selector.is_empty();
             (status.is_current, status.warnings) = (shared.is_current(&state), catalog.warnings.clone());
@@ -62,7 +65,8 @@ impl TenantBlocks {
         let firsts = state.by_tenant.values().filter_map(|blocks| blocks.first());
         let oldest = firsts.map(|block| block.ulid()).min();
         // Gateways that have listed the bucket and found it empty agree as well.
-        let is_empty = || self.shared.history.lock().listed.is_some() && state.oldest.is_none() && !state.is_unreached;
+        let is_empty =
+            || self.shared.history.lock().listed.is_some() && state.anchors.is_empty() && !state.is_unreached;
         let oldest = oldest.or_else(|| is_empty().then(ulid::Ulid::nil))?;
         Some(BucketView {
             id: xxh3_64_with_seed(&oldest.to_bytes(), *filters),

@@ -6,16 +6,17 @@
 use super::{
     Gateway, Shared,
     remote::RemoteBlock,
-    state::{AsideBlock, Provenance, State},
+    state::{AsideBlock, State},
 };
-use crate::external::rewrite_matchers;
+use crate::{block::BlockMeta, external::rewrite_matchers};
 use model::{
+    external::COPY_LABEL,
     label::Labels,
     matcher::Matcher,
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
-use std::sync::Arc;
+use std::{collections::HashMap, sync::Arc};
 use ulid::Ulid;
 
 const HOUR_MS: i64 = 3_600_000;
@@ -31,8 +32,20 @@ pub struct LocalData {
     pub since: Timestamp,
     /// The visible external labels of its blocks.
     pub labels: Labels,
-    /// Its intact blocks in the queried range that are not about to be deleted.
+    /// Its intact blocks in and around the queried range that are not about to be deleted.
     pub blocks: Vec<Ulid>,
+    /// The copy labels of the other members of its ring, which answer for their own blocks.
+    pub peers: Vec<String>,
+}
+
+/// See [`State::writers`].
+pub(super) fn recent_writers<'a>(blocks: impl Iterator<Item = &'a BlockMeta>, now: Timestamp) -> HashMap<Ulid, String> {
+    let writer = |meta: &BlockMeta| {
+        let thanos = meta.thanos.as_ref().filter(|thanos| thanos.source == "receive")?;
+        Some((meta.ulid, thanos.labels.get(COPY_LABEL)?.clone()))
+    };
+    let recent = blocks.filter(|meta| meta.max_time > now.saturating_sub(72 * HOUR_MS));
+    recent.filter_map(writer).collect()
 }
 
 /// Returns `None` while the receiver cannot be read.
@@ -74,8 +87,17 @@ pub(super) struct Read<'a> {
     pub(super) range: TimeRange,
     /// Why the listing is overdue, if it is.
     pub(super) overdue: Option<String>,
-    /// Whether the receiver's blocks are read as well, so that their copies in the bucket need not be.
-    pub(super) reads_local_blocks: bool,
+    /// Whether a querier chooses the blocks, from the catalogs of all its sources.
+    pub(super) is_catalog: bool,
+}
+
+/// What [`Shared::narrow`] found.
+#[derive(Default)]
+pub(super) struct Narrowed {
+    /// Why the remaining blocks may be incomplete.
+    pub(super) warnings: Vec<String>,
+    /// If local data covers the range: those of the remaining blocks that the ring's members have cut.
+    pub(super) ring_blocks: Option<Vec<Ulid>>,
 }
 
 impl Gateway {
@@ -84,6 +106,20 @@ impl Gateway {
     pub fn set_local_data(&self, check: impl Fn(&Tenant, TimeRange) -> Option<LocalData> + Send + Sync + 'static) {
         self.shared.local.get_or_init(|| Box::new(check));
     }
+
+    /// This gateway for a querier that cannot tell when receivers make up for it, such as Thanos's. Reads of the last
+    /// hour do not warn of an overdue listing, since receivers hold those samples and warn when they do not.
+    pub fn beside_receivers(&self) -> Self {
+        Self {
+            shared: self.shared.clone(),
+            is_beside_receivers: true,
+        }
+    }
+}
+
+/// Whether a read over `range` at `now` concerns only samples that are not normally in the bucket yet.
+pub(super) fn is_uncut(range: TimeRange, now: Timestamp) -> bool {
+    range.min >= now.saturating_sub(HOUR_MS)
 }
 
 impl Shared {
@@ -91,30 +127,44 @@ impl Shared {
     pub(super) fn is_current(&self, state: &State) -> bool {
         let is_overdue = self.freshness.warning(self.env.clock.monotonic()).is_some();
         let is_failing = self.freshness.has_failed() || self.reads.is_unresponsive();
-        !is_overdue && !is_failing && state.listing_warning().is_none()
+        !is_overdue && !is_failing && state.listing_warning().is_none() && !state.is_emptied
     }
 
-    /// Removes the `blocks` that local data makes unnecessary, and returns why the rest may be incomplete.
-    pub(super) fn narrow(&self, state: &State, read: &Read<'_>, blocks: &mut Vec<Arc<RemoteBlock>>) -> Vec<String> {
+    /// Removes the `blocks` that local data makes unnecessary.
+    pub(super) fn narrow(&self, state: &State, read: &Read<'_>, blocks: &mut Vec<Arc<RemoteBlock>>) -> Narrowed {
         let (tenant, range) = (read.tenant, read.range);
         let is_current = self.is_current(state);
-        let is_asked = !is_current || !blocks.is_empty() || !state.aside.is_empty();
+        let is_asked = read.is_catalog || !is_current || !blocks.is_empty() || !state.aside.is_empty();
         let local = self.local.get().filter(|_| is_asked);
-        let all_warnings = || state.warnings(tenant, range).into_iter().chain(read.overdue.clone());
+        let uncovered = || Narrowed {
+            warnings: [state.warnings(tenant, range), Vec::from_iter(read.overdue.clone())].concat(),
+            ring_blocks: None,
+        };
         let Some(local) = local.and_then(|check| check(tenant, range)) else {
-            return all_warnings().collect();
+            return uncovered();
         };
         let is_held = |block: &RemoteBlock| {
             let is_same = block.visible == local.labels && block.meta().resolution() == 0;
             is_same && block.sources.iter().all(|source| local.blocks.contains(source))
         };
-        if read.reads_local_blocks {
+        if !read.is_catalog {
             blocks.retain(|block| !is_held(block));
         }
         let history = self.history.lock().clone();
-        let is_own = |provenance: &Provenance| provenance.is_of(&local.labels, history.first_start);
-        let is_covered = |block: &RemoteBlock| is_held(block) || is_own(&Provenance::of(block));
         let known = history.recalled.as_deref().unwrap_or(state);
+        let is_of_ring = |visible: &Labels, sources: &[Ulid]| {
+            let is_of_peer = |source| {
+                known
+                    .writers
+                    .get(source)
+                    .is_some_and(|writer| local.peers.contains(writer))
+            };
+            *visible == local.labels
+                && sources
+                    .iter()
+                    .all(|source| local.blocks.contains(source) || is_of_peer(source))
+        };
+        let is_covered = |block: &RemoteBlock| is_of_ring(&block.visible, &block.sources);
         let matching = |range: TimeRange| {
             let blocks = known.overlapping(tenant, range).into_iter();
             blocks.filter(|block| rewrite_matchers(read.matchers, &block.visible).is_some())
@@ -125,22 +175,33 @@ impl Shared {
             first_start: history.first_start,
             listed: history.listed,
             local: local.since,
-            has_other_writer: matching(last_day).any(|block| block.visible != local.labels),
+            has_other_writer: !is_current && matching(last_day).any(|block| block.visible != local.labels),
         };
-        let is_troubled = !is_current || state.aside.values().any(|block| block.transient);
         // Recalled blocks are not served, because their deletion requests are unknown.
         let lacks_recalled = || history.recalled.is_some() && !matching(range).all(|block| is_covered(&block));
-        if !is_troubled || range.min < times().covered_since() || lacks_recalled() {
-            return all_warnings().collect();
+        if range.min < local.since || range.min < times().covered_since() || lacks_recalled() {
+            return uncovered();
         }
         if !is_current {
             blocks.retain(|block| !is_covered(block));
         }
         // A block whose description could not be fetched is like one that was not listed.
         let is_needless = |block: &AsideBlock| {
-            block.transient && (block.tenant.is_none() || block.provenance.as_ref().is_some_and(is_own))
+            let is_covered = |(visible, sources): &(Labels, Vec<Ulid>)| is_of_ring(visible, sources);
+            block.transient && (block.tenant.is_none() || block.content.as_ref().is_some_and(is_covered))
         };
-        state.block_warnings(tenant, range, is_needless)
+        let mut warnings = state.block_warnings(tenant, range, is_needless);
+        warnings.extend(
+            state
+                .emptied_warning()
+                .filter(|_| !blocks.is_empty())
+                .map(str::to_owned),
+        );
+        let ring_blocks = blocks.iter().filter(|block| is_covered(block));
+        Narrowed {
+            warnings,
+            ring_blocks: Some(ring_blocks.map(|block| block.ulid()).collect()),
+        }
     }
 }
 

@@ -1,9 +1,10 @@
 //! Remembers across restarts since when this disk is in use and when the bucket was last listed.
 
 use super::{Shared, cache_file::Copy, state::State};
+use crate::block::BlockMeta;
 use model::time::Timestamp;
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 use ulid::Ulid;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -12,6 +13,9 @@ const FILE: &str = "listed.json";
 
 /// The file is rewritten this often while the blocks stay the same.
 const REFRESH_MS: i64 = 600_000;
+
+/// Enough that some remain when the bucket has grown tenfold.
+const ANCHORS: usize = 32;
 
 #[derive(Clone)]
 pub(super) struct History {
@@ -41,6 +45,25 @@ impl History {
             saved: None,
         }
     }
+}
+
+/// See [`BucketStatus::anchors`](model::select::BucketStatus::anchors).
+pub(super) fn anchors<'a>(blocks: impl Iterator<Item = &'a BlockMeta>) -> Vec<u64> {
+    let mut smallest = BTreeSet::new();
+    for meta in blocks {
+        let sources = meta
+            .compaction
+            .sources
+            .iter()
+            .chain(meta.compaction.sources.is_empty().then_some(&meta.ulid));
+        for source in sources {
+            smallest.insert(hash(&[*source]));
+            if smallest.len() > ANCHORS {
+                smallest.pop_last();
+            }
+        }
+    }
+    smallest.into_iter().collect()
 }
 
 fn hash(blocks: &[Ulid]) -> u64 {
@@ -75,7 +98,7 @@ impl Shared {
             (saved, history.saved)
         };
         let is_recent = |before: Saved| before.blocks == saved.blocks && listed < before.listed + REFRESH_MS;
-        if self.local.get().is_none() || before.is_some_and(is_recent) {
+        if before.is_some_and(is_recent) {
             return;
         }
         let path = self.settings.cache_dir.join(FILE);

@@ -75,6 +75,8 @@ use ulid::Ulid;
 #[derive(Clone)]
 pub struct Gateway {
     shared: Arc<Shared>,
+    /// See [`Self::beside_receivers`].
+    is_beside_receivers: bool,
 }
 
 /// What queries and syncs share.
@@ -133,6 +135,7 @@ impl Gateway {
         budget.register_cache(Arc::downgrade(&headers) as _);
         let memory = Memory::new(settings.query_memory_bytes, metrics.query_memory.clone());
         Self {
+            is_beside_receivers: false,
             shared: Arc::new(Shared {
                 turns: Turns::new(env.clock.clone(), settings.query_memory_bytes),
                 history: Mutex::new(History::new(env.clock.now())),
@@ -237,6 +240,7 @@ impl SelectTenants for Gateway {
     fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
         Arc::new(TenantBlocks {
             resolution,
+            is_beside_receivers: self.is_beside_receivers,
             shared: self.shared.clone(),
             tenant: tenant.clone(),
         })

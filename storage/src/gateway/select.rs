@@ -8,7 +8,7 @@ use super::{
     Shared,
     batch::RemoteSet,
     block_cursor::Lane,
-    coverage::Read,
+    coverage::{Read, is_uncut},
     merge::{Lanes, is_large},
     remote::RemoteBlock,
     state::State,
@@ -69,6 +69,7 @@ pub(super) struct TenantBlocks {
     pub(super) shared: Arc<Shared>,
     pub(super) tenant: Tenant,
     pub(super) resolution: Resolution,
+    pub(super) is_beside_receivers: bool,
 }
 
 impl Select for TenantBlocks {
@@ -191,14 +192,17 @@ impl TenantBlocks {
             matchers,
             range,
             overdue: self.shared.freshness.check(&*self.shared.env.clock).await,
-            reads_local_blocks: true,
+            is_catalog: false,
         };
         let mut may_retry = true;
         loop {
             let state = self.shared.state();
             let mut blocks = choose(&state);
             let mut warnings = match choice {
-                Choice::Own => self.shared.narrow(&state, &read, &mut blocks),
+                Choice::Own if self.is_beside_receivers && is_uncut(range, self.shared.env.clock.now()) => {
+                    state.block_warnings(&self.tenant, range, |_| false)
+                }
+                Choice::Own => self.shared.narrow(&state, &read, &mut blocks).warnings,
                 Choice::Assigned => Vec::new(),
                 Choice::Named => [
                     state.warnings(&self.tenant, range),

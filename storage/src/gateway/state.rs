@@ -2,12 +2,7 @@
 
 use super::{choose::choose, failure::Failure, remote::RemoteBlock};
 use crate::bucket::BlockListing;
-use model::{
-    label::Labels,
-    select::Resolution,
-    tenant::Tenant,
-    time::{TimeRange, Timestamp},
-};
+use model::{label::Labels, select::Resolution, tenant::Tenant, time::TimeRange};
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
     sync::Arc,
@@ -31,35 +26,8 @@ pub struct AsideBlock {
     pub(super) listing: BlockListing,
     /// Whether no request can name its tenant, so that no response lacks its data.
     pub(super) foreign: bool,
-    /// Known if only its index could not be fetched.
-    pub(super) provenance: Option<Provenance>,
-}
-
-/// Who wrote the samples of a block.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Provenance {
-    visible: Labels,
-    /// When its oldest source was cut; `None` if a tool or a sidecar uploaded it.
-    cut: Option<Timestamp>,
-}
-
-impl Provenance {
-    pub(super) fn of(block: &RemoteBlock) -> Self {
-        let source = block.meta().thanos.as_ref().map_or("", |thanos| &*thanos.source);
-        let oldest = block
-            .sources
-            .first()
-            .filter(|_| matches!(source, "receive" | "compactor"));
-        Self {
-            visible: block.visible.clone(),
-            cut: oldest.and_then(|ulid| Timestamp::try_from(ulid.timestamp_ms()).ok()),
-        }
-    }
-
-    /// Whether receivers with these external labels cut all of it, at `since` or later.
-    pub(super) fn is_of(&self, labels: &Labels, since: Timestamp) -> bool {
-        self.visible == *labels && self.cut.is_some_and(|cut| cut >= since)
-    }
+    /// Its visible labels and its sources, if only its index could not be fetched.
+    pub(super) content: Option<(Labels, Vec<Ulid>)>,
 }
 
 impl AsideBlock {
@@ -73,7 +41,7 @@ impl AsideBlock {
             transient: failure.transient,
             listing,
             foreign: false,
-            provenance: None,
+            content: None,
         }
     }
 }
@@ -124,8 +92,10 @@ impl Hidden {
 pub(super) struct State {
     /// Of each tenant the blocks that are served, by time.
     pub(super) by_tenant: HashMap<Tenant, Vec<Arc<RemoteBlock>>>,
-    /// The oldest block of the bucket, served or not.
-    pub(super) oldest: Option<Ulid>,
+    /// See [`BucketStatus::anchors`](model::select::BucketStatus::anchors).
+    pub(super) anchors: Vec<u64>,
+    /// The copy labels of the blocks that receivers cut in the last days, served or not.
+    pub(super) writers: HashMap<Ulid, String>,
     /// Served blocks that another one has replaced.
     pub(super) replaced: HashSet<Ulid>,
     /// Deletion requests that cannot be read.
@@ -177,8 +147,17 @@ impl State {
     /// What an answer to `tenant` over `range` may lack.
     pub(super) fn warnings(&self, tenant: &Tenant, range: TimeRange) -> Vec<String> {
         let mut warnings = self.block_warnings(tenant, range, |_| false);
+        if !self.overlapping(tenant, range).is_empty() {
+            warnings.extend(self.emptied_warning().map(str::to_owned));
+        }
         warnings.extend(self.listing_warning().map(str::to_owned));
         warnings
+    }
+
+    /// What a read of the known blocks must say.
+    pub(super) fn emptied_warning(&self) -> Option<&'static str> {
+        let text = "the bucket is empty, although it had blocks in this time range; their data may be missing";
+        self.is_emptied.then_some(text)
     }
 
     /// Why blocks may be unknown, if the bucket was not listed since the start.
@@ -218,10 +197,6 @@ impl State {
             .collect();
         let unreadable = |id| format!("deletion request {id} is unreadable; the result may include deleted samples");
         warnings.extend(self.unreadable_deletions.iter().map(unreadable));
-        if self.is_emptied && !self.overlapping(tenant, range).is_empty() {
-            let text = "the bucket is empty, although it had blocks in this time range; their data may be missing";
-            warnings.push(text.to_owned());
-        }
         warnings
     }
 }

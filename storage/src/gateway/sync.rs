@@ -8,9 +8,11 @@ use super::{
     Shared,
     cache_file::Copy,
     choose::replaced,
+    coverage::recent_writers,
     failure::Failure,
+    history::anchors,
     remote::RemoteBlock,
-    state::{AsideBlock, Hidden, Provenance, State},
+    state::{AsideBlock, Hidden, State},
     streams::Streams,
 };
 use crate::{
@@ -302,9 +304,11 @@ impl Shared {
         let before = self.state();
         let served: BTreeMap<Ulid, &Arc<RemoteBlock>> = before.blocks().map(|block| (block.ulid(), block)).collect();
         let now = self.env.clock.now();
+        let metas = || ledger.known.values().map(|block| &block.meta);
         let mut state = State {
             unreadable_deletions: ledger.unreadable_deletions.clone(),
-            oldest: ledger.known.keys().next().copied(),
+            anchors: anchors(metas()),
+            writers: recent_writers(metas(), now),
             ..State::default()
         };
         let ha_labels = self.ha_labels.read();
@@ -487,7 +491,7 @@ impl Shared {
                 blocks.retain(|other| other.ulid() != block.ulid());
             }
             let mut aside = AsideBlock::new(failure, block.known.listing(), Some(whose));
-            aside.provenance = Some(Provenance::of(&block));
+            aside.content = Some((block.visible.clone(), block.sources.clone()));
             state.aside.insert(block.ulid(), aside);
         }
         state.by_tenant.retain(|_, blocks| !blocks.is_empty());

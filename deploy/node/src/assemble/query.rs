@@ -114,7 +114,8 @@ impl Build<'_> {
                 gateway.set_local_data(move |tenant, range| {
                     let mut held = ingester.upgrade()?.local_data(tenant, range)?;
                     if let Some(ring) = &ring {
-                        held.since = held.since.max(ring.upgrade()?.held_since());
+                        let ring = ring.upgrade()?;
+                        (held.since, held.peers) = (held.since.max(ring.held_since()), ring.peer_replicas());
                     }
                     Some(held)
                 });

@@ -44,8 +44,13 @@ impl Build<'_> {
             self.role.component()
         };
         let describe = describe(component, local, passed_on, is_ready);
+        let mut for_thanos = shared.clone();
+        if let Some(gateway) = local.gateway.as_ref().filter(|_| self.role == Role::Store) {
+            let bucket: Arc<dyn SelectTenants> = Arc::new(gateway.beside_receivers());
+            for_thanos = Arc::new(Fanout::new(vec![("bucket".to_owned(), bucket)]).with_policy(reading.policy));
+        }
         let view = labels::ThanosView {
-            inner: shared.clone(),
+            inner: for_thanos,
             show_tenant: self.settings.store_show_tenant_label,
             members: reading.members.clone(),
             sees_all: self.settings.store_all_tenants.then(|| self.default_tenant.clone()),

@@ -7,7 +7,12 @@ use crate::{
 };
 use node::role::Role;
 use serde_json::json;
-use std::{cell::RefCell, net::IpAddr, rc::Rc};
+use std::{
+    cell::{Cell, RefCell},
+    net::IpAddr,
+    rc::Rc,
+    time::Duration,
+};
 
 pub(crate) const TENANTS: [&str; 2] = ["acme", "globex"];
 
@@ -52,6 +57,8 @@ pub(crate) struct Cluster {
     pub(crate) is_drilled: bool,
     /// A machine that never runs, so that a guest can have a new address.
     pub(crate) vacant: Rc<Machine>,
+    /// When a guest last had a receiver's address.
+    pub(crate) last_intrusion: Cell<Option<Duration>>,
     pub(crate) bucket: Bucket,
     switches: RefCell<Vec<(Rc<Machine>, Switch)>>,
 }
@@ -113,6 +120,7 @@ impl Cluster {
             has_ring_file,
             is_drilled,
             vacant,
+            last_intrusion: Cell::default(),
             bucket,
             switches: RefCell::default(),
         };
@@ -175,6 +183,9 @@ impl Cluster {
     }
 
     pub(crate) fn apply_switches(&self, sim: &mut turmoil::Sim<'_>) -> std::io::Result<()> {
+        if self.receivers.iter().any(|machine| machine.guest.borrow().is_some()) {
+            self.last_intrusion.set(Some(world::elapsed()));
+        }
         for (machine, switch) in self.switches.take() {
             if let Some(guest) = machine.guest.take() {
                 guest.crash(Crash::DiskLoss, || sim.crash(machine.ip))?;

@@ -201,6 +201,13 @@ impl<'a> Tenant<'a> {
                 return Ok(Outcome::Incomplete(format!("{response:?}")));
             }
         };
+        // A querier that lists the receivers as endpoints cannot know which process belongs at an address.
+        let lists_endpoints = self.cluster.has_ring_file && machine.role == Some(Role::Query);
+        if lists_endpoints && self.cluster.last_intrusion.get().is_some_and(|when| when >= started) {
+            return Ok(Outcome::Incomplete(
+                "another process is at an endpoint's address".to_owned(),
+            ));
+        }
         let matrix = body["data"]["result"].as_array().context("a response has no result")?;
         let (ledger, warnings) = (self.ledger.borrow(), body.get("warnings"));
         let warns = warnings.is_some();

@@ -82,12 +82,17 @@ impl Catalog {
 pub struct BucketStatus {
     /// A hash of the bucket's name and of the settings that assign its blocks to tenants and streams.
     pub name: u64,
-    /// A hash of the oldest block that it knows, which tells apart buckets of the same name.
-    pub oldest: Option<u64>,
+    /// The smallest hashes of its blocks' sources. Listings of one bucket have some in common, also across a
+    /// compaction, which tells apart buckets of the same name.
+    pub anchors: Vec<u64>,
     /// Whether it serves all blocks, not only a time range or a shard.
     pub is_whole: bool,
     /// Whether the bucket responds and was listed recently.
     pub is_current: bool,
+    /// Whether its process holds on its disk all samples of the range that it was sent.
+    pub is_covered: bool,
+    /// Those of [`Catalog::bucket_blocks`] that current members of its ring have cut, if the range is covered.
+    pub ring_blocks: Vec<String>,
     /// Those of [`Catalog::warnings`] that concern the bucket.
     pub warnings: Vec<String>,
 }

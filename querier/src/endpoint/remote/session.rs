@@ -62,7 +62,11 @@ impl Shared {
         let response = session.try_exchange(Command::Catalog(read).into_bytes()).await?;
         let response = response.map(decode::<CatalogResponse>).transpose()?;
         let (mut catalog, view) = response.map(CatalogResponse::into_parts).unwrap_or_default();
-        *self.view.write() = view;
+        // A gateway that has restarted and cannot list its bucket still stands for that bucket.
+        let is_unlisted = |catalog: &Catalog| catalog.bucket.as_ref().is_some_and(|bucket| !bucket.is_current);
+        if view.is_some() || !catalog.as_ref().is_some_and(is_unlisted) {
+            *self.view.write() = view;
+        }
         if let Some(catalog) = &mut catalog {
             let of_bucket = catalog.bucket.iter_mut().flat_map(|bucket| &mut bucket.warnings);
             for warning in catalog.warnings.iter_mut().chain(of_bucket) {

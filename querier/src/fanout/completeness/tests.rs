@@ -7,8 +7,12 @@ const OLDEST: Timestamp = 1000;
 ///
 /// Kinds: `m` is a member without a zone, `a` to `e` members in that zone, `s` a store gateway, `x` a sidecar.
 /// States: `+` sound; `!` failed; `~` has no bucket and covers the range; `?` has no bucket and needs it.
-/// Remarks: `n` zoned only since after the query's start; `o` another bucket; `p` a part of the bucket; `0` knows no block.
+/// Remarks: `n` zoned only since after the query's start; `o` another bucket; `p` a part of the bucket; `0` has never listed it.
 fn is_complete(sources: &str, spare: Spare, unqueried: usize) -> bool {
+    is_complete_after_loss(sources, spare, unqueried, None)
+}
+
+fn is_complete_after_loss(sources: &str, spare: Spare, unqueried: usize, lost_zone: Option<&Zone>) -> bool {
     let words = Vec::from_iter(sources.split(' ').map(str::as_bytes));
     let has = |word: &[u8], remark: u8| word[2..].contains(&remark);
     let zone = |word: &&[u8]| {
@@ -17,7 +21,9 @@ fn is_complete(sources: &str, spare: Spare, unqueried: usize) -> bool {
     };
     let status = |word: &&[u8]| {
         let mut status = BucketStatus::default();
-        status.oldest = (!has(word, b'0')).then_some(u64::from(has(word, b'o')));
+        status
+            .anchors
+            .extend((!has(word, b'0')).then_some(u64::from(has(word, b'o'))));
         (status.is_whole, status.is_current) = (!has(word, b'p'), word[1] == b'+');
         status
             .warnings
@@ -38,7 +44,7 @@ fn is_complete(sources: &str, spare: Spare, unqueried: usize) -> bool {
             }),
             is_replica,
             has_failed: word[1] == b'!',
-            view: (word[0] != b'x').then_some(view),
+            view: (word[0] != b'x' && !has(word, b'0')).then_some(view),
             bucket: statuses[index].as_ref(),
             needs_blocks: false,
         }
@@ -47,6 +53,7 @@ fn is_complete(sources: &str, spare: Spare, unqueried: usize) -> bool {
     let read = Read {
         oldest: OLDEST,
         spare,
+        lost_zone,
         unqueried,
         sources: &sources,
     };
@@ -87,7 +94,8 @@ fn failures_are_made_up_for_by_copies_zones_gateways_and_heads() {
         ("a~ b~ c! a~ b~ c?", 1, true),
         ("m~ m~ m~ s?", 1, true),
         ("m~ m~ m~ s?p", 1, true),
-        ("m~ m~ m~ s?0", 1, true),
+        ("m~ m~ m~ s?0", 1, false),
+        ("s+ s?0", 0, false),
         ("m~ m~ m~ s!", 1, true),
         ("m~ m~ m~ s?o", 1, false),
         ("m? m? m? s?", 1, false),
@@ -137,4 +145,31 @@ fn members_that_were_not_queried_count_as_failed_in_a_zone_of_their_own() {
     assert!(is_complete("a+ b+ c+", spare(1), 1));
     assert!(!is_complete("a+ b+ c+", spare(1), 2));
     assert!(!is_complete("a+ b+ c!", spare(1), 1));
+}
+
+#[test]
+fn lost_disks_count_with_the_failed_members_of_their_zone() {
+    let thin = Spare {
+        now: 1,
+        thin: Some((OLDEST + 1, 0)),
+    };
+    let lost_since = |since| Zone::new("c".to_owned(), since);
+    assert!(is_complete_after_loss(
+        "a+ b+ c! a+ b+",
+        thin,
+        0,
+        Some(&lost_since(OLDEST))
+    ));
+    assert!(!is_complete_after_loss(
+        "a+ b+ c! a+ b+",
+        thin,
+        0,
+        Some(&lost_since(OLDEST + 1))
+    ));
+    assert!(!is_complete_after_loss(
+        "a! b+ c+ a+ b+",
+        thin,
+        0,
+        Some(&lost_since(OLDEST))
+    ));
 }

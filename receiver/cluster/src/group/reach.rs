@@ -29,10 +29,13 @@ impl Inner {
 
     /// Before this member joins: whether those at `seeds`, which answer there, are also reached where the ring says. Only addresses of one
     /// host are looked at; others may be out of reach for a while.
-    pub(super) async fn check_seeds(&self, seeds: &[String]) -> Result<(), MemberError> {
+    ///
+    /// Returns the seeds to join through. If they belong to several rings, those are the seeds of the largest.
+    pub(super) async fn check_seeds(&self, seeds: &[String]) -> Result<Vec<String>, MemberError> {
         if self.document.borrow().epoch > 0 {
-            return Ok(());
+            return Ok(seeds.to_vec());
         }
+        let mut rings = Vec::new();
         for seed in seeds {
             let at_seed = |id| Destination {
                 id,
@@ -47,8 +50,23 @@ impl Inner {
                     self.check_reached(id, address).await?;
                 }
             }
+            rings.push((seed, ring));
         }
-        Ok(())
+        let Some((_, largest)) = rings
+            .iter()
+            .max_by_key(|(_, ring)| (ring.present().count(), ring.epoch))
+        else {
+            return Ok(seeds.to_vec());
+        };
+        let (own, foreign): (Vec<_>, Vec<_>) = rings.iter().partition(|(_, ring)| ring.may_be_ring_of(largest.founder));
+        for (seed, _) in foreign {
+            tracing::warn!(
+                seed,
+                "an address in --cluster.join belongs to another, smaller ring; ignoring it"
+            );
+        }
+        // A seed that did not respond may turn out to be of another ring.
+        Ok(own.into_iter().map(|(seed, _)| (*seed).clone()).collect())
     }
 
     async fn check_reached(&self, id: MemberId, address: &str) -> Result<(), MemberError> {

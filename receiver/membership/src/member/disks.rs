@@ -276,9 +276,13 @@ impl Disks {
                 .filter(|disk| !disk.accepted)
                 .map(|disk| copies(disk))
                 .min()?;
-            // Successive disks at one address never held two copies of a write.
-            let addresses: BTreeSet<&str> = disks.map(|disk| disk.address.as_str()).collect();
-            (addresses.len() >= quorum).then(|| {
+            // Successive disks at one address never held two copies of a quorum, nor did those of one zone.
+            let addresses: BTreeSet<&str> = disks.clone().map(|disk| disk.address.as_str()).collect();
+            let zones = disks.map(|disk| disk.history.as_ref()?.zone_at(at));
+            let zones = zones
+                .collect::<Option<BTreeSet<_>>>()
+                .map_or(usize::MAX, |zones| zones.len());
+            (addresses.len().min(zones) >= quorum).then(|| {
                 let named: Vec<&str> = addresses.into_iter().take(NAMED_MAX).collect();
                 format!(
                     "the ring no longer reads the disks of {}, which may hold the only copies of samples in this time \

@@ -6,7 +6,7 @@
 use super::{
     disks::{Disk, Disks, Records, is_thin_repaired},
     file_place::{FilePlace, is_foreign},
-    history::{restored_until, zones_of_document},
+    history::{lost_zone, restored_until, zones_of_document},
 };
 use anyhow::Context;
 use bytes::Bytes;
@@ -234,6 +234,11 @@ impl Fetched {
     /// See [`is_thin_repaired`].
     pub(crate) fn is_thin_repaired(&self, document: &Document) -> bool {
         self.epoch == document.epoch && is_thin_repaired(&self.records, document)
+    }
+
+    /// See [`lost_zone`].
+    pub(crate) fn lost_zone(&self, document: &Document) -> Option<Zone> {
+        lost_zone(&self.records, i64::MIN).filter(|_| self.epoch == document.epoch)
     }
 
     /// See [`restored_until`].

@@ -21,6 +21,9 @@ const SETTLE_MS: i64 = 120_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct History {
     zone: String,
+    /// The copy label of its blocks.
+    #[serde(default)]
+    replica: String,
     /// Every write quorum that it took part in, for samples from this time on, had no other member of its zone.
     zoned_since: Option<Timestamp>,
     /// Its newest sample, once it is drained.
@@ -36,9 +39,15 @@ impl History {
         let from_now = || newest.map_or(Timestamp::MIN, |newest| newest.max(now).saturating_add(SETTLE_MS));
         Self {
             zone: zone.to_owned(),
+            replica: String::new(),
             zoned_since: is_zoned.then(|| unchanged.unwrap_or_else(from_now)),
             drained_until: None,
         }
+    }
+
+    /// Its zone, if that counts for samples from `at` on.
+    pub(super) fn zone_at(&self, at: Timestamp) -> Option<&str> {
+        self.zoned_since.filter(|since| *since <= at).map(|_| &*self.zone)
     }
 
     /// The account of a disk that has uploaded everything, up to `newest`.
@@ -95,10 +104,32 @@ pub(super) fn restored_until(records: &Records, document: &Document) -> Option<T
     Some(since.saturating_add(AHEAD_MS))
 }
 
+/// The zone of the missing disks, if they all have the same. It counts from when nothing else, nor `other_thin_until`,
+/// has left samples with fewer copies.
+pub(super) fn lost_zone(records: &Records, other_thin_until: Timestamp) -> Option<Zone> {
+    let (mut zone, mut since) = (None, other_thin_until);
+    for disk in records.values().filter(|disk| !disk.repaired && !disk.drained) {
+        since = since.max(
+            disk.sole_until
+                .map_or(Timestamp::MIN, |until| until.saturating_add(AHEAD_MS)),
+        );
+        if disk.missing_since.is_some() {
+            let history = disk
+                .history
+                .as_ref()
+                .filter(|history| *zone.get_or_insert(&history.zone) == &history.zone)?;
+            since = since.max(history.zoned_since?);
+        }
+    }
+    Some(Zone::new(zone?.clone(), since))
+}
+
 /// The newest sample time that disks outside the ring, or repairs that rely on the bucket, account for.
 fn departed_until(records: &Records) -> Option<Timestamp> {
     let until = |disk: &Disk| match disk.missing_since {
-        Some(since) => disk.repaired.then(|| since.saturating_add(AHEAD_MS)),
+        Some(since) if disk.repaired || disk.accepted => Some(since.saturating_add(AHEAD_MS)),
+        // Its later samples are on other members, or are reported as a gap.
+        Some(_) => disk.oldest.checked_sub(1),
         None if disk.drained => {
             let own = disk.history.as_ref().and_then(|history| history.drained_until);
             Some(own.unwrap_or(disk.version.saturating_add(AHEAD_MS)))
@@ -127,7 +158,10 @@ impl Membership {
         };
         let before = own.and_then(|disk| disk.history);
         let (zone, now) = (zone.map_or("", |zone| zone), self.env.clock.now());
-        History::next(before.as_ref(), zone, is_zoned, newest, now)
+        History {
+            replica: self.ingester.replica().to_owned(),
+            ..History::next(before.as_ref(), zone, is_zoned, newest, now)
+        }
     }
 
     /// The zones of the members by address, as far as readers may rely on them.
@@ -142,6 +176,23 @@ impl Membership {
             records,
             nodes.map(|node| (node.address.clone(), &*node.address, &*node.zone)),
         )
+    }
+
+    /// See [`lost_zone`].
+    pub(crate) fn lost_zone(&self) -> Option<Zone> {
+        let changed = self.file_thin_until.load(std::sync::atomic::Ordering::Relaxed);
+        lost_zone(&self.gossip.disks.read().records, changed)
+    }
+
+    /// The copy labels of the other members' blocks.
+    pub fn peer_replicas(&self) -> Vec<String> {
+        let records = &self.gossip.disks.read().records;
+        let live = records.values().filter(|disk| is_live(disk));
+        let replicas = live.filter_map(|disk| Some(&disk.history.as_ref()?.replica));
+        replicas
+            .filter(|replica| *replica != self.ingester.replica())
+            .cloned()
+            .collect()
     }
 
     /// See [`restored_until`].
@@ -202,6 +253,32 @@ mod tests {
     }
 
     #[test]
+    fn missing_disks_have_a_zone_only_if_they_share_it() {
+        let disk = |zone: &str| Disk {
+            missing_since: Some(5),
+            history: Some(History::next(None, zone, true, None, 0)),
+            ..Disk::default()
+        };
+        let lost = |disks: &[Disk]| lost_zone(&(0..).zip(disks.iter().cloned()).collect(), 7);
+        assert_eq!(
+            lost(&[disk("c"), disk("c"), Disk::default()]),
+            Some(Zone::new("c".to_owned(), 7))
+        );
+        assert_eq!(lost(&[disk("c"), disk("b")]), None);
+        assert_eq!(
+            lost(&[
+                disk("c"),
+                Disk {
+                    history: None,
+                    ..disk("c")
+                }
+            ]),
+            None
+        );
+        assert_eq!(lost(&[Disk::default()]), None);
+    }
+
+    #[test]
     fn drained_and_repaired_disks_leave_their_samples_to_the_bucket() {
         let until = |disk: Disk| departed_until(&[(1, disk)].into());
         let drained = |history| Disk {
@@ -211,6 +288,7 @@ mod tests {
             ..Disk::default()
         };
         let lost = |repaired| Disk {
+            oldest: 3,
             missing_since: Some(5),
             repaired,
             ..Disk::default()
@@ -219,6 +297,13 @@ mod tests {
         assert_eq!(until(drained(Some(History::default().drained(Some(7))))), Some(7));
         assert_eq!(until(drained(None)), Some(9 + AHEAD_MS));
         assert_eq!(until(lost(true)), Some(5 + AHEAD_MS));
-        assert_eq!(until(lost(false)), None);
+        assert_eq!(until(lost(false)), Some(2));
+        assert_eq!(
+            until(Disk {
+                accepted: true,
+                ..lost(false)
+            }),
+            Some(5 + AHEAD_MS)
+        );
     }
 }

@@ -23,7 +23,13 @@ fn start(
     let settings = GatewaySettings::new(world.dir.path().join("cache"));
     let gateway = Gateway::new(env, bucket, settings, &mut Registry::default());
     let (labels, blocks) = (Labels::empty(), held.to_vec());
-    let local = LocalData { since, labels, blocks };
+    let peers = vec!["peer".to_owned()];
+    let local = LocalData {
+        since,
+        labels,
+        blocks,
+        peers,
+    };
     gateway.set_local_data(move |_, _| Some(local.clone()));
     gateway.expect_sync_every(Duration::from_secs(60));
     World {
@@ -54,7 +60,12 @@ fn read_from(world: &World, hour: f64) -> (usize, bool) {
 fn an_overdue_listing_matters_only_before_the_local_data() {
     let (world, clock) = (World::new(), TestClock::with(0, Sleep::Skip));
     world.upload(1, 0, &OWN, &[up("old", &[HOUR])]);
-    world.upload(2, 2, &OWN, &[up("of another member", &[3 * HOUR])]);
+    world.upload(
+        2,
+        2,
+        &[OWN[0], ("replica", "peer")],
+        &[up("of another member", &[3 * HOUR])],
+    );
     let held = world.upload(3, 2, &OWN, &[up("held", &[3 * HOUR])]);
     let node = start(&world, world.bucket.clone(), &clock, 2 * HOUR, &[held]);
     clock.set(5 * HOUR);
@@ -64,6 +75,34 @@ fn an_overdue_listing_matters_only_before_the_local_data() {
     clock.advance(Duration::from_secs(600));
     assert_eq!(read_from(&node, 0.0), (2, true));
     assert_eq!(read_from(&node, 2.0), (0, false));
+}
+
+#[test]
+fn a_block_of_a_receiver_outside_the_ring_is_still_read() {
+    let (world, clock) = (World::new(), TestClock::with(0, Sleep::Skip));
+    world.upload(1, 2, &[OWN[0], ("replica", "stranger")], &[up("x", &[3 * HOUR])]);
+    let node = start(&world, world.bucket.clone(), &clock, 0, &[]);
+    clock.set(4 * HOUR);
+    node.sync();
+    clock.advance(Duration::from_secs(600));
+    assert_eq!(read_from(&node, 2.0), (1, false));
+}
+
+#[test]
+fn a_bucket_that_is_suddenly_empty_does_not_matter_for_local_blocks() {
+    let (world, clock) = (World::new(), TestClock::with(0, Sleep::Skip));
+    let (old, held) = (
+        world.upload(1, 0, &OWN, &[up("x", &[1])]),
+        world.upload(2, 2, &OWN, &[up("x", &[3 * HOUR])]),
+    );
+    let node = start(&world, world.bucket.clone(), &clock, 2 * HOUR, &[held]);
+    node.sync();
+    assert_eq!(read_from(&node, 0.0), (1, false));
+    for ulid in [old, held] {
+        block_on(crate::bucket::delete_block(&*world.bucket, ulid)).unwrap();
+    }
+    node.sync();
+    assert_eq!((read_from(&node, 0.0), read_from(&node, 2.0)), ((1, true), (0, false)));
 }
 
 #[test]
@@ -98,7 +137,7 @@ fn a_restart_without_the_bucket_recalls_the_last_listing() {
         (read_from(&listed, 8.9), read_from(&listed, 9.0)),
         ((0, true), (0, false))
     );
-    // The id of this block says that it is older than the disk.
+    // A recalled block is not served.
     world.upload(1, 8, &OWN, &[up("x", &[9 * HOUR])]);
     let node = start(&world, world.bucket.clone(), &clock, i64::MIN, &[]);
     while node.sync().from_manifest {}
