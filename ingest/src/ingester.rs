@@ -183,6 +183,7 @@ impl Ingester {
             blocks,
             replica,
             is_replica,
+            are_uploads_paused: false.into(),
             tenant_labels: Mutex::new(tenant_labels),
             retention: Mutex::new(None),
             settings,

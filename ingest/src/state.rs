@@ -88,6 +88,7 @@ pub(crate) struct Core {
     pub(crate) salt: u32,
     /// Whether other nodes hold copies of its series.
     pub(crate) is_replica: bool,
+    pub(crate) are_uploads_paused: AtomicBool,
 }
 
 /// How far the replay is.

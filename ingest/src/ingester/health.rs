@@ -1,4 +1,4 @@
-//! The progress of the WAL: how far it reaches, and whether its disk responds.
+//! What a ring member needs of its ingester: how far the WAL reaches, whether its disk responds, and a stop to uploads.
 
 use super::Ingester;
 use std::time::Duration;
@@ -7,6 +7,13 @@ use std::time::Duration;
 const HANGS_AFTER: Duration = Duration::from_secs(5);
 
 impl Ingester {
+    /// Keeps blocks from being uploaded, or lets them be again.
+    pub fn set_uploads_paused(&self, is_paused: bool) {
+        self.core
+            .are_uploads_paused
+            .store(is_paused, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// Whether a write of the WAL has been waiting for the disk for several seconds.
     pub fn is_disk_hanging(&self) -> bool {
         let since = self.core.wal().and_then(|wal| wal.writing_since());

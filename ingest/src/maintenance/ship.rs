@@ -92,6 +92,9 @@ pub(crate) async fn ship(
     more: &Notify,
     is_due: impl Fn(&LocalBlock) -> bool,
 ) -> Vec<String> {
+    if core.are_uploads_paused.load(std::sync::atomic::Ordering::Relaxed) {
+        return vec!["uploads are paused".to_owned()];
+    }
     let lane_of = |local: &LocalBlock| usize::from(local.block.meta().bytes > SMALL_BYTES_MAX);
     let refill = |lanes: &mut [Lane; 2]| {
         let mut waiting = core.blocks.all();

@@ -183,6 +183,8 @@ impl Check {
         let node = &self.node;
         let was_admitted = node.heartbeats.state.lock().run.is_some();
         node.gate.held.store(true, Ordering::Release);
+        // A copy may hold samples that the ring has deleted since.
+        node.ingester.set_uploads_paused(true);
         node.heartbeats.admission.send_replace(Admission::Refused);
         node.shut_out(reason);
         node.duplicate.set(1);
@@ -219,6 +221,7 @@ impl Check {
                 let derived = [node.gossip.id().to_le_bytes(), own.last_run().to_le_bytes()];
                 node.gossip.detach(xxh3_64(derived.as_flattened())).await;
             }
+            node.ingester.set_uploads_paused(false);
             node.report_displaced(self.has_bucket).await;
         }
     }

@@ -127,10 +127,9 @@ pub(super) struct MemberVerifier {
     rejections: Counter,
 }
 
-/// The members that have sent an identity, and so must always send one.
+/// The members of a ring file that have sent an identity. They must send one until they report an older version.
 #[derive(Default)]
 struct Identified {
-    members: BTreeSet<MemberId>,
     addresses: BTreeSet<String>,
     /// The ring file that `addresses` refer to. A new one may give an address to a Thanos receiver.
     file_hash: i64,
@@ -169,7 +168,7 @@ impl MemberVerifier {
             None => None,
         };
         match document {
-            Some(document) => self.identified.lock().check_member(&document, address, identity),
+            Some(document) => Identified::check_member(&document, address, identity),
             None => Check::Reject("this process is not part of a ring".to_owned()),
         }
     }
@@ -177,7 +176,7 @@ impl MemberVerifier {
 
 impl Identified {
     /// The check in a consensus ring. An address that it does not list is that of a former member.
-    fn check_member(&mut self, document: &Document, address: &str, identity: Option<&Identity>) -> Check {
+    fn check_member(document: &Document, address: &str, identity: Option<&Identity>) -> Check {
         let expected = document.present().find(|member| member.address == address);
         let expected = expected.or_else(|| {
             document
@@ -186,7 +185,6 @@ impl Identified {
         });
         let expected = expected.map(|member| member.id);
         let found = match identity {
-            None if expected.is_some_and(|id| self.members.contains(&id)) => "a process without identity".to_owned(),
             None => return Check::Confirm(identity_request(expected, document.founder)),
             Some(identity) => {
                 let is_expected = match expected {
@@ -196,7 +194,6 @@ impl Identified {
                     }
                 };
                 if is_expected {
-                    self.members.extend(expected);
                     return Check::Accept;
                 }
                 identity.describe(document)
@@ -210,7 +207,9 @@ impl Identified {
     fn check_listed(&mut self, disks: &Disks, is_member: bool, address: &str, identity: Option<&Identity>) -> Check {
         let reject = |found: &str| Check::Reject(format!("expected a ring member at this address, but found {found}"));
         let Some(identity) = identity else {
-            return match self.addresses.contains(address) {
+            let record = disks.disk_of(address).and_then(|id| disks.records.get(&id));
+            let is_rolled_back = record.is_some_and(|disk| disk.history.is_none());
+            return match self.addresses.contains(address) && !is_rolled_back {
                 true => reject("a process without identity"),
                 false => Check::Accept,
             };
@@ -269,11 +268,11 @@ mod tests {
     fn only_the_listed_member_of_the_same_ring_counts() {
         let ring = r#"{"epoch":7,"founder":1,"replication_factor":1,"members":[
             {"id":1,"address":"a:1","state":"ACTIVE"},{"id":2,"address":"b:1","state":"ACTIVE"}]}"#;
-        let (ring, mut identified) = (Document::from_json(ring.as_bytes()).unwrap(), Identified::default());
+        let ring = Document::from_json(ring.as_bytes()).unwrap();
         for (address, sent, expected) in [
             ("a:1", "null", "confirm"),
             ("a:1", r#"{"ring":1,"member":1}"#, "accept"),
-            ("a:1", "null", "a process without identity"),
+            ("a:1", "null", "confirm"),
             ("b:1", "null", "confirm"),
             ("a:1", r#"{"ring":1,"member":2}"#, "member 2"),
             ("a:1", r#"{"ring":9,"member":1}"#, "a node of another ring"),
@@ -284,7 +283,7 @@ mod tests {
             ("former:1", r#"{"ring":9,"member":5}"#, "a node of another ring"),
         ] {
             let identity: Option<Identity> = serde_json::from_str(sent).unwrap();
-            let check = identified.check_member(&ring, address, identity.as_ref());
+            let check = Identified::check_member(&ring, address, identity.as_ref());
             assert_eq!(outcome(check), expected, "{sent} at {address}");
         }
     }
