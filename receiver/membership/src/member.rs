@@ -511,7 +511,12 @@ impl Membership {
     pub fn file_thin_until(&self) -> Timestamp {
         let changed = self.file_thin_until.load(Ordering::Relaxed);
         let disks = self.gossip.disks.read();
-        disks.missing().map(|(_, span)| span.max).fold(changed, Timestamp::max)
+        let brought = disks.records.values().filter(|disk| !disk.drained && !disk.repaired);
+        let times = disks
+            .missing()
+            .map(|(_, span)| span.max)
+            .chain(brought.filter_map(|disk| disk.sole_until));
+        times.fold(changed, Timestamp::max)
     }
 
     /// Copies of a series, and nodes that take series.

@@ -77,7 +77,7 @@ impl Bucket {
         blocks
     }
 
-    /// No run has a retention or deletes all samples of a block, so other blocks must contain the sources of this one.
+    /// No run has a retention, so other blocks must contain the sources of this one, unless all its samples were deleted.
     async fn check_block_deletion(&self, meta: &Path) {
         let mut blocks = self.blocks().await;
         let Some(deleted) = blocks.remove(meta) else { return };
@@ -88,7 +88,16 @@ impl Bucket {
             .filter(|block| resolution(block) <= resolution(&deleted));
         let kept = Vec::from_iter(alike.flat_map(sources));
         let is_replaced = sources(&deleted).iter().all(|source| kept.contains(source));
-        assert!(is_replaced, "{meta} is deleted, but no other block has its samples");
+        let id = deleted["ulid"].as_str().unwrap();
+        let is_emptied = self
+            .objects
+            .head(&format!("narthex-compactor/removed/{id}.json").into())
+            .await
+            .is_ok();
+        assert!(
+            is_replaced || is_emptied,
+            "{meta} is deleted, but no other block has its samples"
+        );
         world::trace("block_deleted", meta);
     }
 

@@ -1,7 +1,7 @@
 //! Loads and reloads a static ring file in Thanos's schema.
 //!
 //! An invalid file stops start-up; on reload it is logged and the ring stays unchanged. The file has no history, so each
-//! node records when it last saw a change and treats older samples as under-replicated.
+//! node records when it last saw a change other than an addition, and treats older samples as under-replicated.
 
 use super::Membership;
 use crate::settings::RingSettings;
@@ -129,7 +129,13 @@ fn place(membership: &Membership, text: &str, defaults: Defaults, note: &Path) -
         );
     }
     let ring = format!("{} {}", config_hash(text), defaults.copies);
-    let thin_until = thin_until(&membership.env, note, &ring);
+    // Samples stay where they are when nodes are added, and the nodes that have them are still read.
+    let only_adds = membership.replicator.placement().is_some_and(|before| {
+        let is_kept = |old: &receiver::ring::Node| rings.nodes().iter().any(|node| node.address == old.address);
+        before.nodes().len() >= defaults.copies && before.nodes().iter().all(is_kept)
+    });
+    let unchanged = only_adds.then(|| membership.file_thin_until.load(Ordering::Relaxed));
+    let thin_until = thin_until(&membership.env, note, &ring, unchanged);
     membership.file_thin_until.store(thin_until, Ordering::Relaxed);
     let members = rings.nodes().iter().map(|node| node.address.clone()).collect();
     membership
@@ -170,8 +176,8 @@ pub(super) fn admit(membership: &Membership, found: Option<String>) {
 }
 
 /// Until when samples may have fewer copies than `ring` asks for: the time when this node saw it first. That is read from the file `note`, and
-/// written there when the ring is another one.
-fn thin_until(env: &Env, note: &Path, ring: &str) -> Timestamp {
+/// written there when the ring is another one. `unchanged` is the time to keep if the change took no copy away.
+fn thin_until(env: &Env, note: &Path, ring: &str, unchanged: Option<Timestamp>) -> Timestamp {
     let noted = reload::read(env, note).unwrap_or_default();
     let (before, until) = noted.trim().rsplit_once(' ').unwrap_or_default();
     if let Ok(until) = until.parse()
@@ -181,7 +187,7 @@ fn thin_until(env: &Env, note: &Path, ring: &str) -> Timestamp {
     }
     // Others may hear later of a change. On a new disk there was nothing to change.
     let ahead = if noted.is_empty() { 0 } else { AHEAD_MS };
-    let until = env.clock.now().saturating_add(ahead);
+    let until = unchanged.unwrap_or_else(|| env.clock.now().saturating_add(ahead));
     if let Err(error) = file::replace(&*env.fs, note, format!("{ring} {until}\n").as_bytes()) {
         tracing::warn!(%error, path = %note.display(), "cannot record the time of the ring change; the next start will treat the ring as changed");
     }
