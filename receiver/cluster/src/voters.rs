@@ -51,8 +51,8 @@ pub(crate) fn next_step(document: &Document, group: &Group) -> Option<Step> {
     (!gone.is_empty()).then_some(Step::Forget(gone))
 }
 
-/// An odd number of voters: an even one survives no more losses than one fewer. Who votes goes on voting; newcomers are taken from zones
-/// that have the fewest votes. A member that leaves votes only as long as no other can.
+/// An odd number of voters: an even one survives no more losses than one fewer. Votes are spread evenly over zones, so that
+/// the loss of one leaves a majority; within that, a voter keeps its vote. A member that leaves votes only as long as no other can.
 fn choose_voters(document: &Document, group: &Group) -> BTreeSet<MemberId> {
     let able = |member: &&Member| {
         let votes = group.voters.contains(&member.id);
@@ -71,7 +71,7 @@ fn choose_voters(document: &Document, group: &Group) -> BTreeSet<MemberId> {
             let leaves = member.state == State::Leaving;
             let votes = group.voters.contains(&member.id);
             let zone_votes = votes_of.get(member.zone.as_str()).copied().unwrap_or(0);
-            (leaves, member.id != group.leader, !votes, zone_votes, member.id)
+            (leaves, member.id != group.leader, zone_votes, !votes, member.id)
         };
         let Some(best) = (0..candidates.len()).min_by_key(|&index| rank(&candidates[index])) else {
             break;
@@ -191,6 +191,14 @@ mod tests {
         assert_eq!(next_step(&document, &group), Some(Step::Vote(ids(&[1, 4, 5]))));
         group.caught_up = ids(&[1, 2, 4, 5]);
         assert_eq!(next_step(&document, &group), Some(Step::Vote(ids(&[1, 4, 5]))));
+    }
+
+    #[test]
+    fn a_zone_gives_up_its_majority_and_an_even_spread_stays() {
+        let document = document(&["a", "a", "a", "b", "b", "c"]);
+        let step = next_step(&document, &group(&[1, 2, 3, 4, 5], &[6]));
+        assert_eq!(step, Some(Step::Vote(ids(&[1, 2, 4, 5, 6]))));
+        assert_eq!(next_step(&document, &group(&[3, 2, 4, 5, 6], &[1])), None);
     }
 
     #[test]

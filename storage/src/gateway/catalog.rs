@@ -51,8 +51,10 @@ impl TenantBlocks {
             (status.name, status.anchors) = (*name, recalled.as_ref().unwrap_or(&state).anchors.clone());
             status.is_covered = narrowed.ring_blocks.is_some();
             status.ring_blocks = Vec::from_iter(narrowed.ring_blocks.iter().flatten().map(ToString::to_string));
-            status.is_whole =
-                settings.min_time.is_none() && settings.max_time.is_none() && settings.selector.is_empty();
+            status.is_whole = settings.min_time.is_none()
+                && settings.max_time.is_none()
+                && settings.selector.is_empty()
+                && settings.consistency_delay.is_zero();
             (status.is_current, status.warnings) = (shared.is_current(&state), catalog.warnings.clone());
             status
         });

@@ -26,6 +26,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
+/// The progress of the peers' disks is saved once in this many rounds, since that takes an fsync.
+const ROUNDS_PER_PROGRESS: u32 = 2;
+
 /// How often to check whether the WAL replay has finished.
 const REPLAY_PAUSE: Duration = Duration::from_millis(10);
 
@@ -54,8 +57,11 @@ pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
     // Its own loop, so that heartbeats continue while the disk hangs.
     let save = async move {
         let mut has_failed = false;
-        loop {
+        for round in (0..ROUNDS_PER_PROGRESS).cycle() {
             node.env.clock.sleep(INTERVAL).await;
+            if round == 0 {
+                node.heartbeats.include_progress();
+            }
             let saved = node.heartbeats.save().await;
             if let (Err(error), false) = (&saved, has_failed) {
                 tracing::warn!(%error, "cannot save the history of this data directory; retrying");

@@ -101,6 +101,8 @@ pub(super) struct State {
     pub(super) saved: Saved,
     /// Whether `saved` has runs that the file lacks.
     pub(super) is_dirty: bool,
+    /// Whether a peer's WAL reaches further than the file says.
+    has_advanced: bool,
     /// The last run of this directory that is in the file.
     saved_run: Option<u64>,
     /// The id of this process's run.
@@ -140,6 +142,12 @@ impl Heartbeats {
             path,
             env: env.clone(),
         }
+    }
+
+    /// Makes the next [`Self::save`] include how far the peers' disks have come.
+    pub(super) fn include_progress(&self) {
+        let state = &mut *self.state.lock();
+        state.is_dirty |= std::mem::take(&mut state.has_advanced);
     }
 
     /// Writes the file if a run was added.
@@ -214,6 +222,7 @@ impl Membership {
         let lineage = peer.lineage.as_ref();
         if let Some(lineage) = lineage.filter(|lineage| known.is_none_or(|known| lineage.covers(known))) {
             state.is_dirty |= known.is_none_or(|known| known.last_run() != lineage.last_run());
+            state.has_advanced |= known != Some(lineage);
             if known.is_none() && state.saved.seen.len() >= PEERS_MAX {
                 state.saved.seen.pop_first();
             }
