@@ -1,7 +1,9 @@
 //! The rules API, with the paths and YAML bodies of Mimir, and `/-/reload`.
 
 use crate::{
+    client,
     ruler::Ruler,
+    spec,
     store::{self, GROUP_BYTES_MAX, INTERVAL_MIN_MS, RuleStore, TENANT_GROUPS_MAX, in_time},
 };
 use axum::{
@@ -13,10 +15,13 @@ use axum::{
     routing::{get, post},
 };
 use config::Node;
-use model::tenant::{Tenant, tenant_of};
+use model::{
+    quota::{self, Hold, Lease, offload},
+    tenant::{Tenant, tenant_of},
+};
 use object_store::ObjectStoreExt as _;
 use serde_json::json;
-use std::{fmt::Write as _, sync::Arc};
+use std::{fmt::Write as _, sync::Arc, time::Duration};
 
 /// The paths of the rules API. Each is also served below `/prometheus`.
 pub const PATHS: [&str; 3] = [
@@ -30,6 +35,9 @@ pub const RELOAD_PATH: &str = "/-/reload";
 
 /// A name in base64 must fit a file name.
 const NAME_BYTES_MAX: usize = 160;
+
+/// Regular expressions can take long to compile.
+const PARSE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The routes.
 pub fn routes(ruler: Arc<Ruler>) -> Router {
@@ -77,6 +85,15 @@ impl From<object_store::Error> for Refusal {
     }
 }
 
+impl From<quota::Refusal> for Refusal {
+    fn from(refusal: quota::Refusal) -> Self {
+        match refusal.is_temporary() {
+            true => Self(StatusCode::SERVICE_UNAVAILABLE, refusal.to_string()),
+            false => invalid(refusal),
+        }
+    }
+}
+
 fn invalid(error: impl ToString) -> Refusal {
     Refusal(StatusCode::BAD_REQUEST, error.to_string())
 }
@@ -103,8 +120,17 @@ fn open<'a>(ruler: &'a Ruler, headers: &HeaderMap, names: &[&str]) -> Result<(&'
     Ok((store, tenant_of(header).map_err(invalid)?))
 }
 
-fn yaml(text: String) -> Response {
-    ([(CONTENT_TYPE, "application/yaml")], text).into_response()
+/// [`open`] for a request that relies on the bucket having the tenant's groups.
+fn open_intact<'a>(ruler: &'a Ruler, headers: &HeaderMap, names: &[&str]) -> Result<(&'a RuleStore, Tenant), Refusal> {
+    let (store, tenant) = open(ruler, headers, names)?;
+    match ruler.has_lost(Some(&tenant)) {
+        true => Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, store::lost_text())),
+        false => Ok((store, tenant)),
+    }
+}
+
+fn yaml(text: impl Into<Bytes>) -> Response {
+    ([(CONTENT_TYPE, "application/yaml")], text.into()).into_response()
 }
 
 fn accepted() -> Result<Response, Refusal> {
@@ -115,33 +141,58 @@ fn accepted() -> Result<Response, Refusal> {
         .into_response())
 }
 
+/// A response that stays charged until it is sent.
+struct Charged {
+    text: String,
+    _lease: Arc<Lease>,
+}
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        self.text.as_bytes()
+    }
+}
+
+/// A group on one line, without aliases; `None` if it is not YAML. It is charged to the current lease.
+fn one_line(text: &str) -> Result<Option<String>, quota::Refusal> {
+    let Ok(group) = Node::parse(text) else { return Ok(None) };
+    let _joining = Hold::of(3 * spec::expanded_bytes(&group))?;
+    let line = group.to_yaml();
+    // The response grows by doubling.
+    quota::hold(2 * line.len()).map(|()| Some(line))
+}
+
 async fn list(
     State(ruler): State<Arc<Ruler>>,
     headers: HeaderMap,
     namespace: Option<String>,
 ) -> Result<Response, Refusal> {
     let namespace = namespace.as_deref();
-    let (store, tenant) = open(&ruler, &headers, namespace.as_slice())?;
-    let (mut text, mut current) = (String::new(), None);
+    let (store, tenant) = open_intact(&ruler, &headers, namespace.as_slice())?;
+    let (mut text, mut current, lease) = (String::new(), None, ruler.listings.lease(&tenant));
     let (clock, prefix) = (
         &*ruler.env.clock,
         store::path(&[&[tenant.as_str()], namespace.as_slice()].concat()),
     );
     for object in in_time(clock, store.list(&prefix)).await? {
-        let group = in_time(clock, store.read(&object.location)).await?;
-        let group = group.and_then(|text| Node::parse(&text).ok());
+        let _turn = ruler.api_turns.enter(&tenant).await;
+        let Some(group) = in_time(clock, store.read(&object.location)).await? else {
+            continue;
+        };
+        let group = offload(&*ruler.env.spawn, "rule-group-listing", move || one_line(&group));
+        let group = lease.clone().scope(group).await.transpose()?.flatten();
         let (Some([_, namespace, _]), Some(group)) = (store::names(&object.location), group) else {
             continue;
         };
         if current.as_ref() != Some(&namespace) {
             let _ = writeln!(text, "{}:", json!(current.insert(namespace)));
         }
-        let _ = writeln!(text, "  - {}", group.to_yaml());
+        let _ = writeln!(text, "  - {group}");
     }
     match (text.is_empty(), namespace) {
         (true, Some(_)) => Err(not_found()),
-        (true, None) => Ok(yaml("{}\n".to_owned())),
-        (false, _) => Ok(yaml(text)),
+        (true, None) => Ok(yaml("{}\n")),
+        (false, _) => Ok(yaml(Bytes::from_owner(Charged { text, _lease: lease }))),
     }
 }
 
@@ -150,7 +201,7 @@ async fn show(
     headers: HeaderMap,
     Path((namespace, group)): Path<(String, String)>,
 ) -> Result<Response, Refusal> {
-    let (store, tenant) = open(&ruler, &headers, &[&namespace, &group])?;
+    let (store, tenant) = open_intact(&ruler, &headers, &[&namespace, &group])?;
     let path = store::path(&[tenant.as_str(), &namespace, &group]);
     in_time(&*ruler.env.clock, store.read(&path))
         .await?
@@ -164,16 +215,27 @@ async fn set(
     Path(namespace): Path<String>,
     body: Bytes,
 ) -> Result<Response, Refusal> {
-    open(&ruler, &headers, &[])?;
+    let (_, tenant) = open(&ruler, &headers, &[])?;
+    let _turn = ruler.api_turns.enter(&tenant).await;
     let text = config::decode_text(&body).map_err(invalid)?;
-    let group = store::parse(&ruler.env, namespace.clone(), text.clone(), ruler.parser).await;
-    let (group, clock) = (group.map_err(invalid)?, &*ruler.env.clock);
+    let (clock, parse) = (
+        &*ruler.env.clock,
+        store::parse(&ruler.env, namespace.clone(), text.clone(), ruler.parser),
+    );
+    let late = || {
+        invalid(format_args!(
+            "parsing the group exceeds the time limit of {PARSE_TIME_MAX:?}"
+        ))
+    };
+    let group = client::within(clock, PARSE_TIME_MAX, parse).await;
+    let group = group.ok_or_else(late)?.map_err(invalid)?;
     let (store, tenant) = open(&ruler, &headers, &[&namespace, &group.name])?;
     if group.interval_ms.is_some_and(|interval| interval < INTERVAL_MIN_MS) || text.len() > GROUP_BYTES_MAX {
         return Err(invalid(format_args!(
             "a group needs an interval of at least 1s and at most {GROUP_BYTES_MAX} bytes"
         )));
     }
+    ruler.check_room(&tenant, &group).map_err(invalid)?;
     let path = store::path(&[tenant.as_str(), &namespace, &group.name]);
     let existing = in_time(clock, store.list(&store::path(&[tenant.as_str()]))).await?;
     if existing.len() >= TENANT_GROUPS_MAX && existing.iter().all(|object| object.location != path) {
@@ -182,7 +244,7 @@ async fn set(
         )));
     }
     in_time(clock, store.0.put(&path, text.clone().into())).await?;
-    ruler.apply(vec![(path, Some(text))]).await;
+    ruler.apply(vec![(path, Some((text, Ok(group))))]).await;
     accepted()
 }
 
@@ -193,13 +255,16 @@ async fn delete(
     Path(names): Path<Vec<String>>,
 ) -> Result<Response, Refusal> {
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let (store, tenant) = open(&ruler, &headers, &names)?;
+    let (store, tenant) = open_intact(&ruler, &headers, &names)?;
     let clock = &*ruler.env.clock;
     let mut objects = in_time(clock, store.list(&store::path(&[tenant.as_str(), names[0]]))).await?;
     let selected = store::path(&[&[tenant.as_str()], &names[..]].concat());
     objects.retain(|object| object.location.prefix_matches(&selected));
     if objects.is_empty() {
         return Err(not_found());
+    }
+    if !ruler.has_lost(None) {
+        in_time(clock, store.mark()).await?;
     }
     for object in &objects {
         match in_time(clock, store.0.delete(&object.location)).await {
@@ -220,4 +285,26 @@ async fn reload(State(ruler): State<Arc<Ruler>>) -> Result<(), Refusal> {
             format!("cannot reload the rule files: {error:#}"),
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::{
+        memory::{Budget, Consumer},
+        quota::Quota,
+    };
+
+    #[tokio::test]
+    async fn aliases_expand_only_within_the_limits() {
+        let group = |count| {
+            let aliases: String = (0..count).map(|number| format!(", l{number}: *x")).collect();
+            format!("{{name: g, labels: {{a: &x {}{aliases}}}}}", "v".repeat(50_000))
+        };
+        let parse = |count| spec::parse_group("f", &Node::parse(&group(count)).unwrap(), Default::default());
+        assert!(parse(80).is_ok() && parse(90).unwrap_err().to_string().contains("4194304 bytes"));
+        let lease = Quota::new(&Budget::new(16 << 20), Consumer::Reads, 0).lease(&Tenant::default());
+        let listed = lease.scope(async { (0..10).take_while(|_| one_line(&group(9)).is_ok()).count() });
+        assert_eq!(listed.await, 2);
+    }
 }

@@ -82,6 +82,8 @@ struct Authorization {
 pub struct Client {
     http: reqwest::Client,
     config: HttpConfig,
+    /// The headers that name a tenant.
+    tenant_headers: Vec<HeaderName>,
     env: Env,
 }
 
@@ -141,10 +143,40 @@ impl Client {
         let client = Self {
             http: builder.build()?,
             config,
+            tenant_headers: TENANT_HEADERS.map(HeaderName::from_static).into(),
             env: env.clone(),
         };
         client.authenticate(client.http.post("http://localhost")).map(drop)?;
         Ok(client)
+    }
+
+    pub(crate) fn add_tenant_headers(&mut self, names: &[String]) -> anyhow::Result<()> {
+        for name in names {
+            let header = HeaderName::try_from(name).with_context(|| format!("the header {name:?} is invalid"))?;
+            if !self.tenant_headers.contains(&header) {
+                self.tenant_headers.push(header);
+            }
+        }
+        Ok(())
+    }
+
+    /// The tenant that a request for the data of `tenant` must name. The server may have another `default`, so that is
+    /// left out only if it is the standard one, or if `url`, `headers` or `http_headers` name a tenant for it.
+    pub(crate) fn tenant_to_name<'a>(
+        &self,
+        tenant: &'a Tenant,
+        default: &Tenant,
+        url: &str,
+        headers: &HeaderMap,
+    ) -> Option<&'a Tenant> {
+        let is_configured = |name: &HeaderName| {
+            let mut own = self.config.http_headers.keys();
+            headers.contains_key(name) || own.any(|own| own.eq_ignore_ascii_case(name.as_str()))
+        };
+        let is_named = || {
+            self.tenant_headers.iter().any(is_configured) || Url::parse(url).is_ok_and(|url| url.path().contains("/t/"))
+        };
+        Some(tenant).filter(|_| tenant != default || (*default != Tenant::default() && !is_named()))
     }
 
     /// Credential files are read for each request, so that they can be rotated.
@@ -214,15 +246,14 @@ impl Client {
         tenant: Option<&Tenant>,
         build: impl FnOnce(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response, String> {
-        let mut request = self
-            .authenticate(self.http.post(url))
-            .map_err(|error| format!("{error:#}"))?;
+        let request = self.authenticate(self.http.post(url));
+        let mut request = build(request.map_err(|error| format!("{error:#}"))?);
         if let Some(tenant) = tenant.and_then(|tenant| HeaderValue::try_from(tenant.as_str()).ok()) {
-            // These replace any of `http_headers`.
-            let named = TENANT_HEADERS.map(|name| (HeaderName::from_static(name), tenant.clone()));
-            request = request.headers(named.into_iter().collect());
+            // These replace any configured ones.
+            let named = self.tenant_headers.iter().map(|name| (name.clone(), tenant.clone()));
+            request = request.headers(named.collect());
         }
-        build(request).send().await.map_err(describe)
+        request.send().await.map_err(describe)
     }
 }
 
@@ -259,6 +290,14 @@ pub struct Endpoints {
     scheme: String,
     path_prefix: String,
     discovery: Discovery,
+}
+
+impl Endpoints {
+    /// Names tenants in these headers too, besides the usual ones.
+    pub fn with_tenant_headers(mut self, names: &[String]) -> anyhow::Result<Self> {
+        let client = Arc::get_mut(&mut self.client).context("the endpoints are in use")?;
+        client.add_tenant_headers(names).map(|()| self)
+    }
 }
 
 #[derive(Default, Deserialize)]

@@ -1,7 +1,7 @@
 //! Finds and loads rule files.
 
 use crate::spec::{self, GroupSpec};
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use model::{env::Fs, glob::Glob, tenant::Tenant};
 use promql::ast::ParserOptions;
 use std::{
@@ -16,8 +16,58 @@ const FILES_MAX: usize = 10_000;
 /// Rule groups with their tenants.
 pub type Groups = Vec<(Tenant, Arc<GroupSpec>)>;
 
-/// The text of each file.
-pub(crate) type Texts = BTreeMap<(Tenant, PathBuf), String>;
+/// The text of each file, or why it cannot be read.
+type Texts = BTreeMap<PathBuf, Result<String, String>>;
+
+/// The files of each tenant's directory, and under `None` those of the patterns.
+pub(crate) type Sources = BTreeMap<Option<Tenant>, Texts>;
+
+/// The files in use, and their groups.
+#[derive(Default)]
+pub(crate) struct Loaded {
+    sources: Sources,
+    groups: BTreeMap<Option<Tenant>, Groups>,
+    /// Why the current files of a source are not in use.
+    pub(crate) problems: BTreeMap<Option<Tenant>, String>,
+}
+
+impl Loaded {
+    pub(crate) fn groups(&self) -> Groups {
+        self.groups.values().flatten().cloned().collect()
+    }
+
+    /// Applies each source whose files are all valid. Any other keeps its groups, or gets those of its valid files if it
+    /// is new, so that a mistake affects only its own tenant.
+    pub(crate) fn update(&mut self, sources: Sources, default_tenant: &Tenant, options: ParserOptions) {
+        self.sources.retain(|source, _| sources.contains_key(source));
+        self.groups.retain(|source, _| sources.contains_key(source));
+        self.problems.clear();
+        for (source, texts) in sources {
+            let (tenant, old) = (source.as_ref().unwrap_or(default_tenant), self.sources.get(&source));
+            if old == Some(&texts) {
+                continue;
+            }
+            let (mut groups, mut problem) = (Groups::new(), None);
+            for (path, text) in &texts {
+                match parse(path, old.and_then(|old| old.get(path)?.as_deref().ok()), text, options) {
+                    Ok(parsed) => groups.extend(parsed.into_iter().map(|group| (tenant.clone(), Arc::new(group)))),
+                    Err(error) => {
+                        problem = problem.or(Some(format!("{error:#}")));
+                        let previous = self.groups.get(&source).into_iter().flatten();
+                        groups.extend(previous.filter(|(_, group)| Path::new(&group.file) == path).cloned());
+                    }
+                }
+            }
+            if problem.is_none() || old.is_none() {
+                self.groups.insert(source.clone(), groups);
+            }
+            match problem {
+                Some(problem) => _ = self.problems.insert(source, problem),
+                None => _ = self.sources.insert(source, texts),
+            }
+        }
+    }
+}
 
 /// Where rule files are.
 #[derive(Debug, Clone, Default)]
@@ -33,15 +83,16 @@ pub struct RuleFiles {
 impl RuleFiles {
     /// Reads and validates all files.
     pub fn load(&self, fs: &dyn Fs, options: ParserOptions) -> anyhow::Result<Groups> {
-        parse(&self.read(fs)?, options)
+        let mut loaded = Loaded::default();
+        loaded.update(self.read(fs)?, &self.default_tenant, options);
+        match loaded.problems.pop_first() {
+            Some((_, problem)) => bail!(problem),
+            None => Ok(loaded.groups()),
+        }
     }
 
-    pub(crate) fn read(&self, fs: &dyn Fs) -> anyhow::Result<Texts> {
-        let mut patterns: Vec<_> = self
-            .patterns
-            .iter()
-            .map(|pattern| (self.default_tenant.clone(), pattern.clone()))
-            .collect();
+    pub(crate) fn read(&self, fs: &dyn Fs) -> anyhow::Result<Sources> {
+        let mut patterns: Vec<_> = self.patterns.iter().map(|pattern| (None, pattern.clone())).collect();
         if let Some(dir) = &self.tenant_dir {
             let entries = fs.list(dir).with_context(|| format!("list {}", dir.display()))?;
             for entry in entries.iter().filter(|entry| !entry.name.starts_with('.')) {
@@ -52,28 +103,34 @@ impl RuleFiles {
                     path.display()
                 );
                 let tenant = Tenant::new(&entry.name).with_context(|| path.display().to_string())?;
-                patterns.extend(["*.yml", "*.yaml"].map(|name| (tenant.clone(), path.join(name))));
+                patterns.extend(["*.yml", "*.yaml"].map(|name| (Some(tenant.clone()), path.join(name))));
             }
         }
-        let mut texts = Texts::new();
-        for (tenant, pattern) in patterns {
+        let (mut sources, mut count) = (Sources::new(), 0);
+        for (source, pattern) in patterns {
+            let texts = sources.entry(source).or_default();
             for path in expand(fs, &pattern)? {
-                texts.insert((tenant.clone(), path.clone()), config::read(fs, &path)?);
-                ensure!(texts.len() <= FILES_MAX, "there are more than {FILES_MAX} rule files");
+                let text = config::read(fs, &path).map_err(|error| format!("{error:#}"));
+                count += usize::from(texts.insert(path, text).is_none());
+                ensure!(count <= FILES_MAX, "there are more than {FILES_MAX} rule files");
             }
         }
-        Ok(texts)
+        Ok(sources)
     }
 }
 
-pub(crate) fn parse(texts: &Texts, options: ParserOptions) -> anyhow::Result<Groups> {
-    let mut groups = Groups::new();
-    for ((tenant, path), text) in texts {
-        let file = path.display().to_string();
-        let parsed = spec::parse_file(&file, text, options).context(file)?;
-        groups.extend(parsed.into_iter().map(|group| (tenant.clone(), Arc::new(group))));
+/// The groups of a file whose text in use is `old`.
+fn parse(
+    path: &Path,
+    old: Option<&str>,
+    text: &Result<String, String>,
+    options: ParserOptions,
+) -> anyhow::Result<Vec<GroupSpec>> {
+    let (file, text) = (path.display().to_string(), text.clone().map_err(anyhow::Error::msg)?);
+    if let Some(old) = old {
+        config::check_complete(old, &text).context(file.clone())?;
     }
-    Ok(groups)
+    spec::parse_file(&file, &text, options).context(file)
 }
 
 /// The paths that match `pattern`, sorted. Any component may be a glob; `*` does not match a leading dot. A path

@@ -39,6 +39,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
+use stored::Written;
 
 /// No other member takes a group over in less time.
 pub(crate) const GAP_MIN_MS: i64 = 5_000;
@@ -113,6 +114,8 @@ pub(crate) struct Services {
     pub(crate) watchdog_fired: Gauge,
     /// The longest interval of the loaded rules by tenant, name and whether they alert.
     pub(crate) intervals: RwLock<HashMap<(Tenant, String, bool), i64>>,
+    /// The metrics that several loaded groups record.
+    pub(crate) shared_names: RwLock<HashSet<(Tenant, String)>>,
 }
 
 /// What one run of a group did.
@@ -241,12 +244,12 @@ impl Group {
         for rule in &mut self.rules {
             let started = clock.monotonic();
             rule.last_evaluation = Some(clock.now());
-            let outcome = match outputs.await_inputs(&rule.reads, inputs, at).await {
+            let mut outcome = match outputs.await_inputs(&rule.reads, inputs, at).await {
                 Ok(()) => rule.evaluate(inputs, at, &mut timeouts).await,
                 Err(failure) => Err(failure),
             };
-            match &outcome {
-                Ok(true) => outputs.in_transit.push((rule.spec.clone(), rule.previous.len())),
+            match &mut outcome {
+                Ok(written) => outputs.in_transit.extend(written.take()),
                 Err(failure @ Failure::Temporary(_)) if rule.spec.alerting.is_none() => {
                     outputs.missing.push((rule.spec.clone(), failure.clone()))
                 }
@@ -296,7 +299,7 @@ impl Group {
             return;
         }
         let spec = self.inputs.spec.clone();
-        let work = move || spec.rules.iter().map(|rule| Reads::of(&rule.expr)).collect::<Vec<_>>();
+        let work = move || Reads::of_each(&spec.rules);
         let all = match &self.inputs.services.spawn {
             Some(spawn) => offload(&**spawn, "rule-analysis", work).await.unwrap_or_default(),
             None => work(),
@@ -337,8 +340,8 @@ impl Group {
 /// The output of the earlier rules of one evaluation that later rules cannot read.
 #[derive(Default)]
 struct Outputs {
-    /// Written but perhaps not delivered, with the number of series.
-    in_transit: Vec<(Arc<RuleSpec>, usize)>,
+    /// Written but perhaps not delivered.
+    in_transit: Vec<Written>,
     /// Missing for a temporary reason.
     missing: Vec<(Arc<RuleSpec>, Failure)>,
 }
@@ -356,16 +359,14 @@ impl Outputs {
             if !self.in_transit.is_empty() && inputs.is_delivered() {
                 self.in_transit.clear();
             }
-            let Some(index) = self.in_transit.iter().rposition(|(input, _)| reads.includes(input)) else {
+            let Some(index) = self.in_transit.iter().rposition(|input| reads.includes(&input.rule)) else {
                 return Ok(());
             };
-            let (input, series) = self.in_transit.remove(index);
-            if let Err(failure) = inputs.await_output(&input, series, at).await {
+            let input = self.in_transit.remove(index);
+            if let Err(failure) = inputs.await_output(&input, at).await {
                 // The queue is in order, so waiting for the others would fail too.
-                let stuck = [input]
-                    .into_iter()
-                    .chain(self.in_transit.drain(index..).map(|(spec, _)| spec));
-                self.missing.extend(stuck.map(|spec| (spec, failure.clone())));
+                let stuck = [input].into_iter().chain(self.in_transit.drain(index..));
+                self.missing.extend(stuck.map(|input| (input.rule, failure.clone())));
             }
         }
     }

@@ -6,7 +6,11 @@ use model::{
     matcher::{MatchOp, Matcher},
 };
 use promql::{ast::ParserOptions, format::quote};
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// A selector whose regular expressions match more of a group's metrics counts as matching all.
+const MATCHED_MAX: usize = 64;
 
 /// The distinct selectors of an expression.
 #[derive(Default)]
@@ -17,8 +21,10 @@ pub(crate) struct Selector {
     pub(crate) text: String,
     /// The metric, if it names exactly one.
     pub(crate) name: Option<Arc<str>>,
-    /// Those on the name, and those that need no regular expression.
+    /// Those that need no regular expression. A compiled one would hold memory that queries need.
     matchers: Vec<Matcher>,
+    /// The hashes of the group's metrics that the regular expressions on the name match; `None` for all.
+    matched: Option<Box<[u64]>>,
 }
 
 /// A selector that Prometheus 2 parses too, if the label names allow it.
@@ -31,17 +37,29 @@ pub(crate) fn selector_text(matchers: &[Matcher]) -> String {
 }
 
 impl Reads {
-    pub(crate) fn of(expr: &str) -> Self {
-        let selector = |mut matchers: Vec<Matcher>| {
+    /// Those of each rule of a group. They know only the rules of that group.
+    pub(crate) fn of_each(rules: &[Arc<RuleSpec>]) -> Vec<Self> {
+        let metrics = rules.iter().flat_map(|rule| metric_names(rule)).collect();
+        rules.iter().map(|rule| Self::of(&rule.expr, &metrics)).collect()
+    }
+
+    fn of(expr: &str, metrics: &BTreeSet<&str>) -> Self {
+        let selector = |matchers: Vec<Matcher>| {
             let text = selector_text(&matchers);
-            matchers.retain(|matcher| {
-                &*matcher.name == METRIC_NAME || matches!(matcher.op, MatchOp::Equal | MatchOp::NotEqual)
+            let (matchers, mut patterns): (Vec<_>, Vec<_>) =
+                (matchers.into_iter()).partition(|matcher| matches!(matcher.op, MatchOp::Equal | MatchOp::NotEqual));
+            patterns.retain(|matcher| &*matcher.name == METRIC_NAME);
+            let matched = (!patterns.is_empty()).then(|| {
+                let matched = (metrics.iter()).filter(|metric| patterns.iter().all(|pattern| pattern.matches(metric)));
+                let hashes = matched.map(|metric| xxh3_64(metric.as_bytes()));
+                hashes.take(MATCHED_MAX + 1).collect::<Box<[_]>>()
             });
             let name = (matchers.iter()).find(|matcher| &*matcher.name == METRIC_NAME && matcher.op == MatchOp::Equal);
             Selector {
                 text,
                 name: name.map(|matcher| matcher.value.clone()),
                 matchers,
+                matched: matched.filter(|matched| matched.len() <= MATCHED_MAX),
             }
         };
         let parsed = promql::parse::parse(expr, ParserOptions::ALL).map(|parsed| parsed.selectors());
@@ -65,7 +83,9 @@ impl Reads {
 impl Selector {
     pub(crate) fn includes(&self, rule: &RuleSpec) -> bool {
         let is_alert = rule.alerting.is_some();
-        metric_names(rule).any(|metric| {
+        let is_matched =
+            |metric: &&str| (self.matched.as_ref()).is_none_or(|all| all.contains(&xxh3_64(metric.as_bytes())));
+        metric_names(rule).filter(is_matched).any(|metric| {
             self.matchers.iter().all(|matcher| match &*matcher.name {
                 METRIC_NAME => matcher.matches(metric),
                 "alertname" if is_alert => matcher.matches(&rule.name),
@@ -87,17 +107,19 @@ mod tests {
             .unwrap()
             .remove(0))
         .rules;
+        let metrics = rules.iter().flat_map(|rule| metric_names(rule)).collect();
         for (expr, expected) in [
             ("rate(job:up[5m])", [true, false]),
             ("job:up:sum + up{x='job:up'} # job:up", [false, false]),
             ("{__name__=~'job:.*'}", [true, false]),
+            ("{__name__=~'.+', __name__!~'job:.*'}", [false, true]),
             ("job:up{a='c'}", [false, false]),
             ("{job='x'}", [true, true]),
             ("ALERTS{alertname='Down'}", [false, true]),
             ("ALERTS{alertname='Other'}", [false, false]),
         ] {
             assert_eq!(
-                [0, 1].map(|rule| Reads::of(expr).includes(&rules[rule])),
+                [0, 1].map(|rule| Reads::of(expr, &metrics).includes(&rules[rule])),
                 expected,
                 "{expr}"
             );

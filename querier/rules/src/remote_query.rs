@@ -2,6 +2,7 @@
 
 mod histogram;
 mod layout;
+mod stores;
 #[cfg(test)]
 mod tests;
 
@@ -9,7 +10,7 @@ use crate::{
     backend::{Failure, Source},
     client::{self, Client, DISCOVERY_INTERVAL, Endpoints},
 };
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use histogram::{Buckets, Certainty, Decoded, Layout};
 use model::{
     env::Env,
@@ -145,7 +146,7 @@ impl RemoteQuery {
             ("histogram_layout", "true"),
         ];
         let lease = self.quota.lease(tenant);
-        let tenant = Some(tenant).filter(|tenant| **tenant != self.default_tenant);
+        let tenant = client.tenant_to_name(tenant, &self.default_tenant, url, &Default::default());
         let unavailable = |error: String| Attempt::Unavailable(format!("{url}: {error}"));
         let response = match client.post(url, tenant, |request| request.form(&form)).await {
             Ok(response) if response.status() == 200 => response,
@@ -175,9 +176,25 @@ impl RemoteQuery {
         }
     }
 
+    /// The preferred server, unless it has lost more stores than another.
+    async fn choose(&self, servers: &[(String, Arc<Client>)]) -> usize {
+        let preferred = self.preferred.load(Ordering::Relaxed) % servers.len().max(1);
+        let lost = async |index: usize| stores::lost(&servers[index].0, &servers[index].1).await;
+        let own = match servers.len() {
+            0 | 1 => None,
+            _ => lost(preferred).await,
+        };
+        let Some(own @ 1..) = own else { return preferred };
+        let others = (0..servers.len()).filter(|index| *index != preferred);
+        let others = join_all(others.map(|index| async move { Some((lost(index).await?, index)) })).await;
+        let best = others.into_iter().flatten().min().filter(|(lost, _)| *lost < own);
+        best.map_or(preferred, |(_, index)| index)
+    }
+
     /// Tries the servers until one has a complete result, and prefers that one from then on.
     async fn query_any(&self, tenant: &Tenant, expr: &str, at: Timestamp, partial: bool) -> Result<Data, Failure> {
-        let (servers, first) = (self.servers.read().clone(), self.preferred.load(Ordering::Relaxed));
+        let servers = self.servers.read().clone();
+        let first = self.choose(&servers).await;
         let mut best = Err(Failure::Temporary("no query endpoint is known".to_owned()));
         for index in (first..first + servers.len()).map(|index| index % servers.len()) {
             best = match (self.query_one(&servers[index], tenant, expr, at, partial).await, best) {

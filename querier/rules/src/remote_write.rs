@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Tenancy {
-    /// Its requests name no tenant.
+    /// The only one whose output a destination's configuration may send to another tenant.
     pub default_tenant: Tenant,
     /// Headers that name the tenant, besides the usual ones.
     pub headers: Vec<String>,
@@ -99,12 +99,13 @@ impl RemoteWrite {
     /// Opens the queues in `dir`, and sends from them in the background until `stop` is cancelled.
     pub fn start_all(
         dir: &Path,
-        destinations: Vec<Destination>,
+        mut destinations: Vec<Destination>,
         tenancy: Tenancy,
         env: &Env,
         registry: &mut Registry,
         stop: CancellationToken,
     ) -> anyhow::Result<Arc<Self>> {
+        (destinations.iter_mut()).try_for_each(|to| to.client.add_tenant_headers(&tenancy.headers))?;
         let registry = registry.sub_registry_with_prefix("narthex_rule_remote_write");
         let bytes = Gauge::default();
         registry.register("queue_bytes", "Bytes of rule output waiting to be sent", bytes.clone());

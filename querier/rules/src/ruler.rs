@@ -2,6 +2,7 @@
 
 mod metrics;
 mod schedule;
+mod bucket;
 mod listing;
 #[cfg(test)]
 mod tests;
@@ -9,7 +10,7 @@ mod tests;
 use crate::{
     alerts::is_watchdog,
     client,
-    files::{self, Groups, RuleFiles, Texts},
+    files::{Groups, Loaded, RuleFiles, Sources},
     group::{Context, Group, Services},
     notifier::Notifier,
     sharding::{Members, Peers, group_id},
@@ -17,7 +18,7 @@ use crate::{
     store::{Cache, Known, LocalCopy, RuleStore},
     template::Expander,
 };
-use anyhow::Context as _;
+use anyhow::bail;
 use metrics::Metrics;
 use model::{
     admission::{Bounds, Gate},
@@ -34,18 +35,24 @@ use schedule::{Pauses, Task};
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
     path::PathBuf,
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 /// How often files are read and members polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-const BUCKET_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Changed files must stay the same for this long, so that a write in progress is not applied.
 const SETTLE: Duration = Duration::from_millis(250);
+
+/// A group is charged only once it is parsed, and a tenant's limits hold only if its groups are checked in turn.
+const PARSERS: Bounds = Bounds {
+    running: 4,
+    tenant_running: 1,
+    waiting: usize::MAX,
+};
 
 /// What a [`Ruler`] is made of.
 pub struct RulerParts {
@@ -88,12 +95,20 @@ pub struct Ruler {
     peers: Option<Arc<dyn Peers>>,
     notifier: Arc<Notifier>,
     slots: Gate,
+    /// For the API to list a group, or to parse, check and store one.
+    pub(crate) api_turns: Gate,
+    /// Charged for the responses of the API.
+    pub(crate) listings: Arc<Quota>,
+    readers: Gate,
     concurrency: usize,
     spare_slots: usize,
     ready: watch::Receiver<bool>,
     /// Held during a reload.
-    texts: tokio::sync::Mutex<Texts>,
+    loaded: tokio::sync::Mutex<Loaded>,
     cache: tokio::sync::Mutex<Cache>,
+    cache_changed: Notify,
+    /// Reading a group from the bucket has failed since the last listing.
+    has_read_failed: AtomicBool,
     state: Mutex<State>,
     metrics: Metrics,
     pauses: Mutex<Pauses>,
@@ -105,7 +120,11 @@ pub struct Ruler {
 #[derive(Default)]
 struct State {
     from_files: Groups,
+    /// Why the files of a tenant's directory are not in use.
+    file_problems: BTreeMap<Option<Tenant>, String>,
     bucket: Known,
+    /// The bucket cannot be read, and another member has a newer copy of its groups.
+    is_outdated: bool,
     /// `None` until the first poll.
     members: Option<Members>,
     running: BTreeMap<u64, Running>,
@@ -120,7 +139,11 @@ struct Running {
 
 impl State {
     fn loaded(&self) -> impl Iterator<Item = (u64, &Tenant, &Arc<GroupSpec>)> {
-        let groups = self.from_files.iter().chain(&self.bucket.groups);
+        self.groups(!self.is_outdated)
+    }
+
+    fn groups(&self, with_stored: bool) -> impl Iterator<Item = (u64, &Tenant, &Arc<GroupSpec>)> {
+        let groups = (self.from_files.iter()).chain(self.bucket.groups.iter().filter(move |_| with_stored));
         groups.map(|(tenant, spec)| (group_id(tenant, &spec.file, &spec.name), tenant, spec))
     }
 }
@@ -140,7 +163,7 @@ fn catch_up_concurrency(concurrency: usize) -> usize {
 }
 
 impl Ruler {
-    /// Loads the rule files, which must be valid, and runs until `stop` is cancelled.
+    /// Loads the rule files, and runs until `stop` is cancelled. Those outside the tenants' directories must be valid.
     pub fn start(
         parts: RulerParts,
         env: &Env,
@@ -168,8 +191,11 @@ impl Ruler {
             concurrency,
             ready,
         } = parts;
-        let texts = files.read(&*env.fs)?;
-        let from_files = files::parse(&texts, parser)?;
+        let (sources, mut loaded) = (files.read(&*env.fs)?, Loaded::default());
+        loaded.update(sources.clone(), &files.default_tenant, parser);
+        if let Some(problem) = loaded.problems.remove(&None) {
+            bail!(problem);
+        }
         let registry = registry.sub_registry_with_prefix("narthex_rule");
         let (metrics, quota) = (Metrics::new(registry), Quota::new(env.memory(), Consumer::Rules, 0));
         let services = Services {
@@ -183,6 +209,7 @@ impl Ruler {
             ignored_labels: options.restore_ignored_labels,
             watchdog_fired: metrics.watchdog_fired.clone(),
             intervals: Default::default(),
+            shared_names: Default::default(),
         };
         let local = options.groups_dir.map(|dir| LocalCopy { dir, env: env.clone() });
         let waiting = metrics.waiting.clone();
@@ -197,10 +224,15 @@ impl Ruler {
             slots: gate(concurrency + options.spare_slots, move |_, count| {
                 _ = waiting.set(count as i64)
             }),
+            listings: Quota::new(env.memory(), Consumer::Reads, 0),
+            api_turns: Gate::new("rules API", PARSERS, |_, _| {}),
+            readers: Gate::new("stored rule group", PARSERS, |_, _| {}),
             concurrency,
             ready,
-            texts: texts.into(),
-            cache: Cache::new(local, parser, env).into(),
+            loaded: Default::default(),
+            cache: Cache::new(local, env).into(),
+            cache_changed: Notify::new(),
+            has_read_failed: false.into(),
             state: Mutex::default(),
             metrics,
             env: env.clone(),
@@ -208,11 +240,12 @@ impl Ruler {
             services: Arc::new(services),
             stop: stop.clone(),
         });
-        ruler.load(|state| state.from_files = from_files);
+        ruler.use_files(&loaded);
+        *ruler.loaded.try_lock()? = loaded;
         let this = ruler.clone();
         client::spawn(env, "ruler", stop, async move {
             tokio::join!(
-                this.follow_files(),
+                this.follow_files(sources),
                 this.follow_bucket(),
                 this.follow_members(),
                 this.follow_pauses()
@@ -221,33 +254,39 @@ impl Ruler {
         Ok(ruler)
     }
 
-    /// Reads the rule files again. After an error all previous rules keep running.
+    /// Reads the rule files again. After an error in a tenant's directory, or in the other files, the previous rules from
+    /// there keep running.
     pub async fn reload(self: &Arc<Self>) -> anyhow::Result<()> {
-        let mut in_use = self.texts.lock().await;
-        let load = || {
-            let texts = self.files.read(&*self.env.fs)?;
-            for (key, (old, new)) in texts
-                .iter()
-                .filter_map(|(key, new)| Some((key, (in_use.get(key)?, new))))
-            {
-                config::check_complete(old, new).with_context(|| key.1.display().to_string())?;
-            }
-            anyhow::Ok((files::parse(&texts, self.parser)?, texts))
-        };
-        let loaded = load().inspect_err(|error| {
+        let mut loaded = self.loaded.lock().await;
+        let sources = self.files.read(&*self.env.fs).inspect_err(|error| {
+            self.metrics.reloaded.set(0);
             tracing::error!("cannot reload the rule files; keeping the previous rules: {error:#}")
-        });
-        self.metrics.reloaded.set(loaded.is_ok().into());
-        let (groups, texts) = loaded?;
-        tracing::info!(files = texts.len(), groups = groups.len(), "reloaded the rule files");
-        *in_use = texts;
-        self.load(|state| state.from_files = groups);
+        })?;
+        let files: usize = sources.values().map(BTreeMap::len).sum();
+        loaded.update(sources, &self.files.default_tenant, self.parser);
+        self.use_files(&loaded);
+        if let Some(problem) = loaded.problems.values().next() {
+            bail!(problem.clone());
+        }
+        tracing::info!(files, groups = loaded.groups().len(), "reloaded the rule files");
         Ok(())
     }
 
-    async fn follow_files(self: &Arc<Self>) {
+    fn use_files(self: &Arc<Self>, loaded: &Loaded) {
+        for (tenant, problem) in &loaded.problems {
+            let tenant = tenant.as_ref().map(Tenant::as_str);
+            tracing::error!(
+                tenant,
+                "cannot reload the rule files; keeping the previous rules: {problem}"
+            );
+        }
+        self.metrics.reloaded.set(loaded.problems.is_empty().into());
+        self.load(|state| (state.from_files, state.file_problems) = (loaded.groups(), loaded.problems.clone()));
+    }
+
+    async fn follow_files(self: &Arc<Self>, first: Sources) {
         let read = || self.files.read(&*self.env.fs).map_err(|error| format!("{error:#}"));
-        let mut seen = Ok(self.texts.lock().await.clone());
+        let mut seen = Ok(first);
         loop {
             self.env.clock.sleep(POLL_INTERVAL).await;
             let found = read();
@@ -259,31 +298,6 @@ impl Ruler {
                     let _ = self.reload().await;
                 }
             }
-        }
-    }
-
-    /// Applies a change that the API has made in the bucket; no text is a deletion.
-    pub(crate) async fn apply(self: &Arc<Self>, changes: Vec<(object_store::path::Path, Option<String>)>) {
-        let mut cache = self.cache.lock().await;
-        cache.apply(changes).await;
-        self.load(|state| state.bucket = cache.known());
-    }
-
-    /// Starts with the local copy, since the bucket may hang. After an error the previous groups keep running.
-    async fn follow_bucket(self: &Arc<Self>) {
-        let Some(store) = &self.store else { return };
-        let mut cache = self.cache.lock().await;
-        cache.load().await;
-        self.load(|state| state.bucket = cache.known());
-        loop {
-            let synced = cache.sync(store).await;
-            if let (1, Err(error)) = (self.metrics.synced.set(synced.is_ok().into()), synced) {
-                tracing::error!(%error, "cannot read the rules in the bucket; keeping the previous ones");
-            }
-            self.load(|state| state.bucket = cache.known());
-            drop(cache);
-            self.env.clock.sleep(BUCKET_INTERVAL).await;
-            cache = self.cache.lock().await;
         }
     }
 
@@ -308,6 +322,9 @@ impl Ruler {
             .map_or(Some(String::new()), |peers| peers.own_address());
         let mut state = self.state.lock();
         change(&mut state);
+        let (bucket, members) = (&state.bucket, state.members.as_ref());
+        let is_cut_off = (!bucket.is_listed || self.metrics.synced.get() == 0) && bucket.lost.is_empty();
+        state.is_outdated = is_cut_off && members.is_some_and(|members| members.has_newer(&bucket.version));
         let (mut previous, mut running) = (std::mem::take(&mut state.running), BTreeMap::new());
         for (id, tenant, spec) in state.loaded() {
             let task = previous.remove(&id);
@@ -340,8 +357,12 @@ impl Ruler {
         self.update(|state| {
             change(state);
             let (mut intervals, mut watchdogs) = (HashMap::new(), 0);
-            for (_, tenant, spec) in state.loaded() {
+            let (mut recorders, mut shared) = (HashMap::new(), HashSet::new());
+            for (id, tenant, spec) in state.groups(true) {
                 for rule in &spec.rules {
+                    if rule.alerting.is_none() && *recorders.entry((tenant, &rule.name)).or_insert(id) != id {
+                        shared.insert((tenant.clone(), rule.name.clone()));
+                    }
                     watchdogs += i64::from(is_watchdog(rule));
                     let longest = intervals.entry((tenant.clone(), rule.name.clone(), rule.alerting.is_some()));
                     let longest = longest.or_insert(0);
@@ -350,6 +371,7 @@ impl Ruler {
             }
             self.metrics.watchdogs.set(watchdogs);
             *self.services.intervals.write() = intervals;
+            *self.services.shared_names.write() = shared;
         });
     }
 

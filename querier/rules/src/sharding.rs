@@ -4,6 +4,7 @@
 //! with the highest hash of address and group owns it (rendezvous hashing). So a member without the file, an older
 //! version or a Thanos receiver never owns a group. During a partition both sides evaluate it, at the same timestamps.
 
+use crate::store::Version;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use model::{env::Clock, tenant::Tenant};
@@ -19,6 +20,9 @@ pub const REQUEST_PREFIX: &[u8] = b"rule-groups-1:";
 
 /// Among the groups that a member has loaded, this says that it has read the bucket.
 pub(crate) const SYNCED: u64 = 0;
+
+/// The groups that a member has loaded may end with this and the three numbers of a [`Version`].
+const VERSION: u64 = 1;
 
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -44,8 +48,30 @@ pub(crate) fn group_id(tenant: &Tenant, file: &str, name: &str) -> u64 {
         .fold(0, |seed, part| xxh3_64_with_seed(part.as_bytes(), seed))
 }
 
-pub(crate) fn encode(groups: impl Iterator<Item = u64>) -> Bytes {
-    groups.flat_map(u64::to_le_bytes).collect()
+pub(crate) fn encode(groups: impl Iterator<Item = u64>, version: Option<Version>) -> Bytes {
+    let version = version.map(|v| [VERSION, v.digest, v.changed.cast_unsigned(), v.listed.cast_unsigned()]);
+    groups
+        .chain(version.into_iter().flatten())
+        .flat_map(u64::to_le_bytes)
+        .collect()
+}
+
+fn decode(bytes: &[u8]) -> (HashSet<u64>, Option<Version>) {
+    let numbers: Vec<_> = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
+    match numbers[..] {
+        [ref groups @ .., VERSION, digest, changed, listed] => {
+            let (changed, listed) = (changed.cast_signed(), listed.cast_signed());
+            (
+                groups.iter().copied().collect(),
+                Some(Version {
+                    digest,
+                    changed,
+                    listed,
+                }),
+            )
+        }
+        _ => (numbers.into_iter().collect(), None),
+    }
 }
 
 /// The response of each of `members` to the request for `tenant`.
@@ -62,9 +88,9 @@ pub(crate) async fn broadcast(
     join_all(members.iter().cloned().map(send)).await
 }
 
-/// The groups of each member that responded recently, and when it did.
+/// The groups of each member that responded recently, when it did, and the version of its stored groups.
 #[derive(Clone, Default)]
-pub(crate) struct Members(BTreeMap<String, (Duration, HashSet<u64>)>);
+pub(crate) struct Members(BTreeMap<String, (Duration, HashSet<u64>, Option<Version>)>);
 
 impl Members {
     pub(crate) async fn poll(&mut self, peers: &dyn Peers, clock: &dyn Clock) {
@@ -73,12 +99,12 @@ impl Members {
         let now = clock.monotonic();
         for (address, response) in others.iter().zip(responses) {
             if let Some(bytes) = response {
-                let groups = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
-                self.0.insert(address.clone(), (now, groups));
+                let (groups, version) = decode(&bytes);
+                self.0.insert(address.clone(), (now, groups, version));
             }
         }
         self.0
-            .retain(|address, (seen, _)| now.saturating_sub(*seen) < EXPIRY && others.contains(address));
+            .retain(|address, (seen, ..)| now.saturating_sub(*seen) < EXPIRY && others.contains(address));
     }
 
     pub(crate) fn addresses(&self) -> Vec<String> {
@@ -86,14 +112,18 @@ impl Members {
     }
 
     pub(crate) fn has(&self, group: u64) -> bool {
-        self.0.values().any(|(_, groups)| groups.contains(&group))
+        self.0.values().any(|(_, groups, _)| groups.contains(&group))
+    }
+
+    pub(crate) fn has_newer(&self, own: &Version) -> bool {
+        (self.0.values()).any(|(.., version)| version.is_some_and(|version| version.supersedes(own)))
     }
 
     pub(crate) fn is_owner(&self, own: &str, group: u64) -> bool {
         let rank = |address: &str| xxh3_64_with_seed(address.as_bytes(), group);
         self.0
             .iter()
-            .all(|(address, (_, groups))| !groups.contains(&group) || rank(address) <= rank(own))
+            .all(|(address, (_, groups, _))| !groups.contains(&group) || rank(address) <= rank(own))
     }
 }
 
@@ -110,7 +140,7 @@ mod tests {
                 let others = loaded.iter().filter(|other| **other != loaded[*index]);
                 let members = Members(
                     others
-                        .map(|(name, ids)| (name.to_string(), (Duration::ZERO, ids.clone().collect())))
+                        .map(|(name, ids)| (name.to_string(), (Duration::ZERO, ids.clone().collect(), None)))
                         .collect(),
                 );
                 loaded[*index].1.contains(&group) && members.is_owner(loaded[*index].0, group)

@@ -28,12 +28,18 @@ const RULE_KEYS: &[&str] = &[
     "annotations",
 ];
 
-/// The memory of a file's rules, and of a stored group's. Aliases and group labels can make it far exceed the text.
+/// The size of a file's rules, and of a stored group's. Aliases and group labels can make it far exceed the text.
 const FILE_BYTES_MAX: usize = 64 << 20;
 const STORED_GROUP_BYTES_MAX: usize = 4 << 20;
 
-/// Memory of a rule or a label besides its text.
+/// What a rule or a label counts towards those limits besides its text.
 const ENTRY_BYTES: usize = 32;
+
+/// Memory besides the text, once a group is loaded and has its task, its state and its status.
+const LOADED_GROUP_BYTES: usize = 8192;
+const LOADED_RULE_BYTES: usize = 2048;
+const LOADED_LABEL_BYTES: usize = 128;
+const LOADED_MATCHER_BYTES: usize = 384;
 
 /// A validated rule group.
 #[derive(Debug, Clone, PartialEq)]
@@ -47,6 +53,8 @@ pub struct GroupSpec {
     pub(crate) limit: usize,
     pub(crate) partial_response: bool,
     pub(crate) rules: Vec<Arc<RuleSpec>>,
+    /// The memory of the loaded group, without its alerts and output.
+    pub(crate) bytes: usize,
 }
 
 #[derive(Debug, PartialEq)]
@@ -59,6 +67,22 @@ pub(crate) struct RuleSpec {
     /// Those of the group, overridden by those of the rule. An empty value removes the label.
     pub(crate) labels: Pairs,
     pub(crate) alerting: Option<AlertingSpec>,
+    matcher_count: usize,
+}
+
+impl RuleSpec {
+    /// The lengths of the labels and annotations.
+    fn pair_lengths(&self) -> impl Iterator<Item = usize> {
+        let annotations = self.alerting.iter().flat_map(|alerting| &alerting.annotations);
+        (self.labels.iter().chain(annotations)).map(|(name, value)| name.len() + value.len())
+    }
+
+    /// The status and the selectors hold copies of the texts.
+    fn loaded_bytes(&self) -> usize {
+        let pairs: usize = self.pair_lengths().map(|length| LOADED_LABEL_BYTES + 2 * length).sum();
+        let texts = self.name.len() + self.expr.len() + self.formatted.len();
+        LOADED_RULE_BYTES + pairs + 3 * texts + self.matcher_count * LOADED_MATCHER_BYTES
+    }
 }
 
 #[derive(Debug, PartialEq)]
@@ -72,9 +96,8 @@ pub(crate) type Pairs = std::collections::BTreeMap<String, String>;
 
 /// The pairs without those whose value is empty.
 pub(crate) fn labels_of(pairs: &Pairs) -> Labels {
-    pairs
-        .iter()
-        .fold(Labels::empty(), |labels, (name, value)| labels.with(name, value))
+    // The names are distinct and not empty.
+    Labels::new(pairs).unwrap_or_default()
 }
 
 impl GroupSpec {
@@ -112,12 +135,8 @@ impl Room {
     }
 
     fn take(&mut self, rule: &RuleSpec, node: &Node) -> Result<(), Error> {
-        let pairs = rule
-            .labels
-            .iter()
-            .chain(rule.alerting.iter().flat_map(|alerting| &alerting.annotations));
-        let texts = pairs.chain([(&rule.name, &rule.expr)]);
-        self.bytes += texts.map(|(a, b)| ENTRY_BYTES + a.len() + b.len()).sum::<usize>();
+        let lengths = rule.pair_lengths().chain([rule.name.len() + rule.expr.len()]);
+        self.bytes += lengths.map(|length| ENTRY_BYTES + length).sum::<usize>();
         match self.bytes <= self.bytes_max {
             true => Ok(()),
             false => Err(node.error(format_args!(
@@ -130,7 +149,21 @@ impl Room {
 
 /// A group of the rules API.
 pub(crate) fn parse_group(file: &str, node: &Node, options: ParserOptions) -> Result<GroupSpec, Error> {
+    if expanded_bytes(node) > STORED_GROUP_BYTES_MAX {
+        return Err(node.error(format_args!(
+            "the group exceeds the limit of {STORED_GROUP_BYTES_MAX} bytes once aliases are expanded"
+        )));
+    }
     parse_group_within(file, node, options, &mut Room::new(STORED_GROUP_BYTES_MAX))
+}
+
+/// About the length of a value as text without aliases.
+pub(crate) fn expanded_bytes(node: &Node) -> usize {
+    let entry = |(key, value): &(Node, Node)| expanded_bytes(key) + expanded_bytes(value);
+    let bytes = (node.text().map(str::len))
+        .or_else(|_| node.items().map(|items| items.iter().map(expanded_bytes).sum()))
+        .or_else(|_| node.entries().map(|entries| entries.iter().map(entry).sum()));
+    4 + bytes.unwrap_or(0)
 }
 
 fn parse_group_within(file: &str, node: &Node, options: ParserOptions, room: &mut Room) -> Result<GroupSpec, Error> {
@@ -164,14 +197,16 @@ fn parse_group_within(file: &str, node: &Node, options: ParserOptions, room: &mu
         let rule = parse_rule(node, &labels, options)?;
         room.take(&rule, node).map(|()| Arc::new(rule))
     });
+    let rules = rules.collect::<Result<Vec<_>, _>>()?;
     Ok(GroupSpec {
+        bytes: LOADED_GROUP_BYTES + rules.iter().map(|rule| rule.loaded_bytes()).sum::<usize>(),
         file: file.to_owned(),
         name,
         interval_ms: duration(&node.get("interval"))?.filter(|interval| *interval > 0),
         query_offset_ms: duration(&node.get("query_offset"))?,
         limit: node.get("limit").decode::<i64>()?.max(0) as usize,
         partial_response,
-        rules: rules.collect::<Result<_, _>>()?,
+        rules,
     })
 }
 
@@ -210,6 +245,7 @@ fn parse_rule(node: &Node, group_labels: &Pairs, options: ParserOptions) -> Resu
         name: name.to_owned(),
         expr: expr.text()?.to_owned(),
         formatted: parsed.to_string(),
+        matcher_count: parsed.selectors().iter().map(Vec::len).sum(),
         labels,
         alerting: is_alert.then_some(alerting),
     })

@@ -1,10 +1,14 @@
 //! Rule groups in the bucket, one object each: `narthex-rules/TENANT/NAMESPACE/GROUP`, with the names in base64.
 
+mod version;
 mod local;
+mod usage;
 mod cache;
 
-pub(crate) use cache::{Cache, Known};
+pub(crate) use cache::{Cache, Job, Known, Parsed};
 pub(crate) use local::LocalCopy;
+pub(crate) use usage::Usage;
+pub(crate) use version::Version;
 
 use crate::{
     client,
@@ -22,6 +26,11 @@ use promql::ast::ParserOptions;
 use std::{sync::Arc, time::Duration};
 
 const PREFIX: &str = "narthex-rules";
+
+/// An empty object that stays when the last group is deleted. A bucket that lacks both it and a known group is not the
+/// one that had the group, as when a volume is unmounted.
+const MARKER: &str = "narthex-rules/in-use.marker";
+
 pub(crate) const GROUP_BYTES_MAX: usize = 1 << 20;
 pub(crate) const TENANT_GROUPS_MAX: usize = 1000;
 pub(crate) const INTERVAL_MIN_MS: i64 = 1000;
@@ -38,6 +47,14 @@ pub(crate) async fn in_time<T>(clock: &dyn Clock, operation: impl Future<Output 
         source: format!("no response within {TIMEOUT:?}").into(),
     };
     client::within(clock, TIMEOUT, operation).await.ok_or_else(timed_out)?
+}
+
+/// What a tenant is told while the bucket lacks its groups.
+pub(crate) fn lost_text() -> String {
+    format!(
+        "the bucket lacks known rule groups and the object {MARKER}; the groups keep running until it is restored, \
+         they are stored again or that object is created"
+    )
 }
 
 /// Parses a group off the query threads. A panic makes it invalid.
@@ -74,10 +91,20 @@ pub(crate) fn names(path: &Path) -> Option<[String; 3]> {
 impl RuleStore {
     /// The groups below `prefix`, sorted.
     pub(crate) async fn list(&self, prefix: &Path) -> Result<Vec<ObjectMeta>> {
+        Ok(self.list_with_marker(prefix).await?.0)
+    }
+
+    /// The same, and whether the [`MARKER`] is below `prefix`.
+    pub(crate) async fn list_with_marker(&self, prefix: &Path) -> Result<(Vec<ObjectMeta>, bool)> {
         let mut objects: Vec<_> = self.0.list(Some(prefix)).try_collect().await?;
+        let is_marked = objects.iter().any(|object| object.location.as_ref() == MARKER);
         objects.retain(|object| names(&object.location).is_some());
         objects.sort_by_cached_key(|object| names(&object.location));
-        Ok(objects)
+        Ok((objects, is_marked))
+    }
+
+    pub(crate) async fn mark(&self) -> Result<()> {
+        self.0.put(&MARKER.into(), Default::default()).await.map(drop)
     }
 
     /// `None` if the group does not exist.

@@ -40,7 +40,7 @@ pub(crate) struct Templates {
     pairs: Vec<(String, String)>,
     label_count: usize,
     /// Whether the last evaluation with alerts had a failure.
-    is_failing: AtomicBool,
+    is_failing: Arc<AtomicBool>,
 }
 
 impl Templates {
@@ -48,13 +48,14 @@ impl Templates {
         rule: &str,
         labels: &BTreeMap<String, String>,
         annotations: &BTreeMap<String, String>,
+        is_failing: Arc<AtomicBool>,
     ) -> Arc<Self> {
         let pairs = labels.iter().chain(annotations);
         Arc::new(Self {
             name: abbreviated(format!("{NAME_PREFIX}{rule}"), 256),
             pairs: pairs.map(|(name, text)| (name.clone(), text.clone())).collect(),
             label_count: labels.len(),
-            is_failing: AtomicBool::new(false),
+            is_failing,
         })
     }
 

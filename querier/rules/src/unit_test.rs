@@ -21,6 +21,7 @@ use model::{
     sample::{HistogramSample, SampleBuffer},
     tenant::Tenant,
     time::Timestamp,
+    verdict::Reason,
 };
 use promql::{
     engine::{Cancel, Engine, EngineOptions},
@@ -121,13 +122,14 @@ impl Source for Storage {
 impl Sink for Storage {
     fn write<'a>(&'a self, _: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
+            let mut outcome = Ok(());
             for sample in samples {
-                // As in promtool, a sample that conflicts with an input series is dropped.
-                let _ = self
-                    .store(sample.labels.clone(), [(sample.at, sample.value.clone())].into_iter())
-                    .await;
+                let point = [(sample.at, sample.value.clone())];
+                if let Err(error) = self.store(sample.labels.clone(), point.into_iter()).await {
+                    outcome = Err(Failure::Permanent(format!("{}: {error}", Reason::DuplicateTimestamp)));
+                }
             }
-            Ok(())
+            outcome
         })
     }
 }

@@ -91,10 +91,6 @@ impl Prometheus {
         SelectError::Unavailable(format!("Prometheus at {}: {cause}", self.url))
     }
 
-    pub(crate) fn hangs(&self) -> bool {
-        *self.hangs.borrow()
-    }
-
     /// Runs `request`, but fails as soon as the server is known to hang.
     pub(crate) async fn unless_hanging<T>(
         &self,
@@ -208,6 +204,6 @@ mod tests {
         for reply in [request, probe] {
             assert!(reply.is_err_and(|error| error.to_string().contains(HANGS)));
         }
-        assert!(prometheus.hangs());
+        assert!(*prometheus.hangs.borrow());
     }
 }

@@ -140,11 +140,9 @@ impl Sidecar {
         }
     }
 
-    /// What queriers are told; `None` until Prometheus has responded once, and while it hangs, so that they ask others.
+    /// What queriers are told; `None` until Prometheus has responded once. It stays while Prometheus hangs, since Thanos
+    /// would drop the endpoint and report partial results as complete.
     pub fn describe(&self) -> Option<Description> {
-        if self.prometheus.hangs() {
-            return None;
-        }
         Some(Description {
             component: "sidecar",
             label_sets: vec![visible(&self.setup.read().as_ref()?.external)],
@@ -254,5 +252,52 @@ impl Select for NoData {
         limit: usize,
     ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
         self.label_names(matchers, range, limit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::env::{
+        Rng,
+        memory::MemoryFs,
+        testing::{Sleep, TestClock, TestSpawn},
+    };
+
+    struct Fixed;
+
+    impl Rng for Fixed {
+        fn next_u64(&self) -> u64 {
+            1
+        }
+    }
+
+    #[tokio::test]
+    async fn a_prometheus_that_hangs_stays_announced_and_fails_requests() {
+        // It accepts connections and never answers.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let env = Env {
+            clock: TestClock::with(0, Sleep::Skip),
+            rng: Arc::new(Fixed),
+            fs: Arc::new(MemoryFs::new()),
+            spawn: Arc::new(TestSpawn::Tokio),
+        };
+        let url = listener.local_addr().unwrap().to_string();
+        let prometheus = Prometheus::new(&url, Default::default(), Duration::from_secs(120), &env).unwrap();
+        let settings = SidecarSettings {
+            default_tenant: Tenant::default(),
+            min_time: None,
+            requirements: Requirements::default(),
+        };
+        let sidecar = Sidecar::new(Arc::new(prometheus), settings, &env, &mut Registry::default());
+        let external = Labels::empty().with("site", "eu");
+        *sidecar.setup.write() = Some(Setup {
+            external: external.clone(),
+            tenant: None,
+        });
+        assert!(sidecar.refresh().await.is_err());
+        assert_eq!(sidecar.describe().unwrap().label_sets, [external]);
+        let select = sidecar.tenant(&Tenant::default());
+        assert!(select.label_names(Vec::new(), TimeRange::new(0, 1), 0).await.is_err());
     }
 }

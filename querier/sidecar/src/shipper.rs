@@ -40,6 +40,8 @@ pub struct Shipper {
     env: Env,
     /// Compacted blocks that the log has already named as skipped.
     reported: BTreeSet<Ulid>,
+    /// Whether the tenant of the earlier uploads has been checked.
+    is_tenant_checked: bool,
     uploads: Counter,
     failures: Counter,
     pending: Gauge,
@@ -107,6 +109,7 @@ impl Shipper {
             bucket,
             env: env.clone(),
             reported: BTreeSet::new(),
+            is_tenant_checked: false,
             uploads,
             failures,
             pending,
@@ -143,6 +146,11 @@ impl Shipper {
         // A bad block, or a state file that cannot be written, must not hold up the other blocks.
         let (recorded, mut outcome) = self.state();
         let mut uploaded = &recorded & &present;
+        if !std::mem::replace(&mut self.is_tenant_checked, true)
+            && let Some(block) = self.of_other_tenant(&uploaded, labels).await
+        {
+            tracing::warn!(%block, "an earlier upload belongs to another tenant than the live data; it is not moved");
+        }
         let mut pending = Vec::new();
         for ulid in &present - &uploaded {
             let read =
@@ -203,6 +211,13 @@ impl Shipper {
             outcome = outcome.and(self.save(&uploaded));
         }
         outcome
+    }
+
+    /// The oldest of the uploaded blocks, if the bucket has it under another tenant than `labels` name.
+    async fn of_other_tenant(&self, uploaded: &BTreeSet<Ulid>, labels: &BTreeMap<String, String>) -> Option<Ulid> {
+        let (oldest, tenant) = (*uploaded.first()?, labels.get(TENANT_LABEL)?);
+        let stored = read_meta(&*self.bucket, oldest).await.ok()?.thanos?.labels;
+        (stored.get(TENANT_LABEL) != Some(tenant)).then_some(oldest)
     }
 
     fn is_wanted(&mut self, meta: &BlockMeta) -> bool {

@@ -58,6 +58,13 @@ fn load(settings: &ServerSettings, env: &Env) -> anyhow::Result<Loaded> {
         !flags.is_separate_role || !queriers.is_empty(),
         "`narthex rule` needs --query or --query.config-file"
     );
+    let naming_tenants = |all: Vec<Endpoints>| {
+        let all = all
+            .into_iter()
+            .map(|to| to.with_tenant_headers(&settings.tenancy.headers));
+        all.collect::<anyhow::Result<Vec<_>>>().context("--tenant.header")
+    };
+    let (alertmanagers, queriers) = (naming_tenants(alertmanagers)?, naming_tenants(queriers)?);
     if let Some(url) = &flags.alert_query_url {
         ensure!(
             reqwest::Url::parse(url).is_ok_and(|url| url.has_host()),

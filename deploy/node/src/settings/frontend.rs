@@ -6,7 +6,7 @@ use super::{
 };
 use anyhow::{Context as _, ensure};
 use clap::Args;
-use config::{Secret, parse_bytes};
+use config::{Node, Secret, parse_bytes};
 use model::{env::Env, memory::Consumer};
 use objstore::TlsConfig;
 use querier::frontend::{FrontendSettings, RedisUrl};
@@ -181,9 +181,12 @@ impl FrontendFlags {
                 .lines()
                 .find(|line| line.starts_with("search"))
                 .unwrap_or_default();
-            let digest = Sha256::digest(format!("{domains}\n{source}"));
-            digest[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+            short_hash(&format!("{domains}\n{source}"))
         });
+        if let Some(path) = &self.downstream_tls_file {
+            let identity = tls_identity(path, env).context("--query-frontend.downstream-tls-file")?;
+            settings.redis_namespace += &identity.map(|identity| format!(":{identity}")).unwrap_or_default();
+        }
         tracing::info!(
             namespace = settings.redis_namespace,
             "sharing the result cache through Redis"
@@ -232,6 +235,27 @@ impl ServerSettings {
     }
 }
 
+fn short_hash(text: &str) -> String {
+    Sha256::digest(text)[..8]
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
+}
+
+/// A hash of the client certificate and the server name in a TLS file, by which a server may choose the tenant.
+fn tls_identity(file: &Path, env: &Env) -> anyhow::Result<Option<String>> {
+    let tls = Node::parse(&config::read(&*env.fs, file)?)?;
+    let (certificate, name) = (tls.get("cert_file"), tls.get("server_name"));
+    Ok(match (certificate.text()?, name.text()?) {
+        ("", "") => None,
+        ("", name) => Some(short_hash(name)),
+        (path, name) => Some(short_hash(&format!(
+            "{name}\n{}",
+            config::read(&*env.fs, path.as_ref())?
+        ))),
+    })
+}
+
 /// Empty if the system has no such file.
 fn system_file(path: &str, env: &Env) -> String {
     String::from_utf8_lossy(&env.fs.read(Path::new(path)).unwrap_or_default()).into_owned()
@@ -244,4 +268,43 @@ fn load_tls(file: Option<&Path>, env: &Env) -> anyhow::Result<rustls::ClientConf
         None => TlsConfig::default(),
     };
     tls.load(false, true, env)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::env::{
+        Rng,
+        memory::MemoryFs,
+        testing::{TestClock, TestSpawn},
+    };
+
+    struct Fixed;
+
+    impl Rng for Fixed {
+        fn next_u64(&self) -> u64 {
+            1
+        }
+    }
+
+    #[test]
+    fn the_identity_is_the_certificate_and_not_its_path() {
+        let env = Env {
+            clock: TestClock::new(0),
+            rng: Arc::new(Fixed),
+            fs: Arc::new(MemoryFs::new()),
+            spawn: Arc::new(TestSpawn::Deterministic),
+        };
+        env.fs.create_dir(Path::new("/tls")).unwrap();
+        let identity = |keys: &str, certificate: &str| {
+            for (path, text) in [("/tls/tls.yml", keys), ("/tls/client.pem", certificate)] {
+                storage::file::replace(&*env.fs, Path::new(path), text.as_bytes()).unwrap();
+            }
+            tls_identity(Path::new("/tls/tls.yml"), &env).unwrap()
+        };
+        let [ann, bob, again] = ["ann", "bob", "ann"].map(|name| identity("cert_file: /tls/client.pem", name));
+        assert!(ann != bob && ann == again);
+        assert_ne!(identity("server_name: a", ""), identity("server_name: b", ""));
+        assert_eq!(identity("ca_file: /tls/ca.pem", ""), None);
+    }
 }

@@ -9,7 +9,7 @@ use super::{
     memory::{RuleMemory, series_bytes},
     milliseconds,
     rule::record,
-    stored::{LOOKBACK_MS, seconds},
+    stored::{LOOKBACK_MS, Stored, Written, seconds},
 };
 use crate::{
     backend::Failure,
@@ -26,6 +26,9 @@ const PATIENCE_MS: i64 = 5 * 60_000;
 /// An attempt ends for a rule after this many failures, or gaps that still wait for samples.
 const SETBACKS_MAX: u32 = 3;
 
+/// Output that is this much older than what is caught up still shows that a group is not new.
+const OUTAGE_MAX_MS: i64 = 24 * 3_600_000;
+
 const DELIVERY_TIME: Duration = Duration::from_secs(2);
 
 /// The missed evaluations of a group. It shares them with the group, and runs without it.
@@ -40,6 +43,19 @@ struct Recording {
     spec: Arc<RuleSpec>,
     reads: Arc<Reads>,
     backlog: Arc<Mutex<Backlog>>,
+    /// Its current series, while the gap before them is unknown.
+    series: Vec<Labels>,
+}
+
+/// Why stored samples are taken for a rule's earlier output, from the weakest reason to the strongest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Evidence {
+    /// Other groups and servers may record the metric too.
+    Name,
+    /// They are on the group's schedule, which changes when the group is renamed.
+    Schedule,
+    /// The rule produces their series now.
+    Series,
 }
 
 /// Catching up one rule.
@@ -58,11 +74,13 @@ impl Group {
     /// `None` if nothing was missed.
     pub(crate) fn catch_up(&self) -> Option<CatchUp> {
         let recordings = self.rules.iter().filter(|rule| rule.spec.alerting.is_none());
-        let has_work = self.resumed.lock().is_some() || recordings.clone().any(|rule| !rule.backlog.lock().is_empty());
+        let is_resumed = self.resumed.lock().is_some();
+        let has_work = is_resumed || recordings.clone().any(|rule| !rule.backlog.lock().is_empty());
         let recording = |rule: &super::Rule| Recording {
             spec: rule.spec.clone(),
             reads: rule.reads.clone(),
             backlog: rule.backlog.clone(),
+            series: rule.previous.iter().take_while(|_| is_resumed).cloned().collect(),
         };
         has_work.then(|| CatchUp {
             inputs: self.inputs.clone(),
@@ -116,37 +134,63 @@ impl CatchUp {
         self.inputs.number(expr, at).await
     }
 
-    /// The time of the newest sample that `expr` reports at the data time `at`.
-    async fn newest(&self, expr: &str, at: Timestamp) -> Result<Option<Timestamp>, Failure> {
-        Ok((self.number(expr, at).await?).map(|seconds| (seconds * 1000.0).round() as i64))
+    /// The last evaluation before `resumed` that stored output of `rule` stands for. `expr` gives the time of each series.
+    async fn last_output(
+        &self,
+        rule: &Recording,
+        expr: &str,
+        resumed: Timestamp,
+    ) -> Result<Option<(Evidence, Timestamp)>, Failure> {
+        let (inputs, _slot) = (&self.inputs, self.slot().await);
+        let (end, interval) = (inputs.data_time(resumed), inputs.interval_ms());
+        let times = inputs.timestamps(expr, end - 1).await?;
+        let evidence = |at: Timestamp| match (end - at) % interval {
+            0 => Evidence::Schedule,
+            _ => Evidence::Name,
+        };
+        let any = times.iter().map(|(_, at)| (evidence(*at), *at)).max();
+        let stored = Stored::new(times.into_iter(), inputs);
+        let own = rule.series.iter().filter_map(|labels| stored.get(labels, inputs)).max();
+        let best = own.map(|at| (Evidence::Series, at)).or(any);
+        Ok(best.map(|(evidence, at)| (evidence, resumed + (at - end).div_euclid(interval) * interval)))
     }
 
     /// Adds the evaluations between the stored output and `resumed` to the backlogs.
     async fn find_gap(&self, resumed: Timestamp, now: Timestamp, counts: &mut Counts) -> Result<(), Failure> {
         let (inputs, interval) = (&self.inputs, self.inputs.interval_ms());
-        let end = inputs.data_time(resumed);
-        let newest = |rule: &Recording| format!("max(timestamp({}))", inputs.selector(&rule.spec.name, &rule.spec));
-        // Samples off the schedule are another server's.
-        let own = |at: Option<Timestamp>| {
-            at.filter(|at| (end - at) % interval == 0)
-                .map(|at| at + (resumed - end))
-        };
-        let mut found = Vec::new();
+        let times = |rule: &Recording| format!("timestamp({})", inputs.selector(&rule.spec.name, &rule.spec));
+        let older = |rule: &Recording, range: i64| format!("max_over_time({}[{range}ms:{LOOKBACK_MS}ms])", times(rule));
+        let (range, mut found) = (milliseconds(inputs.context.options.catch_up), Vec::new());
         for rule in &self.rules {
-            found.push(own(self.newest(&newest(rule), end - 1).await?));
+            found.push(self.last_output(rule, &times(rule), resumed).await?);
         }
-        let mut last = found.iter().flatten().max().copied();
+        let mut best = found.iter().flatten().max().copied();
         for rule in &self.rules {
-            if last.is_none() {
-                let range = milliseconds(inputs.context.options.catch_up);
-                let expr = format!("max_over_time({}[{range}ms:{LOOKBACK_MS}ms])", newest(rule));
-                last = own(self.newest(&expr, end - 1).await?);
+            let possible = match rule.series.is_empty() {
+                true => Evidence::Schedule,
+                false => Evidence::Series,
+            };
+            let evidence = best.map(|(evidence, _)| evidence);
+            if evidence < Some(possible) {
+                match self.last_output(rule, &older(rule, range), resumed).await {
+                    Ok(older) => best = best.max(older),
+                    Err(_) if evidence == Some(Evidence::Schedule) => break,
+                    Err(failure) => return Err(failure),
+                }
             }
         }
-        let Some(last) = last else { return Ok(()) };
+        let with_series = (self.rules.iter().zip(&mut found)).find(|(rule, _)| !rule.series.is_empty());
+        if let (None, Some((rule, found))) = (best, with_series) {
+            // This needs the bucket, without which the group counts as new.
+            let expr = older(rule, range.saturating_add(OUTAGE_MAX_MS));
+            best = self.last_output(rule, &expr, resumed).await.unwrap_or_default();
+            *found = best;
+        }
+        let Some((best, last)) = best else { return Ok(()) };
         for (rule, found) in self.rules.iter().zip(found) {
+            let found = found.filter(|(evidence, _)| *evidence >= best.min(Evidence::Schedule));
             // The last evaluation of the group may have been cut short.
-            let success = found.unwrap_or(last - interval);
+            let success = found.map_or(last - interval, |(_, at)| at.min(last));
             counts.missed += (rule.backlog.lock()).add((success, resumed - interval), success, now, inputs);
         }
         Ok(())
@@ -184,12 +228,13 @@ impl CatchUp {
                 if sources.iter().any(|(backlog, age)| backlog.lock().contains(time - age)) {
                     continue;
                 }
-                if rule.backlog.lock().is_failing || !self.is_recorded(&attempt, time).await {
+                if rule.backlog.lock().is_failing || !self.is_recorded(&attempt, success, time, now).await {
                     break;
                 }
                 counts.evaluations += 1;
                 match self.step(&mut attempt, time).await {
-                    Ok(()) => rule.backlog.lock().remove(time),
+                    Ok(true) => rule.backlog.lock().remove(time),
+                    Ok(false) => return rule.backlog.lock().remove(time),
                     Err(Failure::Temporary(_)) => failures += 1,
                     Err(Failure::Permanent(error)) => {
                         rule.backlog.lock().remove(time);
@@ -218,7 +263,11 @@ impl CatchUp {
         for selector in &rule.reads.0 {
             let name = selector.name.as_deref();
             let is_own = |other: &Recording| name.is_some() && selector.includes(&other.spec);
-            if self.rules.iter().any(is_own) {
+            let is_shared = |name: &str| {
+                let key = (inputs.tenant.clone(), name.to_owned());
+                inputs.services.shared_names.read().contains(&key)
+            };
+            if self.rules.iter().any(is_own) && !name.is_some_and(is_shared) {
                 recorded.extend((!is_delivered).then(|| (selector, inputs.interval_ms())));
             } else if let Some(interval) = name.and_then(|name| inputs.interval_of(name, false)) {
                 recorded.push((selector, interval));
@@ -276,21 +325,32 @@ impl CatchUp {
         Ok(true)
     }
 
-    /// Whether the rules that produce the input have caught up to `time`, on whichever node they run.
-    async fn is_recorded(&self, attempt: &Attempt<'_>, time: Timestamp) -> bool {
-        let at = self.inputs.data_time(time);
+    /// Whether the rules that produce the input have caught up to `time`, on whichever node they run: each series that
+    /// was current at `success` has. Those rules may wait for their own input first, so the patience is twice as long.
+    async fn is_recorded(&self, attempt: &Attempt<'_>, success: Timestamp, time: Timestamp, now: Timestamp) -> bool {
+        let (before, at, mut behind) = (self.inputs.data_time(success), self.inputs.data_time(time), 0);
         for (selector, interval) in &attempt.recorded {
-            match self.newest(&format!("max(timestamp({}))", selector.text), at).await {
-                Ok(Some(newest)) if newest + interval <= at => return false,
-                Ok(_) => {}
-                Err(_) => return false,
+            let _slot = self.slot().await;
+            let Ok(times) = self
+                .inputs
+                .timestamps(&format!("timestamp({})", selector.text), at)
+                .await
+            else {
+                return false;
+            };
+            let times = times.iter().map(|(_, newest)| *newest);
+            if times.clone().max().is_some_and(|newest| newest + interval <= at) {
+                return false;
             }
+            behind += (times.filter(|newest| (before - 2 * interval..=at - interval).contains(newest))).count();
         }
-        true
+        // The wait for senders has the key `success`.
+        behind == 0 || attempt.rule.backlog.lock().stalled_ms(success + 1, behind as u64, now) >= 2 * PATIENCE_MS
     }
 
-    /// Records `time`, with the stale markers at it and, at the end of a gap, after it.
-    async fn step(&self, attempt: &mut Attempt<'_>, time: Timestamp) -> Result<(), Failure> {
+    /// Records `time`, with the stale markers at it and, at the end of a gap, after it. Returns whether the output has
+    /// arrived. More must not be queued before that, since current output would wait behind it.
+    async fn step(&self, attempt: &mut Attempt<'_>, time: Timestamp) -> Result<bool, Failure> {
         let (inputs, interval, spec) = (&self.inputs, self.inputs.interval_ms(), &attempt.rule.spec);
         let (_slot, previous, memory) = (self.slot().await, attempt.previous.take(), &mut attempt.memory);
         memory.settle(previous.iter().flat_map(|(_, series)| series).map(series_bytes).sum());
@@ -317,7 +377,13 @@ impl CatchUp {
                 .mark_stale(current.difference(&after).cloned().collect(), next)
                 .await;
         }
+        let written = || Written {
+            rule: spec.clone(),
+            series: current.iter().cloned().collect(),
+            ended: Vec::new(),
+        };
+        let has_arrived = inputs.is_delivered() || inputs.await_output(&written(), time).await.is_ok();
         attempt.previous = Some((time, current));
-        Ok(())
+        Ok(has_arrived)
     }
 }

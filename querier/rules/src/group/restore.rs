@@ -60,6 +60,8 @@ pub(super) struct Restoration {
     known: Option<Timestamp>,
     /// The first evaluation after the gap.
     resumed: Option<Timestamp>,
+    /// The first evaluation after an earlier gap, whose alerts may still return.
+    first_resumed: Option<Timestamp>,
     /// The process stood still, so its samples are late.
     is_pause: bool,
     /// `None` until it is read.
@@ -89,6 +91,9 @@ impl Restoration {
             }
             _ => {
                 *current = Some(Self {
+                    first_resumed: current
+                        .as_ref()
+                        .and_then(|earlier| earlier.first_resumed.or(earlier.resumed)),
                     known,
                     is_pause,
                     ..Self::default()
@@ -156,6 +161,14 @@ impl Restoration {
         else {
             return;
         };
+        // Unless another member has evaluated the rule meanwhile, this process knows that the alerts that it lacks had
+        // ended. Only those from before an earlier gap may still be late.
+        let is_outdated = self.known.is_some_and(|known| *last <= known);
+        let resumed = match self.first_resumed {
+            _ if !is_outdated => resumed,
+            Some(first) if *last < first => first,
+            _ => return,
+        };
         let mut never_gone = None;
         for (labels, (alert, sample)) in found {
             let (tracked, stored) = (alerts.lock().active_at(labels), active_at.get(labels, inputs));
@@ -164,9 +177,8 @@ impl Restoration {
             }
             let seen = tracked.unwrap_or(at);
             alert.active_at = match (stored, self.known) {
-                // Nobody else has evaluated the rule meanwhile.
-                (_, Some(known)) if seen <= known && *last <= known => continue,
-                // It ended while another member did.
+                (_, Some(known)) if seen <= known && is_outdated => continue,
+                // It ended while another member evaluated the rule.
                 (None, Some(known)) if seen <= known => resumed,
                 (None, _) => continue,
                 (Some(since), _) => {

@@ -1,14 +1,37 @@
 //! Ends the series of a group that was removed.
 
 use super::{
-    Group,
-    stored::{Stored, seconds},
+    Group, Inputs,
+    memory::{RuleMemory, series_bytes},
+    stored::{LOOKBACK_MS, Stored, seconds},
 };
-use crate::alerts::metric_names;
-use model::time::Timestamp;
-use std::time::Duration;
+use crate::{alerts::metric_names, spec::GroupSpec};
+use model::{label::Labels, time::Timestamp};
+use std::{sync::Arc, time::Duration};
 
 const DELIVERY_TIME: Duration = Duration::from_secs(30);
+
+/// Memory of a [`Remnant`] and its task besides their texts.
+const REMNANT_BYTES: usize = 4096;
+
+/// The series of one metric of a removed rule.
+struct Remnant {
+    rule: String,
+    is_alert: bool,
+    selector: String,
+    series: Vec<Labels>,
+}
+
+impl Remnant {
+    fn bytes(&self) -> usize {
+        REMNANT_BYTES + self.rule.len() + self.selector.len() + self.series.iter().map(series_bytes).sum::<usize>()
+    }
+
+    /// The interval of a loaded rule that may continue the series.
+    fn successor(&self, inputs: &Inputs) -> Option<i64> {
+        inputs.interval_of(&self.rule, self.is_alert)
+    }
+}
 
 impl Group {
     /// Marks all series of the group as stale, since it was removed.
@@ -18,34 +41,58 @@ impl Group {
     }
 
     /// Like [`Self::retire`], but first gives a renamed group two intervals to continue the series, on whichever node.
+    /// Only the series stay in memory meanwhile. One without a marker ends after the lookback, whereas a marker in the
+    /// wrong place leaves a gap, so a series gets none in case of doubt.
     pub(crate) async fn retire_unless_continued(mut self, at: Timestamp) {
-        let (inputs, clock) = (&self.inputs, &self.inputs.context.clock);
-        let intervals = |wait: i64| Duration::from_millis(wait as u64).saturating_mul(2);
-        clock.sleep(intervals(inputs.interval_ms())).await;
-        let successors =
-            (self.rules.iter()).filter_map(|rule| inputs.interval_of(&rule.spec.name, rule.spec.alerting.is_some()));
-        if let Some(longer) = successors.max().filter(|interval| *interval > inputs.interval_ms()) {
-            clock.sleep(intervals(longer - inputs.interval_ms())).await;
+        self.mark_orphans(at).await;
+        let last = seconds(self.inputs.data_time(self.scheduled.unwrap_or(at)));
+        let (inputs, remnants) = self.into_remnants();
+        let (clock, mut memory) = (&inputs.context.clock, RuleMemory::new(inputs.lease()));
+        if remnants.is_empty() || memory.grow(remnants.iter().map(Remnant::bytes).sum()).is_err() {
+            return;
         }
-        inputs
-            .within(DELIVERY_TIME, inputs.context.sink.delivered(&inputs.tenant))
-            .await;
-        let last = seconds(inputs.data_time(self.scheduled.unwrap_or(at)));
-        for rule in self.rules.iter_mut().filter(|rule| !rule.previous.is_empty()) {
-            for metric in metric_names(&rule.spec) {
-                let expr = format!("timestamp({}) > {last}", inputs.selector(metric, &rule.spec));
-                // A marker in the wrong place leaves a gap, whereas a series without one ends after the lookback.
-                let continued = inputs.internal_vector(&expr, clock.now()).await.ok();
-                let continued = continued.map(|found| Stored::new(found.into_iter().map(|s| (s.labels, 0)), inputs));
-                let has_ended = |labels: &_| {
-                    continued
-                        .as_ref()
-                        .is_some_and(|found| found.get(labels, inputs).is_none())
-                };
-                rule.previous
-                    .retain(|labels| labels.metric_name() != metric || has_ended(labels));
+        let intervals = |ms: i64| Duration::from_millis(2 * ms.min(LOOKBACK_MS) as u64);
+        let own = intervals(inputs.interval_ms());
+        clock.sleep(own).await;
+        if let Some(longest) = remnants.iter().filter_map(|remnant| remnant.successor(&inputs)).max() {
+            clock.sleep(intervals(longest).saturating_sub(own)).await;
+        }
+        let delivered = inputs.context.sink.delivered(&inputs.tenant);
+        inputs.within(DELIVERY_TIME, delivered).await;
+        let mut ended = Vec::new();
+        for remnant in remnants {
+            if remnant.successor(&inputs) > Some(LOOKBACK_MS) {
+                continue;
+            }
+            let expr = format!("timestamp({}) > {last}", remnant.selector);
+            if let Ok(found) = inputs.internal_vector(&expr, clock.now()).await {
+                let continued = Stored::new(found.into_iter().map(|sample| (sample.labels, 0)), &inputs);
+                ended.extend((remnant.series.into_iter()).filter(|labels| continued.get(labels, &inputs).is_none()));
             }
         }
-        self.retire(at).await;
+        inputs.mark_stale(ended, at).await;
+    }
+
+    fn into_remnants(self) -> (Inputs, Vec<Remnant>) {
+        let (mut inputs, mut remnants) = (self.inputs, Vec::new());
+        for rule in self.rules {
+            for metric in metric_names(&rule.spec) {
+                let series = rule.previous.iter().filter(|labels| labels.metric_name() == metric);
+                let series: Vec<_> = series.cloned().collect();
+                if !series.is_empty() {
+                    remnants.push(Remnant {
+                        rule: rule.spec.name.clone(),
+                        is_alert: rule.spec.alerting.is_some(),
+                        selector: inputs.selector(metric, &rule.spec),
+                        series,
+                    });
+                }
+            }
+        }
+        inputs.spec = Arc::new(GroupSpec {
+            rules: Vec::new(),
+            ..GroupSpec::clone(&inputs.spec)
+        });
+        (inputs, remnants)
     }
 }

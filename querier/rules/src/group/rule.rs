@@ -6,6 +6,7 @@ use super::{
     memory::{RuleMemory, alert_bytes, series_bytes},
     milliseconds,
     restore::{Evaluation, Found, Restoration},
+    stored::Written,
 };
 use crate::{
     alerts::Alerts,
@@ -21,14 +22,18 @@ use model::{
 };
 use parking_lot::Mutex;
 use promql::value::{Point, VectorSample};
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{
+    collections::HashSet,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 const RECALL_TIME: Duration = Duration::from_secs(2);
 
 pub(super) struct Rule {
     pub(super) spec: Arc<RuleSpec>,
     pub(super) reads: Arc<Reads>,
-    templates: Option<Arc<Templates>>,
+    is_template_failing: Arc<AtomicBool>,
     pub(super) alerts: Arc<Mutex<Alerts>>,
     /// The last evaluation that updated `alerts`.
     updated: Option<Timestamp>,
@@ -105,8 +110,7 @@ impl Rule {
     pub(super) fn new(spec: Arc<RuleSpec>) -> Self {
         Self {
             reads: Arc::default(),
-            templates: (spec.alerting.as_ref())
-                .map(|alerting| Templates::new(&spec.name, &spec.labels, &alerting.annotations)),
+            is_template_failing: Arc::default(),
             spec,
             alerts: Arc::default(),
             updated: None,
@@ -154,13 +158,14 @@ impl Rule {
         }
     }
 
-    /// Returns whether anything was written. `timeouts` counts the reads of state that timed out in the group.
+    /// Returns what was written, unless it is delivered already. `timeouts` counts the reads of state that timed out
+    /// in the group.
     pub(super) async fn evaluate(
         &mut self,
         inputs: &Inputs,
         at: Timestamp,
         timeouts: &mut u32,
-    ) -> Result<bool, Failure> {
+    ) -> Result<Option<Written>, Failure> {
         if self.memory.lease.is_none() {
             self.memory.lease = inputs.lease();
         }
@@ -178,7 +183,7 @@ impl Rule {
         inputs: &Inputs,
         at: Timestamp,
         timeouts: &mut u32,
-    ) -> Result<bool, Failure> {
+    ) -> Result<Option<Written>, Failure> {
         let rule = self.spec.clone();
         let (samples, current) = match &rule.alerting {
             Some(spec) => {
@@ -195,15 +200,20 @@ impl Rule {
         if std::mem::take(&mut self.is_previous_unknown) && self.is_read && *timeouts == 0 {
             self.recall_previous(inputs, at, timeouts).await;
         }
-        let has_output = !(samples.is_empty() && self.previous.is_empty());
-        let written = inputs.write(&samples).await;
-        if !matches!(written, Err(Failure::Temporary(_))) {
-            inputs
-                .mark_stale(self.previous.difference(&current).cloned().collect(), at)
-                .await;
-            self.previous = current;
+        let outcome = inputs.write(&samples).await;
+        if let Err(failure @ Failure::Temporary(_)) = outcome {
+            return Err(failure);
         }
-        written.map(|()| has_output)
+        let ended: Vec<_> = self.previous.difference(&current).cloned().collect();
+        inputs.mark_stale(ended.clone(), at).await;
+        self.previous = current;
+        let is_in_transit = !(samples.is_empty() && ended.is_empty() || inputs.is_delivered());
+        let written = is_in_transit.then(|| Written {
+            series: samples.into_iter().map(|sample| sample.labels).collect(),
+            rule,
+            ended,
+        });
+        outcome.map(|()| written)
     }
 
     /// Updates the alerts, and returns their series.
@@ -232,9 +242,11 @@ impl Rule {
     /// An alert for each sample, with the templates expanded.
     async fn expand(&mut self, inputs: &Inputs, samples: &[VectorSample], at: Timestamp) -> Result<Found, Failure> {
         let (options, mut found) = (&inputs.context.options, Found::new());
-        let Some(templates) = self.templates.clone() else {
+        let (rule, is_failing) = (&self.spec, self.is_template_failing.clone());
+        let Some(alerting) = rule.alerting.as_ref().filter(|_| !samples.is_empty()) else {
             return Ok(found);
         };
+        let templates = Templates::new(&rule.name, &rule.labels, &alerting.annotations, is_failing);
         let setting = Setting {
             expander: inputs.services.expander.as_deref(),
             tenant: &inputs.tenant,

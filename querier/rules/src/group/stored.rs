@@ -10,7 +10,7 @@ use model::{
     time::Timestamp,
 };
 use promql::value::Point;
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 /// Just below the default lookback: an instant query this long after a sample still finds it.
 pub(super) const LOOKBACK_MS: i64 = 4 * 60_000;
@@ -24,6 +24,14 @@ const RECEIVER_LABELS: [&str; 2] = [TENANT_LABEL, "receive_replica"];
 /// A timestamp as PromQL's `timestamp()` and `@` have it.
 pub(super) fn seconds(at: Timestamp) -> String {
     format!("{:.3}", at as f64 / 1000.0)
+}
+
+/// The output of one evaluation of a rule.
+pub(super) struct Written {
+    pub(super) rule: Arc<RuleSpec>,
+    pub(super) series: Vec<Labels>,
+    /// Those that got a stale marker.
+    pub(super) ended: Vec<Labels>,
 }
 
 impl Inputs {
@@ -40,6 +48,7 @@ impl Inputs {
     pub(super) fn selector(&self, metric: &str, rule: &RuleSpec) -> String {
         let fixed = (rule.labels.iter())
             .filter(|(name, value)| !value.contains("{{") && !self.is_overwritten(name))
+            .filter(|(name, _)| rule.alerting.is_none() || !["alertname", "alertstate"].contains(&name.as_str()))
             .map(|(name, value)| (name.as_str(), value.as_str()));
         let alert = rule.alerting.as_ref().map(|_| ("alertname", rule.name.as_str()));
         let pairs = [(METRIC_NAME, metric)].into_iter().chain(fixed).chain(alert);
@@ -61,19 +70,29 @@ impl Inputs {
         })
     }
 
+    /// The series of an expression whose values are timestamps, at the data time `at`.
+    pub(super) async fn timestamps(&self, expr: &str, at: Timestamp) -> Result<Vec<(Labels, Timestamp)>, Failure> {
+        let found = self.internal_vector(expr, at).await?.into_iter();
+        let times = found.filter_map(|sample| match sample.value {
+            Point::Float(seconds) => Some((sample.labels, (seconds * 1000.0).round() as i64)),
+            Point::Histogram(_) => None,
+        });
+        Ok(times.collect())
+    }
+
     /// Whether the sink has delivered all that the tenant has written, right now.
     pub(super) fn is_delivered(&self) -> bool {
         self.context.sink.delivered(&self.tenant).now_or_never() == Some(Ok(()))
     }
 
-    /// Waits until queries see the `series` that `rule` wrote at `at`. One destination may be enough, since the
+    /// Waits until queries see what was `written` at `at`. One destination may be enough, since the
     /// querier need not read the others.
-    pub(super) async fn await_output(&self, rule: &RuleSpec, series: usize, at: Timestamp) -> Result<(), Failure> {
+    pub(super) async fn await_output(&self, written: &Written, at: Timestamp) -> Result<(), Failure> {
         let limit = DELIVERY_TIME_MIN.max(Duration::from_millis(self.interval_ms() as u64));
         let poll = async {
             for attempt in 1.. {
                 self.context.clock.sleep(crate::client::backoff(attempt)).await;
-                if self.is_visible(rule, series, at).await {
+                if self.is_visible(written, at).await {
                     break;
                 }
             }
@@ -82,7 +101,7 @@ impl Inputs {
             tokio::select! {
                 biased;
                 delivered = self.context.sink.delivered(&self.tenant) => match delivered {
-                    Err(_) if self.is_visible(rule, series, at).await => Ok(()),
+                    Err(_) if self.is_visible(written, at).await => Ok(()),
                     outcome => outcome,
                 },
                 () = poll => Ok(()),
@@ -92,19 +111,21 @@ impl Inputs {
         self.within(limit, wait).await.ok_or_else(late)?
     }
 
-    async fn is_visible(&self, rule: &RuleSpec, series: usize, at: Timestamp) -> bool {
-        let (metric, series) = match rule.alerting {
-            Some(_) => ("ALERTS", series / 2),
-            None => (rule.name.as_str(), series),
-        };
+    async fn is_visible(&self, Written { rule, series, ended }: &Written, at: Timestamp) -> bool {
+        let metric = if rule.alerting.is_some() { "ALERTS" } else { &rule.name };
         let (selector, at) = (self.selector(metric, rule), self.data_time(at));
-        if series == 0 {
-            return self.number(&format!("count({selector})"), at).await == Ok(None);
+        let Ok(times) = self.timestamps(&format!("timestamp({selector})"), at).await else {
+            return false;
+        };
+        let is_selected = |labels: &&Labels| labels.metric_name() == metric;
+        // This holds whatever storage does to the labels, but not if other rules write the metric at other times.
+        if times.len() >= series.iter().filter(is_selected).count() && times.iter().all(|(_, time)| *time >= at) {
+            return true;
         }
-        let expr = format!("count(timestamp({selector}) >= {}) == count({selector})", seconds(at));
-        self.number(&expr, at)
-            .await
-            .is_ok_and(|count| count >= Some(series as f64))
+        let stored = Stored::new(times.into_iter(), self);
+        let is_current = |labels| stored.get(labels, self).map(|time| time >= at);
+        (series.iter().filter(is_selected)).all(|labels| is_current(labels) == Some(true))
+            && (ended.iter().filter(is_selected)).all(|labels| is_current(labels) != Some(false))
     }
 }
 

@@ -21,8 +21,8 @@ fn a_response_is_charged_before_it_is_decoded() {
 /// Queries servers that respond as `respond` does for their number and the expression.
 async fn source(servers: usize, respond: fn(usize, &str) -> (u16, String)) -> RemoteQuery {
     let handle = async move |uri: axum::http::Uri, body: String| {
-        let expr = form_urlencoded::parse(body.as_bytes()).next().unwrap().1;
-        let (status, body) = respond(uri.path()[1..].parse().unwrap(), &expr);
+        let expr = form_urlencoded::parse(body.as_bytes()).next().map(|(_, expr)| expr);
+        let (status, body) = respond(uri.path()[1..2].parse().unwrap(), expr.as_deref().unwrap_or("/stores"));
         (axum::http::StatusCode::from_u16(status).unwrap(), body)
     };
     let (address, env) = (
@@ -166,5 +166,56 @@ fn exponential_histograms_survive_json() {
             buckets.join(",")
         ));
         assert_eq!(histogram::rebuild(&json.unwrap(), None).unwrap().0, original);
+    }
+}
+
+#[tokio::test]
+async fn a_query_names_a_default_tenant_that_the_server_may_not_share() {
+    let handle = async |headers: axum::http::HeaderMap| {
+        let named = ["x-scope-orgid", "x-team"]
+            .iter()
+            .filter(|name| headers.get(**name).is_some_and(|v| v == "acme"));
+        format!(
+            r#"{{"data":{{"resultType":"scalar","result":[0,"{}"]}}}}"#,
+            named.count()
+        )
+    };
+    let (address, env) = (
+        serve(axum::Router::new().fallback(handle)).await,
+        Time::new().env(MemoryFs::new()),
+    );
+    let mut client = Client::new(Default::default(), Duration::from_secs(20), &env).unwrap();
+    client.add_tenant_headers(&["X-Team".to_owned()]).unwrap();
+    let source = RemoteQuery {
+        servers: RwLock::new(vec![(format!("http://{address}"), Arc::new(client))]),
+        default_tenant: Tenant::new("acme").unwrap(),
+        ..source(0, |_, _| result(&[])).await
+    };
+    let value = source.query(&source.default_tenant, "up", 0, false).await;
+    assert!(matches!(value, Ok(Value::Scalar { value: 2.0, .. })), "{value:?}");
+}
+
+#[tokio::test]
+async fn a_querier_that_has_dropped_a_store_is_avoided() {
+    let respond = |server, expr: &str| match (server, expr) {
+        (0 | 1, "/stores") => (
+            200,
+            r#"{"data":{"sidecar":[{"lastError":null},{"lastError":"refused"}]}}"#.to_owned(),
+        ),
+        (_, "/stores") => (404, String::new()),
+        _ => (
+            200,
+            format!(r#"{{"data":{{"resultType":"scalar","result":[0,"{server}"]}}}}"#),
+        ),
+    };
+    for (servers, expected) in [(2, 0.0), (3, 2.0)] {
+        let value = source(servers, respond)
+            .await
+            .query(&Tenant::default(), "up", 0, false)
+            .await;
+        assert!(
+            matches!(value, Ok(Value::Scalar { value, .. }) if value == expected),
+            "{value:?}"
+        );
     }
 }

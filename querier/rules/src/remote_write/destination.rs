@@ -7,12 +7,7 @@ use crate::{
 };
 use anyhow::{Context as _, bail, ensure};
 use config::{Node, Secret};
-use model::{
-    env::Env,
-    label::Labels,
-    relabel::Relabel,
-    tenant::{TENANT_HEADERS, Tenant},
-};
+use model::{env::Env, label::Labels, relabel::Relabel, tenant::Tenant};
 use promql::value::{Point, VectorSample};
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use std::{collections::BTreeMap, time::Duration};
@@ -73,7 +68,7 @@ pub struct Destination {
     series_max: usize,
     backoff_ms: (u64, u64),
     retries_429: bool,
-    client: Client,
+    pub(super) client: Client,
 }
 
 /// The value of a key, or `default` if it is blank.
@@ -269,26 +264,15 @@ impl Destination {
         )
     }
 
-    /// `tenant` is `None` for the default one, for which alone `headers` may name a tenant.
+    /// The configuration may name another tenant only for the `default` one.
     pub(super) async fn send(
         &self,
         body: Vec<u8>,
         is_v2: bool,
-        tenant: Option<&Tenant>,
-        tenant_headers: &[String],
+        tenant: &Tenant,
+        default: &Tenant,
     ) -> Result<(), Failure> {
-        let mut headers = self.headers.clone();
-        if let Some(tenant) = tenant.and_then(|tenant| HeaderValue::try_from(tenant.as_str()).ok()) {
-            for name in TENANT_HEADERS
-                .into_iter()
-                .chain(tenant_headers.iter().map(String::as_str))
-            {
-                headers
-                    .get_mut(name)
-                    .into_iter()
-                    .for_each(|value| *value = tenant.clone());
-            }
-        }
+        let tenant = (self.client).tenant_to_name(tenant, default, self.url.expose(), &self.headers);
         let (kind, version) = match is_v2 {
             true => ("application/x-protobuf;proto=io.prometheus.write.v2.Request", "2.0.0"),
             false => ("application/x-protobuf", "0.1.0"),
@@ -300,7 +284,7 @@ impl Destination {
             request
                 .header(VERSION_HEADER, version)
                 .header(BOUND_HEADER, "true")
-                .headers(headers)
+                .headers(self.headers.clone())
                 .body(body)
         };
         let response = (self.client.post(self.url.expose(), tenant, build).await).map_err(Failure::Temporary)?;

@@ -309,11 +309,8 @@ impl Queue {
             io::ErrorKind::NotFound => Failure::Permanent(format!("{} was removed", request.name(&lane.tenant))),
             _ => Failure::Temporary(format!("read {}: {error}", request.name(&lane.tenant))),
         })?;
-        let tenancy = &self.shared.tenancy;
-        let tenant = Some(&lane.tenant).filter(|tenant| **tenant != tenancy.default_tenant);
-        self.destination
-            .send(body, request.is_v2, tenant, &tenancy.headers)
-            .await
+        let default = &self.shared.tenancy.default_tenant;
+        self.destination.send(body, request.is_v2, &lane.tenant, default).await
     }
 }
 

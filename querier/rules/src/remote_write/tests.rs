@@ -43,10 +43,15 @@ fn parse(entries: &str) -> anyhow::Result<Vec<Destination>> {
 }
 
 fn start(fs: &MemoryFs, entries: &str) -> (Arc<RemoteWrite>, DropGuard) {
+    start_as(Tenant::default(), fs, entries)
+}
+
+fn start_as(default_tenant: Tenant, fs: &MemoryFs, entries: &str) -> (Arc<RemoteWrite>, DropGuard) {
     let (env, stop) = (Time::new().env(fs.clone()), CancellationToken::new());
     let tenancy = Tenancy {
+        default_tenant,
+        headers: vec!["X-Team".to_owned()],
         series_label: Some("team".to_owned()),
-        ..Tenancy::default()
     };
     let (dir, registry) = (Path::new("/queue"), &mut Registry::default());
     let sink = RemoteWrite::start_all(dir, parse(entries).unwrap(), tenancy, &env, registry, stop.clone());
@@ -179,5 +184,25 @@ async fn what_cannot_take_effect_is_refused() {
     ] {
         let error = parse(&format!("{{url: 'http://127.0.0.1:1', {keys}}}")).err().unwrap();
         assert!(format!("{error:#}").contains(cause), "{error:#}");
+    }
+}
+
+#[tokio::test]
+async fn the_configuration_names_a_tenant_only_for_the_default_one() {
+    let (url, received) = receiver().await;
+    for (path, keys, of_default) in [
+        ("", "", vec!["acme"]),
+        ("", "headers: {X-Team: ops}", vec!["ops"]),
+        ("", "http_headers: {x-TEAM: {values: [ops]}}", vec!["ops"]),
+        ("/t/ops/api/v1/write", "", vec![]),
+    ] {
+        let entry = format!("{{url: '{url}{path}', {keys}}}");
+        let (sink, _running) = start_as(Tenant::new("acme").unwrap(), &MemoryFs::new(), &entry);
+        for (tenant, expected) in [("acme", of_default), ("guest", vec!["guest"])] {
+            write(&sink, tenant, "").await.unwrap();
+            sink.delivered(&Tenant::new(tenant).unwrap()).await.unwrap();
+            let (_, headers, _) = received.lock().pop().unwrap();
+            assert_eq!(Vec::from_iter(headers.get_all("x-team")), expected, "{entry}");
+        }
     }
 }

@@ -4,7 +4,7 @@ use super::Ruler;
 use crate::{
     group::Group,
     sharding::{self, Members, SYNCED},
-    status,
+    status, store,
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -26,8 +26,11 @@ impl Ruler {
         let ids = state
             .loaded()
             .map(|(id, ..)| id)
-            .chain(state.bucket.is_synced.then_some(SYNCED));
-        sharding::encode(ids.filter(|_| is_able))
+            .chain((state.bucket.is_listed && state.bucket.awaited.is_empty()).then_some(SYNCED));
+        sharding::encode(
+            ids.filter(|_| is_able),
+            state.bucket.whole_version().filter(|_| is_able && !state.is_outdated),
+        )
     }
 
     /// The groups of `tenant` that this process evaluates, without those of other ring members.
@@ -42,14 +45,18 @@ impl Ruler {
         let items = self.own_groups(tenant);
         let state = self.state.lock();
         let (bucket, mut warnings) = (&state.bucket, Vec::new());
-        let is_synced = bucket.is_synced || state.members.as_ref().is_some_and(|members| members.has(SYNCED));
+        let is_read_elsewhere = state.members.as_ref().is_some_and(|members| members.has(SYNCED));
         let has_copy = bucket.is_complete && bucket.groups.iter().any(|(owner, _)| owner == tenant);
-        if self.store.is_some() && !is_synced && !has_copy {
+        let is_read = (bucket.is_listed || has_copy) && !bucket.awaited.contains(tenant);
+        if self.store.is_some() && !is_read && !is_read_elsewhere {
             warnings.push("rule groups may be missing: those in the bucket have not been read yet".to_owned());
         }
         if state.members.is_none() && state.loaded().any(|(_, owner, _)| owner == tenant) {
             warnings.push("alerts are missing: rules are not evaluated until this process is ready".to_owned());
         }
+        warnings.extend(bucket.lost.contains(tenant).then(store::lost_text));
+        let problem = state.file_problems.get(&Some(tenant.clone()));
+        warnings.extend(problem.map(|problem| format!("a rule file is invalid: {problem}")));
         let problems = bucket.problems.iter().filter(|(owner, _)| owner == tenant);
         warnings.extend(
             problems

@@ -10,6 +10,7 @@ pub(super) struct Metrics {
     pub(super) failures: Counter,
     pub(super) missed: Counter,
     pub(super) late: Counter,
+    pub(super) refused: Counter,
     pub(super) loaded: Gauge,
     pub(super) owned: Gauge,
     pub(super) waiting: Gauge,
@@ -37,6 +38,10 @@ impl Metrics {
             "group_iterations_missed",
             "Group evaluations skipped because the previous one took too long",
         );
+        let refused = counter(
+            "groups_refused",
+            "Rule groups that the API refused because their tenant's share of --memory.limit is full",
+        );
         let mut gauge = |name, help, value| {
             let gauge = Gauge::default();
             gauge.set(value);
@@ -48,6 +53,7 @@ impl Metrics {
             failures,
             missed,
             late,
+            refused,
             loaded: gauge("groups_loaded", "Rule groups that this process has loaded", 0),
             owned: gauge("groups_owned", "Rule groups that this process evaluates", 0),
             waiting: gauge(
@@ -57,7 +63,7 @@ impl Metrics {
             ),
             invalid: gauge(
                 "groups_invalid",
-                "Rule groups in the bucket that this process cannot parse",
+                "Rule groups in the bucket that this process cannot parse or has no memory for",
                 0,
             ),
             watchdogs: gauge("watchdogs_loaded", "Watchdog rules that this process has loaded", 0),

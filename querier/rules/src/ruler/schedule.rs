@@ -77,7 +77,7 @@ impl Ruler {
                     catching_up = None;
                     let spec = task.changes.borrow_and_update().clone();
                     match (spec, changed) {
-                        (None, _) => return group.retire_unless_continued(clock.now().max(last + 1)).await,
+                        (None, _) => break,
                         (Some(spec), Ok(())) => group.redefine(spec),
                         (Some(_), Err(_)) => return self.finish_catching_up(task.id, group).await,
                     }
@@ -105,6 +105,8 @@ impl Ruler {
             }
             *task.status.lock() = group.status();
         }
+        drop((task, catching_up));
+        group.retire_unless_continued(clock.now().max(last + 1)).await
     }
 
     /// The token is cancelled when the attempt ends, and the guard ends it.

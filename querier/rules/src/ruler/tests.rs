@@ -8,6 +8,7 @@ use crate::{
 };
 use model::{
     env::{Clock as _, Fs as _, memory::MemoryFs},
+    memory::Budget,
     rules::{AlertState, RuleSource as _},
 };
 use object_store::{
@@ -29,7 +30,7 @@ fn write(fs: &MemoryFs, tenant: &str, groups: &str) {
 }
 
 async fn start(site: &Arc<Site>, fs: &MemoryFs, bucket: Option<Arc<dyn ObjectStore>>) -> (Arc<Ruler>, DropGuard) {
-    start_with(site, fs, bucket, 0).await
+    start_with(site, fs, bucket, 0, None).await
 }
 
 async fn start_with(
@@ -37,9 +38,10 @@ async fn start_with(
     fs: &MemoryFs,
     bucket: Option<Arc<dyn ObjectStore>>,
     spare_slots: usize,
+    peers: Option<Arc<dyn Peers>>,
 ) -> (Arc<Ruler>, DropGuard) {
     let (env, stop, registry) = (
-        site.time.env(fs.clone()),
+        site.time.env(fs.clone()).with_memory(Budget::new(100 << 20)),
         CancellationToken::new(),
         &mut Registry::default(),
     );
@@ -52,7 +54,7 @@ async fn start_with(
         },
         store: bucket.map(RuleStore),
         parser: ParserOptions::default(),
-        peers: None,
+        peers,
         notifier: Notifier::start(NotifierSettings::default(), Vec::new(), &env, registry, stop.clone()).await,
         concurrency: 8,
         ready: watch::channel(true).1,
@@ -121,7 +123,7 @@ async fn hanging_tenants_delay_only_themselves() {
             "z",
             "{name: g, interval: 1s, rules: [{record: quick, expr: time()}]}",
         );
-        let (ruler, _running) = start_with(&site, &fs, None, spare_slots).await;
+        let (ruler, _running) = start_with(&site, &fs, None, spare_slots, None).await;
         pass(31).await;
         assert_eq!(site.value("count_over_time(quick[30s])", 30_000).await, Some(30.0));
         assert_eq!(ruler.metrics.late.get(), 0);
@@ -296,6 +298,201 @@ async fn a_watchdog_expires_while_its_rule_fails_or_hangs() {
         assert_eq!(
             (ruler.metrics.watchdogs.get(), ruler.metrics.watchdog_fired.get()),
             (1, 5)
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_emptied_bucket_deletes_no_group() {
+    let (site, fs, bucket) = (Site::new(), MemoryFs::new(), Arc::new(InMemory::new()));
+    let (group, marker) = (store::path(&["a", "team", "g"]), "narthex-rules/in-use.marker".into());
+    // An earlier release wrote no marker.
+    put(&*bucket, "g", "").await;
+    let (ruler, running) = start(&site, &fs, Some(bucket.clone())).await;
+    pass(1).await;
+    bucket.head(&marker).await.unwrap();
+    bucket.delete(&group).await.unwrap();
+    bucket.delete(&marker).await.unwrap();
+    pass(11).await;
+    assert_eq!(
+        (listed(&ruler).await, ruler.metrics.synced.get()),
+        ((vec!["g".to_owned()], 1), 0)
+    );
+    drop(running);
+    put(&*bucket, "new", "").await;
+    let (ruler, _running) = start(&site, &fs.power_loss(0), Some(bucket.clone())).await;
+    pass(21).await;
+    assert_eq!(listed(&ruler).await, (vec!["g".to_owned(), "new".to_owned()], 1));
+    bucket.put(&marker, Default::default()).await.unwrap();
+    bucket.delete(&store::path(&["a", "team", "new"])).await.unwrap();
+    pass(11).await;
+    assert_eq!(listed(&ruler).await, (vec![], 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn stored_groups_load_only_within_their_share_of_memory() {
+    let (site, fs, bucket) = (Site::new(), MemoryFs::new(), Arc::new(InMemory::new()));
+    // Each takes 4 MiB of the 10 that rules may use.
+    let labels: String = (0..10)
+        .map(|number| format!("l{number}: {},", "v".repeat(1000)))
+        .collect();
+    let rules = format!("&r {{alert: A, expr: up, labels: {{{labels}}}}}{}", ", *r".repeat(175));
+    for name in ["g1", "g2", "g3"] {
+        put(&*bucket, name, &rules).await;
+    }
+    let (ruler, _running) = start(&site, &fs, Some(bucket.clone())).await;
+    pass(1).await;
+    assert_eq!(listed(&ruler).await, (vec!["g1".to_owned(), "g2".to_owned()], 1));
+    assert_eq!(ruler.env.memory().charged(Consumer::Rules) >> 20, 7);
+    let loaded = ruler.state.lock().bucket.groups[0].1.clone();
+    let mut renamed = GroupSpec::clone(&loaded);
+    renamed.name = "g4".to_owned();
+    assert_eq!(ruler.check_room(&tenant(), &loaded), Ok(()));
+    assert!(
+        ruler
+            .check_room(&tenant(), &renamed)
+            .unwrap_err()
+            .contains("--memory.limit")
+    );
+    bucket.delete(&store::path(&["a", "team", "g1"])).await.unwrap();
+    pass(11).await;
+    assert_eq!(listed(&ruler).await, (vec!["g2".to_owned(), "g3".to_owned()], 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_removed_group_keeps_only_its_series_and_only_for_a_while() {
+    let (site, fs) = (Site::new(), MemoryFs::new());
+    write(
+        &fs,
+        "a",
+        "{name: g, interval: 1h, rules: [{record: tick, expr: time()}]}",
+    );
+    let (ruler, _running) = start(&site, &fs, None).await;
+    pass(3601).await;
+    let rule = Arc::downgrade(&ruler.state.lock().from_files[0].1.rules[0]);
+    write(&fs, "a", "");
+    ruler.reload().await.unwrap();
+    pass(1).await;
+    let charged = || ruler.env.memory().charged(Consumer::Rules);
+    assert_eq!((rule.strong_count(), charged() > 0), (0, true));
+    pass(500).await;
+    assert_eq!(charged(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tenant_whose_groups_are_slow_to_load_delays_only_itself() {
+    let (site, fs, bucket) = (Site::new(), MemoryFs::new(), Arc::new(InMemory::new()));
+    put(&*bucket, "g", "").await;
+    let other = store::path(&["b", "team", "h"]);
+    bucket.put(&other, "{name: h, rules: []}".into()).await.unwrap();
+    let (ruler, _running) = start(&site, &fs, Some(bucket)).await;
+    let turn = ruler.readers.enter(&tenant()).await;
+    pass(1).await;
+    let of_other = ruler.own_listing(&Tenant::new("b").unwrap());
+    assert_eq!((of_other.items.len(), of_other.warnings.len()), (1, 0));
+    assert_eq!(listed(&ruler).await, (vec![], 1));
+    drop(turn);
+    pass(1).await;
+    assert_eq!(listed(&ruler).await, (vec!["g".to_owned()], 0));
+}
+
+#[tokio::test]
+async fn a_change_by_the_api_overrides_what_was_listed_or_read_before_it() {
+    let (env, bucket) = (Site::new().time.env(MemoryFs::new()), InMemory::new());
+    let (path, mut cache) = (store::path(&["a", "team", "g"]), Cache::new(None, &env));
+    let version = async |limit: usize| {
+        let text = format!("{{name: g, limit: {limit}}}");
+        let parsed = store::parse(&env, "team".to_owned(), text.clone(), ParserOptions::default()).await;
+        (text, parsed)
+    };
+    put(&bucket, "g", "").await;
+    cache.follow(vec![bucket.head(&path).await.unwrap()], true, (0, 0));
+    let job = cache.next_job(&tenant(), false).unwrap();
+    cache.apply(vec![(path, Some(version(2).await))]).await;
+    cache.finish(job, version(1).await).await;
+    cache.follow(Vec::new(), true, (0, 0));
+    assert_eq!(cache.known().groups[0].1.limit, 2);
+    cache.follow(Vec::new(), true, (1, 0));
+    assert!(cache.known().groups.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_invalid_file_affects_only_its_tenant() {
+    let (site, fs, other) = (Site::new(), MemoryFs::new(), Tenant::new("b").unwrap());
+    write(&fs, "a", "{name: old}");
+    write(&fs, "b", "{name: old}");
+    let (ruler, running) = start(&site, &fs, None).await;
+    write(&fs, "a", "{name: new, rules: [{record: a, expr: 'sum('}]}");
+    write(&fs, "b", "{name: new}");
+    pass(3).await;
+    assert_eq!(listed(&ruler).await, (vec!["old".to_owned()], 1));
+    assert_eq!(
+        (&*ruler.own_groups(&other)[0].name, ruler.metrics.reloaded.get()),
+        ("new", 0)
+    );
+    drop(running);
+    let (ruler, _running) = start(&site, &fs, None).await;
+    pass(1).await;
+    assert_eq!((listed(&ruler).await, ruler.own_groups(&other).len()), ((vec![], 1), 1));
+    write(&fs, "a", "{name: new}");
+    pass(3).await;
+    assert_eq!(
+        (listed(&ruler).await, ruler.metrics.reloaded.get()),
+        ((vec!["new".to_owned()], 0), 1)
+    );
+}
+
+/// One of the two members `0` and `1`.
+struct Pair(usize, Arc<Mutex<[std::sync::Weak<Ruler>; 2]>>);
+
+impl Peers for Pair {
+    fn own_address(&self) -> Option<String> {
+        Some(self.0.to_string())
+    }
+
+    fn others(&self) -> Vec<String> {
+        vec![(1 - self.0).to_string()]
+    }
+
+    fn send(&self, _: String, request: bytes::Bytes) -> futures::future::BoxFuture<'_, Option<bytes::Bytes>> {
+        let other = self.1.lock()[1 - self.0].upgrade();
+        Box::pin(async move { Some(other?.respond(request.strip_prefix(crate::sharding::REQUEST_PREFIX)?)) })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_the_bucket_only_the_newer_copy_of_stored_groups_runs() {
+    for is_changed in [false, true] {
+        let (site, disks, bucket) = (
+            Site::new(),
+            [(); 2].map(|()| MemoryFs::new()),
+            Arc::new(InMemory::new()),
+        );
+        let members = Arc::<Mutex<[std::sync::Weak<Ruler>; 2]>>::default();
+        let join = async |index: usize, bucket| {
+            let peers = Arc::new(Pair(index, members.clone()));
+            let member = start_with(&site, &disks[index], bucket, 0, Some(peers)).await;
+            members.lock()[index] = Arc::downgrade(&member.0);
+            member
+        };
+        for number in 0..10 {
+            put(&*bucket, &format!("g{number}"), "").await;
+        }
+        let stopped = join(0, Some(bucket.clone())).await;
+        pass(1).await;
+        let running = join(1, Some(bucket.clone())).await;
+        drop(stopped);
+        if is_changed {
+            bucket.delete(&store::path(&["a", "team", "g0"])).await.unwrap();
+        }
+        pass(25).await;
+        drop(running);
+        let pair = [join(0, hanging()).await, join(1, hanging()).await];
+        pass(7).await;
+        let owned = pair.each_ref().map(|(ruler, _)| ruler.own_groups(&tenant()).len());
+        assert_eq!(
+            (owned[0] == 0, owned[0] + owned[1]),
+            (is_changed, 10 - usize::from(is_changed))
         );
     }
 }

@@ -1,64 +1,129 @@
-//! The stored groups as this process last knew them.
+//! The stored groups as this process last knew them, and those that it has yet to read.
+//!
+//! It neither uses the bucket nor parses, so its lock is never held for long.
 
-use super::{INTERVAL_MIN_MS, LocalCopy, RuleStore, TENANT_GROUPS_MAX, in_time, names, parse, path};
+use super::{LocalCopy, TENANT_GROUPS_MAX, Usage, Version, names};
 use crate::{files::Groups, spec::GroupSpec};
-use model::{env::Env, tenant::Tenant};
-use object_store::{ObjectMeta, Result, path::Path};
-use promql::ast::ParserOptions;
+use model::{
+    env::{Clock, Env},
+    memory::{Charge, Consumer},
+    tenant::Tenant,
+    time::Timestamp,
+};
+use object_store::{ObjectMeta, path::Path};
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet, VecDeque},
     io,
     sync::Arc,
 };
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 pub(crate) struct Cache {
     entries: BTreeMap<Path, Entry>,
-    local: Option<LocalCopy>,
-    is_synced: bool,
+    /// What each tenant has to read. Each queue has a reader, which removes it once it is empty.
+    queues: BTreeMap<Tenant, VecDeque<Job>>,
+    /// Counts the changes by the API. They override whatever was listed or read before them.
+    pub(crate) revision: u64,
+    version: Version,
+    /// When the last listing began, unless reading one of its groups has failed.
+    listing: Option<Timestamp>,
+    clock: Arc<dyn Clock>,
+    usage: Usage,
+    charge: Charge,
+    pub(crate) local: Option<LocalCopy>,
+    is_listed: bool,
     is_complete: bool,
     /// The last change of the local copy failed.
     is_local_failing: bool,
-    options: ParserOptions,
-    env: Env,
 }
 
+#[derive(Default)]
 struct Entry {
     tenant: Tenant,
-    /// The object as it was read. Without it, the next sync reads it again.
+    /// The object as it was read. Without it, the next listing has it read again.
     meta: Option<ObjectMeta>,
     /// The last valid version.
     group: Option<Arc<GroupSpec>>,
+    /// Of its path and text.
+    digest: u64,
     problem: Option<String>,
+    revision: u64,
+    /// It existed when the process started, and has not been read yet.
+    is_awaited: bool,
     /// The local copy lacks `group`.
     is_unsaved: bool,
+    /// The bucket has lost it.
+    is_lost: bool,
+    /// The memory that the object needs, if it did not fit.
+    wanted_bytes: Option<usize>,
 }
+
+impl Entry {
+    fn bytes(&self) -> usize {
+        self.group.as_ref().map_or(0, |group| group.bytes)
+    }
+}
+
+/// A group to read.
+pub(crate) struct Job {
+    pub(crate) path: Path,
+    /// `None` reads the local copy.
+    pub(crate) object: Option<ObjectMeta>,
+    revision: u64,
+}
+
+/// The text of a group, and the outcome of parsing it.
+pub(crate) type Parsed = (String, Result<GroupSpec, String>);
 
 /// What a [`Cache`] holds at one moment.
 #[derive(Default)]
 pub(crate) struct Known {
     pub(crate) groups: Groups,
     pub(crate) problems: Vec<(Tenant, String)>,
-    /// This process has read the bucket.
-    pub(crate) is_synced: bool,
-    /// It or an earlier one has.
+    /// The tenants whose groups the bucket has lost.
+    pub(crate) lost: HashSet<Tenant>,
+    /// The tenants with groups that have not been read since the process started.
+    pub(crate) awaited: HashSet<Tenant>,
+    pub(crate) version: Version,
+    /// This process has listed the bucket.
+    pub(crate) is_listed: bool,
+    /// It or an earlier one has read all groups.
     pub(crate) is_complete: bool,
 }
 
+fn tenant_of(path: &Path) -> Option<Tenant> {
+    names(path).and_then(|[tenant, ..]| Tenant::new(&tenant).ok())
+}
+
+impl Known {
+    /// The version, if this process could stand in for a member with an older one.
+    pub(crate) fn whole_version(&self) -> Option<Version> {
+        let is_whole = self.is_complete && self.problems.is_empty() && self.awaited.is_empty() && self.lost.is_empty();
+        is_whole.then_some(self.version)
+    }
+}
+
 impl Cache {
-    pub(crate) fn new(local: Option<LocalCopy>, options: ParserOptions, env: &Env) -> Self {
+    pub(crate) fn new(local: Option<LocalCopy>, env: &Env) -> Self {
         Self {
             entries: BTreeMap::new(),
+            queues: BTreeMap::new(),
+            revision: 0,
+            version: Version::default(),
+            listing: None,
+            clock: env.clock.clone(),
+            usage: Usage::new(std::iter::empty(), env.memory()),
+            charge: env.memory().charge(Consumer::Rules),
             local,
-            is_synced: false,
+            is_listed: false,
             is_complete: false,
             is_local_failing: false,
-            options,
-            env: env.clone(),
         }
     }
 
     pub(crate) fn known(&self) -> Known {
         let entries = || self.entries.values();
+        let tenants = |holds: fn(&&Entry) -> bool| entries().filter(holds).map(|entry| entry.tenant.clone()).collect();
         Known {
             groups: entries()
                 .filter_map(|entry| Some((entry.tenant.clone(), entry.group.clone()?)))
@@ -66,132 +131,208 @@ impl Cache {
             problems: entries()
                 .filter_map(|entry| Some((entry.tenant.clone(), entry.problem.clone()?)))
                 .collect(),
-            is_synced: self.is_synced,
+            lost: tenants(|entry| entry.is_lost),
+            awaited: tenants(|entry| entry.is_awaited),
+            version: self.version,
+            is_listed: self.is_listed,
             is_complete: self.is_complete,
         }
     }
 
-    /// Reads the local copy. A damaged file costs only its own group.
-    pub(crate) async fn load(&mut self) {
-        let Some(local) = self.local.clone() else { return };
-        let report =
-            |error: io::Error| tracing::error!(%error, "cannot read the rule groups in {}", local.dir.display());
-        let (files, mut is_complete) = local.list().await.map_err(report).unwrap_or_default();
+    pub(crate) fn has_lost(&self) -> bool {
+        self.entries.values().any(|entry| entry.is_lost)
+    }
+
+    /// Queues the groups of the local copy, and returns the tenants that need a reader. A damaged file costs only its
+    /// own group.
+    pub(crate) async fn open(&mut self) -> Vec<Tenant> {
+        let (Some(local), mut idle) = (self.local.clone(), Vec::new()) else {
+            return Vec::new();
+        };
+        let (files, mut is_complete) = local
+            .list()
+            .await
+            .map_err(|error| local.report(error))
+            .unwrap_or_default();
         for name in files {
-            match local.read(name).await.map_err(report) {
-                Ok((path, _)) if self.entries.contains_key(&path) => {}
-                Ok((path, text)) => _ = self.set(&path, text).await,
-                Err(()) => is_complete = false,
+            let read = local.read(name).await.map_err(|error| local.report(error));
+            match read.ok().and_then(|(path, _)| Some((tenant_of(&path)?, path))) {
+                Some((_, path)) if self.entries.contains_key(&path) => {}
+                Some((tenant, path)) => {
+                    self.entry(&path, &tenant, true);
+                    self.queue(tenant, path, None, &mut idle);
+                }
+                None => is_complete = false,
             }
         }
         self.is_complete = is_complete;
+        let (changed, listed) = local.times().await;
+        (self.version.changed, self.version.listed) = (self.version.changed.max(changed), listed);
+        idle
     }
 
-    /// Follows the bucket. After an error, the groups that were not read stay as they are.
-    pub(crate) async fn sync(&mut self, store: &RuleStore) -> Result<()> {
-        let clock = self.env.clock.clone();
-        let objects = in_time(&*clock, store.list(&path(&[]))).await?;
+    /// Follows a listing of the bucket that began at a revision and a time, and returns the tenants that need a reader.
+    pub(crate) fn follow(
+        &mut self,
+        objects: Vec<ObjectMeta>,
+        is_marked: bool,
+        (revision, begun): (u64, Timestamp),
+    ) -> Vec<Tenant> {
         let listed: HashSet<_> = objects.iter().map(|object| &object.location).collect();
-        self.entries.retain(|path, _| listed.contains(path));
-        let (mut outcome, mut counts) = (Ok(()), HashMap::<Tenant, usize>::new());
+        let is_deleted = |path: &Path, entry: &mut Entry| {
+            let is_missing = entry.revision <= revision && !listed.contains(path);
+            entry.is_lost = is_missing && !is_marked && (entry.group.is_some() || entry.is_awaited);
+            is_missing && !entry.is_lost
+        };
+        let deleted: Vec<_> = self.entries.extract_if(.., is_deleted).collect();
+        deleted.into_iter().for_each(|(_, entry)| self.forget(entry));
+        (self.queues.values_mut()).for_each(|queue| queue.retain(|job| job.object.is_none()));
+        let (mut idle, mut counts) = (Vec::new(), HashMap::<Tenant, usize>::new());
         for object in objects {
-            let tenant = names(&object.location).and_then(|[tenant, ..]| Tenant::new(&tenant).ok());
-            let (Some(tenant), known) = (tenant, self.entries.get(&object.location)) else {
+            let Some(tenant) = tenant_of(&object.location) else {
                 continue;
             };
             let count = counts.entry(tenant.clone()).or_default();
             *count += 1;
-            if known.is_some_and(|entry| entry.meta.as_ref() == Some(&object)) {
-                continue;
-            }
+            let entry = self.entry(&object.location, &tenant, !self.is_listed);
             // Concurrent requests can exceed the limit of the API a little.
-            if known.is_none_or(|entry| entry.group.is_none()) && *count > 2 * TENANT_GROUPS_MAX {
+            if entry.group.is_none() && *count > 2 * TENANT_GROUPS_MAX {
                 let problem = format!("the tenant exceeds the limit of {TENANT_GROUPS_MAX} rule groups");
-                self.entry(&object.location, tenant).problem = Some(problem);
-                continue;
-            }
-            match in_time(&*clock, store.read(&object.location)).await {
-                Ok(Some(text)) => self.store(&object.location.clone(), text, Some(object)).await,
-                Ok(None) => {}
-                // One unreadable object must not hide the later ones, but a bucket that is down is not asked for each.
-                Err(error) if outcome.is_ok() => outcome = Err(error),
-                Err(_) => break,
+                (entry.problem, entry.is_awaited) = (Some(problem), false);
+            } else if self.is_needed(&object.location, Some(&object)) {
+                self.queue(tenant, object.location.clone(), Some(object), &mut idle);
             }
         }
-        (self.is_synced, self.is_complete) = (self.is_synced || outcome.is_ok(), self.is_complete || outcome.is_ok());
-        self.prune().await;
-        outcome
+        self.listing = Some(begun).filter(|_| !self.has_lost());
+        self.is_listed |= self.listing.is_some();
+        idle
     }
 
-    /// Applies a change that this process has made in the bucket; no text is a deletion.
-    pub(crate) async fn apply(&mut self, changes: Vec<(Path, Option<String>)>) {
-        for (path, text) in changes {
-            match text {
-                Some(text) => self.store(&path, text, None).await,
-                None => _ = self.entries.remove(&path),
-            }
+    fn forget(&mut self, entry: Entry) {
+        if entry.group.is_some() {
+            self.usage.replace(&entry.tenant, entry.bytes(), 0);
+            (self.version.digest, self.version.changed) = (self.version.digest ^ entry.digest, self.clock.now());
         }
-        self.prune().await;
     }
 
-    fn entry(&mut self, path: &Path, tenant: Tenant) -> &mut Entry {
-        self.entries.entry(path.clone()).or_insert(Entry {
-            tenant,
-            meta: None,
-            group: None,
-            problem: None,
-            is_unsaved: false,
+    pub(crate) fn note_read_failure(&mut self) {
+        self.listing = None;
+    }
+
+    fn queue(&mut self, tenant: Tenant, path: Path, object: Option<ObjectMeta>, idle: &mut Vec<Tenant>) {
+        idle.extend((!self.queues.contains_key(&tenant)).then(|| tenant.clone()));
+        let revision = self.revision;
+        (self.queues.entry(tenant).or_default()).push_back(Job { path, object, revision });
+    }
+
+    fn is_needed(&self, path: &Path, object: Option<&ObjectMeta>) -> bool {
+        self.entries.get(path).is_some_and(|entry| {
+            let fits = |bytes| self.usage.check_stored(&entry.tenant, entry.bytes(), bytes).is_ok();
+            match object {
+                Some(_) => entry.meta.as_ref() != object || entry.wanted_bytes.is_some_and(fits),
+                None => entry.is_awaited,
+            }
         })
     }
 
-    /// Returns whether the text is a valid group.
-    async fn set(&mut self, path: &Path, text: String) -> bool {
-        let Some([tenant, namespace, name]) = names(path) else {
-            return false;
+    /// What the reader of `tenant` does next. It ends at `None`.
+    pub(crate) fn next_job(&mut self, tenant: &Tenant, skips_bucket: bool) -> Option<Job> {
+        while let Some(job) = self.queues.get_mut(tenant)?.pop_front() {
+            if !(skips_bucket && job.object.is_some()) && self.is_needed(&job.path, job.object.as_ref()) {
+                let revision = self.revision;
+                return Some(Job { revision, ..job });
+            }
+        }
+        self.queues.remove(tenant);
+        None
+    }
+
+    /// Applies what a job has read, unless the API has changed the group since.
+    pub(crate) async fn finish(&mut self, job: Job, parsed: Parsed) {
+        let is_current = |entry: &Entry| entry.revision <= job.revision;
+        if self.entries.get(&job.path).is_some_and(is_current) {
+            let is_local = job.object.is_none();
+            self.set(&job.path, parsed, job.object, is_local).await;
+        }
+    }
+
+    /// Applies a change that this process has made in the bucket; `None` is a deletion.
+    pub(crate) async fn apply(&mut self, changes: Vec<(Path, Option<Parsed>)>) {
+        self.revision += 1;
+        for (path, parsed) in changes {
+            if let Some((parsed, tenant)) = parsed.zip(tenant_of(&path)) {
+                let revision = self.revision;
+                let entry = self.entry(&path, &tenant, false);
+                (entry.revision, entry.is_lost) = (revision, false);
+                self.set(&path, parsed, None, false).await;
+            } else if let Some(entry) = self.entries.remove(&path) {
+                self.forget(entry);
+            }
+        }
+    }
+
+    fn entry(&mut self, path: &Path, tenant: &Tenant, is_awaited: bool) -> &mut Entry {
+        self.entries.entry(path.clone()).or_insert_with(|| Entry {
+            tenant: tenant.clone(),
+            revision: self.revision,
+            is_awaited,
+            ..Entry::default()
+        })
+    }
+
+    async fn set(&mut self, path: &Path, (text, parsed): Parsed, meta: Option<ObjectMeta>, is_local: bool) {
+        let (Some(entry), Some([_, namespace, name])) = (self.entries.get_mut(path), names(path)) else {
+            return;
         };
-        let Ok(tenant) = Tenant::new(&tenant) else { return false };
-        let parsed = parse(&self.env, namespace.clone(), text, self.options)
-            .await
-            .and_then(|group| match () {
-                () if group.name != name => Err(format!("it is named {:?}", group.name)),
-                () if group.interval_ms.is_some_and(|ms| ms < INTERVAL_MIN_MS) => {
-                    Err("its interval is below 1s".to_owned())
-                }
-                () => Ok(Arc::new(group)),
-            });
-        let entry = self.entry(path, tenant);
+        (entry.meta, entry.wanted_bytes, entry.is_awaited) = (meta, None, false);
+        let parsed = parsed.and_then(|group| {
+            let fits = self.usage.check_stored(&entry.tenant, entry.bytes(), group.bytes);
+            fits.inspect_err(|_| entry.wanted_bytes = Some(group.bytes))?;
+            Ok(group)
+        });
         let problem = (parsed.as_ref().err()).map(|error| format!("namespace {namespace:?}, group {name:?}: {error}"));
         if let Some(problem) = problem.as_ref().filter(|_| problem != entry.problem) {
             tracing::error!(tenant = %entry.tenant, ?problem, "invalid rule group in the bucket");
         }
-        (entry.group, entry.problem) = (parsed.ok().or(entry.group.take()), problem);
-        entry.problem.is_none()
-    }
-
-    async fn store(&mut self, path: &Path, text: String, meta: Option<ObjectMeta>) {
-        let before = self
-            .entries
-            .get(path)
-            .filter(|entry| !entry.is_unsaved)
-            .and_then(|entry| entry.group.clone());
-        let is_valid = self.set(path, text.clone()).await;
-        let Some(entry) = self.entries.get_mut(path) else {
-            return;
-        };
-        let saved = match &self.local {
-            Some(local) if is_valid && entry.group != before => local.write(path, &text).await,
-            _ => Ok(()),
-        };
-        (entry.meta, entry.is_unsaved) = (meta.filter(|_| saved.is_ok()), saved.is_err());
-        if saved.is_err() {
-            self.report(saved);
+        entry.problem = problem;
+        let Ok(group) = parsed else { return };
+        if entry.group.as_deref() != Some(&group) {
+            self.usage.replace(&entry.tenant, entry.bytes(), group.bytes);
+            self.usage.report(&self.charge);
+            let digest = xxh3_64_with_seed(text.as_bytes(), xxh3_64(path.as_ref().as_bytes()));
+            self.version.digest ^= std::mem::replace(&mut entry.digest, digest) ^ digest;
+            if !is_local {
+                self.version.changed = self.clock.now();
+            }
+            (entry.group, entry.is_unsaved) = (Some(Arc::new(group)), !is_local && self.local.is_some());
+        }
+        if let Some(local) = self.local.as_ref().filter(|_| entry.is_unsaved) {
+            let saved = local.write(path, &text).await;
+            entry.is_unsaved = saved.is_err();
+            if saved.is_err() {
+                entry.meta = None;
+                self.report(saved);
+            }
         }
     }
 
-    async fn prune(&mut self) {
-        let Some(local) = &self.local else { return };
+    /// Frees the memory and the local copy of deleted groups.
+    pub(crate) async fn prune(&mut self) {
+        self.usage.report(&self.charge);
+        if let Some(begun) = self.listing.filter(|_| self.queues.is_empty()) {
+            self.version.listed = begun;
+        }
+        self.is_complete |= self.is_listed && self.entries.values().all(|entry| !entry.is_awaited);
+        let Some(local) = self.local.as_ref().filter(|_| self.is_listed || self.revision > 0) else {
+            return;
+        };
         let is_saved = self.entries.values().all(|entry| !entry.is_unsaved);
-        let pruned = local.retain(self.entries.keys(), self.is_complete && is_saved).await;
+        let pruned = local
+            .retain(
+                self.entries.keys(),
+                (self.is_complete && is_saved).then_some(self.version),
+            )
+            .await;
         if is_saved {
             self.report(pruned);
         }

@@ -2,14 +2,15 @@
 //!
 //! Each group is a file with its path in the bucket on the first line, and its text after it.
 
-use model::{env::Env, quota::offload};
+use super::Version;
+use model::{env::Env, quota::offload, time::Timestamp};
 use object_store::path::Path;
 use std::{io, path::PathBuf};
 use xxhash_rust::xxh3::xxh3_128;
 
 const SUFFIX: &str = ".group";
 
-/// Exists once the copy has had every group of the bucket.
+/// Exists once the copy has had every group of the bucket. It holds the times of its [`Version`].
 const COMPLETE: &str = "complete";
 
 #[derive(Clone)]
@@ -43,6 +44,12 @@ impl LocalCopy {
         Ok((names.filter(|name| name.ends_with(SUFFIX)).collect(), is_complete))
     }
 
+    /// When the copy last changed and was listed; zero if that is unknown.
+    pub(super) async fn times(&self) -> (Timestamp, Timestamp) {
+        let bytes = self.blocking(|this| this.env.fs.read(&this.dir.join(COMPLETE))).await;
+        serde_json::from_slice(&bytes.unwrap_or_default()).unwrap_or_default()
+    }
+
     pub(super) async fn read(&self, name: String) -> io::Result<(Path, String)> {
         self.blocking(move |this| {
             let text = String::from_utf8(this.env.fs.read(&this.dir.join(&name))?).unwrap_or_default();
@@ -53,6 +60,15 @@ impl LocalCopy {
             group.filter(|(path, _)| file_name(path) == name).ok_or_else(damaged)
         })
         .await
+    }
+
+    pub(crate) async fn read_group(&self, path: &Path) -> Option<String> {
+        let read = self.read(file_name(path)).await;
+        read.map(|(_, text)| text).map_err(|error| self.report(error)).ok()
+    }
+
+    pub(super) fn report(&self, error: io::Error) {
+        tracing::error!(%error, "cannot read the rule groups in {}", self.dir.display());
     }
 
     fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
@@ -66,18 +82,24 @@ impl LocalCopy {
         self.blocking(move |this| this.replace(&name, content.as_bytes())).await
     }
 
-    /// Removes all groups but `kept`, and notes whether those are all that the bucket has.
-    pub(super) async fn retain(&self, kept: impl Iterator<Item = &Path>, is_complete: bool) -> io::Result<()> {
+    /// Removes all groups but `kept`, and notes whether those are all that the bucket has: they are if they have a
+    /// `version`.
+    pub(super) async fn retain(&self, kept: impl Iterator<Item = &Path>, version: Option<Version>) -> io::Result<()> {
+        let (is_complete, (changed, listed)) = (version.is_some(), self.times().await);
+        // The file is not written for each listing, only for the first after a change.
+        let is_new = version.is_some_and(|new| new.changed != changed || (listed <= changed && new.listed > listed));
         let kept: std::collections::HashSet<_> = kept.map(file_name).collect();
         let (mut removed, was_complete) = self.list().await?;
         removed.retain(|name| !kept.contains(name));
         removed.extend((was_complete && !is_complete).then(|| COMPLETE.to_owned()));
         self.blocking(move |this| {
             (removed.iter()).try_for_each(|name| this.env.fs.remove_file(&this.dir.join(name)))?;
-            match is_complete && !was_complete {
-                true => this.replace(COMPLETE, b""),
-                false if removed.is_empty() => Ok(()),
-                false => this.env.fs.sync_dir(&this.dir),
+            match version {
+                Some(Version { changed, listed, .. }) if is_new || !was_complete => {
+                    this.replace(COMPLETE, format!("[{changed},{listed}]").as_bytes())
+                }
+                _ if removed.is_empty() => Ok(()),
+                _ => this.env.fs.sync_dir(&this.dir),
             }
         })
         .await

@@ -28,7 +28,7 @@ const THREADS: usize = 4;
 /// Samples that a worker gets at a time.
 const BATCH: usize = 256;
 
-/// The total time of the queries that the templates of a rule run per evaluation.
+/// The total time of the queries that the labels of a rule run per evaluation, and of those of its annotations.
 const QUERY_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Memory of a sample of a query result besides its text and buckets.
@@ -83,7 +83,8 @@ pub(crate) struct Expansion<'a> {
     worker: Option<Box<Worker>>,
     lease: Option<Arc<Lease>>,
     results_hold: Hold,
-    query_time: Duration,
+    /// That of the annotations, and that of the labels.
+    query_times: [Duration; 2],
 }
 
 fn refused(refusal: Refusal) -> Failure {
@@ -109,7 +110,7 @@ impl<'a> Expansion<'a> {
         Self {
             worker: Some(Box::new(Worker::new(templates.clone(), environment))),
             results_hold: lease.as_ref().map(Hold::on).unwrap_or_default(),
-            query_time: Duration::ZERO,
+            query_times: Default::default(),
             setting,
             templates,
             samples,
@@ -118,7 +119,8 @@ impl<'a> Expansion<'a> {
     }
 
     /// The labels and annotations for the next sample. The labels are the sample's without its name, overridden by the
-    /// rule's. As in Prometheus, the error of a template becomes its text. Fails if there is no memory for the texts.
+    /// rule's. As in Prometheus, the error of a template becomes its text. Fails if there is no memory for the texts,
+    /// or if a label cannot be expanded for now.
     pub(crate) async fn next<F: Future<Output = Result<Vec<VectorSample>, Failure>>>(
         &mut self,
         query: impl Fn(String) -> F,
@@ -145,10 +147,13 @@ impl<'a> Expansion<'a> {
             match pause {
                 Pause::Yield => {}
                 Pause::Refused(refusal) => return Err(refused(refusal)),
+                Pause::Unavailable(error) => {
+                    return Err(Failure::Temporary(format!("the query of a label failed: {error}")));
+                }
                 // The template starts again, and finds the result.
                 Pause::Query(expr) => {
                     self.results_hold.grow(SAMPLE_BYTES + expr.len()).map_err(refused)?;
-                    let result = self.query(query(expr.clone())).await;
+                    let result = self.query(query(expr.clone()), worker.environment.is_label).await;
                     worker.environment.results.insert(expr, result);
                 }
             }
@@ -181,25 +186,31 @@ impl<'a> Expansion<'a> {
     async fn query(
         &mut self,
         query: impl Future<Output = Result<Vec<VectorSample>, Failure>>,
-    ) -> Result<Arc<[VectorSample]>, String> {
-        let late = || format!("the rule's queries exceed the time limit of {QUERY_TIME_MAX:?}");
+        is_label: bool,
+    ) -> Result<Arc<[VectorSample]>, Failure> {
+        let late = || {
+            Failure::Temporary(format!(
+                "the rule's queries exceed the time limit of {QUERY_TIME_MAX:?}"
+            ))
+        };
+        let time = &mut self.query_times[usize::from(is_label)];
         let samples = match self.setting.expander.map(|expander| &expander.env.clock) {
             Some(clock) => {
-                let (begun, left) = (
-                    clock.monotonic(),
-                    QUERY_TIME_MAX.checked_sub(self.query_time).ok_or_else(late)?,
-                );
+                let (begun, left) = (clock.monotonic(), QUERY_TIME_MAX.checked_sub(*time).ok_or_else(late)?);
                 let samples = tokio::select! {
                     biased;
                     samples = query => Some(samples),
                     () = clock.sleep(left) => None,
                 };
-                self.query_time += clock.monotonic().saturating_sub(begun);
+                *time += clock.monotonic().saturating_sub(begun);
                 samples.ok_or_else(late)?
             }
             None => query.await,
         };
-        let samples = samples.map_err(|error| super::abbreviated(error.to_string(), 1024))?;
+        let samples = samples.map_err(|failure| match failure {
+            Failure::Temporary(error) => Failure::Temporary(super::abbreviated(error, 1024)),
+            Failure::Permanent(error) => Failure::Permanent(super::abbreviated(error, 1024)),
+        })?;
         let bytes = |sample: &VectorSample| match &sample.value {
             Point::Float(_) => SAMPLE_BYTES + sample.labels.text_len(),
             Point::Histogram(histogram) => {
@@ -208,7 +219,7 @@ impl<'a> Expansion<'a> {
             }
         };
         let held = self.results_hold.grow(samples.iter().map(bytes).sum());
-        held.map(|()| samples.into()).map_err(|refusal| refusal.to_string())
+        held.map(|()| samples.into()).map_err(refused)
     }
 
     /// Counts failures. A rule logs its first, and another only after an evaluation without any.

@@ -8,6 +8,7 @@ use super::{
     strings, time,
     value::{self, IntType, SAMPLE_TYPE, SAMPLES_TYPE, Value},
 };
+use crate::backend::Failure;
 use model::{
     label::Labels,
     time::{DurationError, Timestamp, parse_duration},
@@ -25,7 +26,9 @@ pub(super) struct Environment {
     pub(super) external_labels: Labels,
     pub(super) external_url: Arc<str>,
     /// The results of the queries so far.
-    pub(super) results: HashMap<String, Result<Arc<[VectorSample]>, String>>,
+    pub(super) results: HashMap<String, Result<Arc<[VectorSample]>, Failure>>,
+    /// Whether the current template is a label.
+    pub(super) is_label: bool,
     pub(super) patterns: Patterns,
 }
 
@@ -146,7 +149,8 @@ pub(super) fn call(
             meter.scan(expr.len())?;
             match environment.results.get::<str>(expr) {
                 Some(Ok(samples)) => Value::samples(samples.clone(), meter),
-                Some(Err(error)) => fail(error),
+                Some(Err(Failure::Temporary(error))) if environment.is_label => Err(Stop::Unavailable(error.clone())),
+                Some(Err(error)) => fail(error.to_string()),
                 None if environment.results.len() >= QUERIES_MAX => {
                     fail(format!("the rule exceeds the limit of {QUERIES_MAX} queries"))
                 }

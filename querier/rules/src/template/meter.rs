@@ -31,6 +31,8 @@ pub(super) enum Stop {
     Refused(Refusal),
     /// The result of this query is needed.
     Query(String),
+    /// A label needs a query that fails for now.
+    Unavailable(String),
 }
 
 pub(super) type Outcome<T> = Result<T, Stop>;

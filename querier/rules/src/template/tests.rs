@@ -30,7 +30,7 @@ fn sample(labels: &str, value: f64) -> VectorSample {
 
 fn templates(label: &str, annotation: &str) -> Arc<Templates> {
     let pairs = |text: &str| BTreeMap::from([("text".to_owned(), text.to_owned())]);
-    Templates::new("A", &pairs(label), &pairs(annotation))
+    Templates::new("A", &pairs(label), &pairs(annotation), Arc::default())
 }
 
 /// The label and the annotation for each of `count` alerts.
@@ -414,6 +414,8 @@ async fn time_is_limited_for_a_template_its_rule_and_its_queries() {
         "{:?}",
         texts[0]
     );
+    let late = expand_all(&templates(r#"{{ query "hangs" }}"#, ""), 1, Some(&expander), "a").await;
+    assert!(matches!(late, Err(Failure::Temporary(_))), "{late:?}");
 }
 
 #[tokio::test]

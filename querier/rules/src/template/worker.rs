@@ -44,6 +44,8 @@ pub(super) enum Pause {
     Query(String),
     /// A label needs memory that is taken for now.
     Refused(Refusal),
+    /// A label needs a query that fails for now.
+    Unavailable(String),
 }
 
 /// The labels and annotations of an alert.
@@ -112,6 +114,7 @@ impl Worker {
                 self.finish(&sample);
                 continue;
             }
+            self.environment.is_label = index < self.templates.label_count;
             let mut meter = Meter::new(clock);
             let expanded = catch_unwind(AssertUnwindSafe(|| self.expand(index, &sample, &mut meter)));
             let expanded = expanded.unwrap_or_else(|_| fail("internal error"));
@@ -121,8 +124,9 @@ impl Worker {
             let text = match expanded {
                 Ok(text) => text,
                 Err(Stop::Query(expr)) => return Pause::Query(expr),
-                // The error text would change the alert's identity until the memory is free again.
-                Err(Stop::Refused(refusal)) if refusal.is_temporary() && index < self.templates.label_count => {
+                // In these two cases, the error text would change the alert's identity for a while.
+                Err(Stop::Unavailable(error)) => return Pause::Unavailable(error),
+                Err(Stop::Refused(refusal)) if refusal.is_temporary() && self.environment.is_label => {
                     return Pause::Refused(refusal);
                 }
                 Err(Stop::Refused(refusal)) => self.failed(index, refusal.to_string()),

@@ -66,3 +66,13 @@ fn a_small_group_cannot_expand_to_fill_the_memory() {
     let error = spec::parse_file("", &format!("groups: [{group}]"), ParserOptions::ALL).unwrap_err();
     assert!(error.to_string().contains("limit of 67108864 bytes"), "{error}");
 }
+
+#[tokio::test]
+async fn rules_that_give_a_series_two_values_fail() {
+    let test =
+        "input_series: [{series: m, values: 1x5}]\npromql_expr_test: [{expr: r, exp_samples: [{labels: r, value: 1}]}]";
+    for (second, expected) in [("m", 0), ("m + 1", 1)] {
+        let rules = format!("groups: [{{name: g, rules: [{{record: r, expr: m}}, {{record: r, expr: {second}}}]}}]");
+        assert_eq!(failures(&rules, test).await.len(), expected, "{second}");
+    }
+}

@@ -207,3 +207,163 @@ async fn a_rule_does_not_read_output_that_ended_during_a_restart() {
     start(&site, rules).evaluate_present(5 * MINUTE).await;
     assert_eq!(site.value("total", 5 * MINUTE).await, Some(1.0));
 }
+
+#[tokio::test]
+async fn failed_queries_do_not_revive_an_alert_that_ended_during_a_restart() {
+    // Queries fail from the minute after the restart, or much later, until the alert is back.
+    for (up, back, expected) in [
+        ("0x7 1x21 0x9", 30, Pending),
+        ("0x7 1x3 0x9", 12, Pending),
+        ("0x30", 12, Firing),
+    ] {
+        let site = Site::new();
+        load(&site, "up 0x7", 0).await;
+        run(&mut start(&site, DOWN), 0..8).await;
+        let mut group = start(&site, DOWN);
+        run(&mut group, 9..back - 2).await;
+        site.disturb(|_, _| Some(Fault::Fail));
+        run(&mut group, back - 2..back).await;
+        site.disturb(|_, _| None);
+        load(&site, &format!("up {up}"), 0).await;
+        run(&mut group, back..back + 1).await;
+        assert_eq!(states(&group), [expected], "{up}");
+    }
+}
+
+#[tokio::test]
+async fn a_failed_query_in_a_label_resolves_no_alert() {
+    let site = Site::new();
+    load(&site, "owner{team='db'} 1x20", 0).await;
+    let label = r#"{{ query "owner" | first | label "team" }}"#;
+    let rule = format!("{{alert: A, expr: vector(1), for: 5m, labels: {{team: '{label}'}}}}");
+    let mut group = start(&site, &rule);
+    run(&mut group, 0..6).await;
+    site.disturb(|expr, _| (expr == "owner").then_some(Fault::Fail));
+    assert_eq!(group.evaluate(6 * MINUTE).await.failures, 1);
+    site.disturb(|_, _| None);
+    assert_eq!(run(&mut group, 7..8).await, Some(7));
+    assert!(site.sent.lock().iter().all(|alert| alert.ends_at > 7 * MINUTE));
+}
+
+/// Has a second destination that is down. The first one loses stale markers if the flag is set.
+struct HalfDown(Arc<Site>, bool);
+
+impl Sink for HalfDown {
+    fn write<'a>(&'a self, tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
+        let is_lost = self.1 && matches!(samples[0].value, Point::Float(value) if value.is_nan());
+        self.0.write(tenant, if is_lost { &[] } else { samples })
+    }
+
+    fn delivered<'a>(&'a self, _: &'a Tenant) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async { Err(Failure::Temporary("down".to_owned())) })
+    }
+}
+
+#[tokio::test]
+async fn output_is_visible_among_that_of_other_groups_once_all_of_it_has_arrived() {
+    for loses_markers in [false, true] {
+        let site = Site::new();
+        load(&site, "copy{n='other'} 1", 0).await;
+        load(&site, "level{n='a'} 1x9", 0).await;
+        load(&site, "level{n='b'} 1 1 stale", 0).await;
+        let context = Context {
+            sink: Arc::new(HalfDown(site.clone(), loses_markers)),
+            ..site.context()
+        };
+        let rules = spec("{record: copy, expr: level}, {alert: A, expr: copy}");
+        let mut group = Group::new(Tenant::default(), rules, Arc::new(context));
+        assert_eq!(group.evaluate(MINUTE).await.failures, 0);
+        assert_eq!(group.evaluate(2 * MINUTE).await.failures, u64::from(loses_markers));
+    }
+}
+
+#[tokio::test]
+async fn a_group_waits_for_every_group_that_records_its_input() {
+    let site = Site::new();
+    load(&site, "level 0+1x40", 0).await;
+    let services = Arc::new(Services::default());
+    (services.intervals.write()).insert((Tenant::default(), "part".to_owned(), false), MINUTE);
+    (services.shared_names.write()).insert((Tenant::default(), "part".to_owned()));
+    let part = |name| format!("{{record: part, expr: level, labels: {{n: {name}}}}}");
+    let groups = || {
+        let rules = [part("a"), format!("{}, {{record: total, expr: sum(part)}}", part("b"))];
+        rules.map(|rules| start(&site, &rules).served_by(services.clone()))
+    };
+    for mut group in groups() {
+        run(&mut group, 0..3).await;
+    }
+    let [mut slow, mut reader] = groups();
+    slow.evaluate_present(10 * MINUTE).await;
+    run(&mut reader, 10..11).await;
+    assert_eq!(count(&site, "total", 9).await, Some(3.0));
+    run(&mut slow, 11..12).await;
+    run(&mut reader, 11..12).await;
+    assert_eq!(
+        site.value("sum_over_time(total[1d])", 11 * MINUTE).await,
+        Some(11.0 * 12.0)
+    );
+}
+
+#[tokio::test]
+async fn a_gap_is_found_on_another_schedule_and_among_the_output_of_other_groups() {
+    for (offset, restart) in [(0, 6), (0, 20), (7000, 6), (7000, 20)] {
+        let site = Site::new();
+        load(&site, "level{n='own'} 1x40", 0).await;
+        load(&site, "copy{n='other'} 1x40", 0).await;
+        let mut earlier = start(&site, "{record: copy, expr: level}");
+        for minute in 0..3 {
+            earlier.evaluate(minute * MINUTE + offset).await;
+        }
+        run(&mut start(&site, "{record: copy, expr: level}"), restart..restart + 1).await;
+        let samples = count(&site, "copy{n='own'}", restart).await;
+        assert_eq!(samples, Some(restart as f64 + 1.0), "{offset}, {restart}");
+    }
+}
+
+#[tokio::test]
+async fn state_is_found_behind_a_label_that_the_ruler_overwrites() {
+    let site = Site::new();
+    let rule = "{alert: A, expr: vector(1), for: 5m, labels: {alertname: other}}";
+    run(&mut start(&site, rule), 0..8).await;
+    assert_eq!(run(&mut start(&site, rule), 9..10).await, Some(9));
+}
+
+/// Queues all writes, and delivers none.
+struct Stuck(Mutex<usize>);
+
+impl Sink for Stuck {
+    fn write<'a>(&'a self, _: &'a Tenant, _: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
+        *self.0.lock() += 1;
+        Box::pin(async { Ok(()) })
+    }
+
+    fn delivered<'a>(&'a self, _: &'a Tenant) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(std::future::pending())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn catching_up_queues_one_evaluation_at_a_time() {
+    let (site, sink) = (Site::new(), Arc::new(Stuck(Mutex::default())));
+    let context = Context {
+        sink: sink.clone(),
+        ..site.context()
+    };
+    let mut group = Group::new(
+        Tenant::default(),
+        spec("{record: tick, expr: time()}"),
+        Arc::new(context),
+    );
+    group.evaluate(0).await;
+    group.evaluate(30 * MINUTE).await;
+    assert_eq!(*sink.0.lock(), 3);
+}
+
+#[tokio::test]
+async fn a_restart_after_a_long_outage_catches_up_within_the_bound_and_counts_the_rest() {
+    let site = Site::new();
+    load(&site, "level 1x300", 0).await;
+    run(&mut start(&site, COPY), 0..3).await;
+    let missed = start(&site, COPY).evaluate(200 * MINUTE).await.missed;
+    assert_eq!((count(&site, "copy", 200).await, missed), (Some(64.0), 137));
+}
