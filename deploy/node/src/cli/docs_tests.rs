@@ -14,6 +14,7 @@ const FOREIGN_FLAGS: &[&str] = &[
     "--help",
     "--version",
     "--update",
+    "--endpoint-strict",
     "--a.b-c",
     "--storage.tsdb.path",
     "--web.enable-lifecycle",

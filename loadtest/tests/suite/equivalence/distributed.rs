@@ -38,7 +38,10 @@ fn push_down_agrees_with_one_head_with_holes_and_during_a_join() -> anyhow::Resu
     reference.check("replica with holes", &querier, Exemplars::Present)?;
 
     let [colliding, others] = reference.data.split_by_collision();
-    ring.iter().try_for_each(|member| colliding.write(member, true))?;
+    // The kill may also have cut off the third copy of the first write.
+    for late in [false, true] {
+        ring.iter().try_for_each(|member| colliding.write(member, late))?;
+    }
 
     let newcomer = deployment.process("receive", 3)?.with(&join);
     let mut newcomer = newcomer.with("--cluster.replication-factor=3").spawn()?;
