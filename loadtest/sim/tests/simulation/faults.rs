@@ -61,6 +61,8 @@ async fn reuse_address(cluster: &Cluster, machine: &Rc<Machine>) {
 pub(crate) async fn intrude(cluster: &Cluster, machine: &Rc<Machine>) {
     cluster.crash(machine, Crash::Kill);
     let role = world::pick(&[Role::Receive, Role::All, Role::All]);
+    // A node with an empty disk cannot tell its ring from another, and only drills have no such nodes.
+    let role = if cluster.is_drilled { role } else { Role::All };
     world::trace("address_reused", format_args!("{} {role:?}", machine.ip));
     let flags = vec!["--objstore.config=other".to_owned()];
     let guest = Rc::new(Machine::new(machine.ip, Some(role), flags, Bucket::default()));
