@@ -137,7 +137,14 @@ impl Membership {
             return file::own_name(self);
         };
         let member = document.member(self.id()?)?;
-        matches!(member.state, State::Active | State::Leaving).then(|| member.id.to_string())
+        // After a restart, the removal that a drained member proposed may commit at any moment.
+        let is_storing = member.state == State::Active || (member.state == State::Leaving && !self.is_drained());
+        is_storing.then(|| member.id.to_string())
+    }
+
+    /// Whether this disk has reported that readers no longer need it.
+    pub(super) fn is_drained(&self) -> bool {
+        self.gossip.own().is_some_and(|disk| disk.drained)
     }
 
     /// Addresses of the other nodes that accept writes.

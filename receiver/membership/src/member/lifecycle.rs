@@ -286,6 +286,9 @@ impl Me {
 
     /// Ships everything and leaves; whether to try again.
     async fn leave(&self, told: &mut Option<String>) -> bool {
+        if self.membership.is_drained() {
+            self.membership.gate.shut.store(true, Ordering::Release);
+        }
         if !self.is_spared(told).await {
             return true;
         }
