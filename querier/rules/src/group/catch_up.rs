@@ -326,7 +326,7 @@ impl CatchUp {
     }
 
     /// Whether the rules that produce the input have caught up to `time`, on whichever node they run: each series that
-    /// was current at `success` has. Those rules may wait for their own input first, so the patience is twice as long.
+    /// was current at `success` has. Those rules may wait for their own input first, so the timeout is twice as long.
     async fn is_recorded(&self, attempt: &Attempt<'_>, success: Timestamp, time: Timestamp, now: Timestamp) -> bool {
         let (before, at, mut behind) = (self.inputs.data_time(success), self.inputs.data_time(time), 0);
         for (selector, interval) in &attempt.recorded {
