@@ -38,7 +38,10 @@ enum ZoneFault {
 /// Runs drills until `end`.
 pub(crate) async fn run(operator: &Operator<'_>, tenants: &[Tenant<'_>], end: Duration) -> Result<()> {
     let cluster = operator.cluster;
-    operator.wait_for_redundancy().await;
+    // The ring is whole as soon as it has three members.
+    while operator.last_response.borrow().matches("ACTIVE").count() < cluster.receivers.len() {
+        operator.wait_for_redundancy().await;
+    }
     if cluster.has_ring_file {
         // A ring file has no history, so a new disk trusts no copies of the samples before its start.
         tokio::time::sleep(NOTICE).await;
