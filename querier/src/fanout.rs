@@ -267,6 +267,11 @@ impl SelectTenants for Fanout {
     }
 
     fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
+        // A list of sources that is incomplete now stays so for this read, also if the fan-out learns the rest meanwhile.
+        let (mut rules, lack) = (self.rules.clone(), *self.rules.lack.read());
+        if lack.is_some() {
+            rules.lack = Arc::new(RwLock::new(lack));
+        }
         let (sources, near) = {
             let groups = self.groups.read();
             (groups.all.clone(), groups.near())
@@ -279,9 +284,9 @@ impl SelectTenants for Fanout {
             sources,
             near,
             resolution,
-            rules: self.rules.clone(),
+            rules,
         };
-        match fanout.sources.len() == 1 && !self.has_gaps() {
+        match fanout.sources.len() == 1 && lack.is_none() && !self.has_gaps() {
             true => Arc::new(LoneSource::new(fanout)),
             false => Arc::new(fanout),
         }
