@@ -71,7 +71,7 @@ pub(super) struct Location {
         value_name = "FILE",
         conflicts_with = "config"
     )]
-    config_file: Option<PathBuf>,
+    pub(super) config_file: Option<PathBuf>,
     /// The same YAML inline
     #[arg(
         long = "objstore.config",
@@ -79,7 +79,7 @@ pub(super) struct Location {
         value_name = "YAML",
         allow_hyphen_values = true
     )]
-    config: Option<Secret>,
+    pub(super) config: Option<Secret>,
     /// Data directory whose embedded bucket is used if no other bucket is configured
     #[arg(
         long = "data.dir",
@@ -87,7 +87,7 @@ pub(super) struct Location {
         value_name = "DIR",
         default_value = "./data"
     )]
-    data_dir: PathBuf,
+    pub(super) data_dir: PathBuf,
 }
 
 /// Flags of `verify`.
@@ -147,7 +147,7 @@ pub struct LocalBlock {
 
 /// Forms of output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Output {
+pub(super) enum Output {
     /// Columns for people
     Table,
     /// One JSON document
@@ -347,7 +347,7 @@ fn bytes_of(listing: &BlockListing) -> u64 {
     listing.files.values().sum()
 }
 
-fn shown(at: i64) -> String {
+pub(super) fn shown(at: i64) -> String {
     jiff::Timestamp::from_millisecond(at).map_or_else(|_| at.to_string(), |at| at.to_string())
 }
 
@@ -392,7 +392,7 @@ fn streams(blocks: &[Found]) -> Vec<Value> {
 }
 
 /// Columns as wide as their widest cell; the keys of the first rows name them.
-fn print(output: Output, rows: &[Value]) {
+pub(super) fn print(output: Output, rows: &[Value]) {
     if output == Output::Json {
         return say(Value::Array(rows.to_vec()));
     }
