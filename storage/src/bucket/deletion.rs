@@ -11,10 +11,20 @@
 //!    one of its inputs;
 //! 2. remove each input's own [`BlockDeletions`] from that input before merging;
 //! 3. keep the inputs' `compaction.sources` and call [`record_deletions`] on the result.
+//!
+//! It may do so only with requests that are final; see [`state`].
 
 mod apply;
+mod corrections;
+mod state;
 
 pub use apply::{BlockDeletions, remove_intervals};
+pub(crate) use corrections::CORRECTION_TIME_MS;
+pub use corrections::Corrections;
+pub use state::{
+    Decision, DeletionIndex, DeletionState, StoredDeletion, cancel_deletion, decide_deletion, list_deletion_states,
+    read_decision,
+};
 
 use super::BucketError;
 use crate::block::BlockMeta;
@@ -25,7 +35,7 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload, path::Path};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use std::{
     collections::BTreeSet,
@@ -56,9 +66,31 @@ pub struct DeletionRequest {
     min_time: Timestamp,
     max_time: Timestamp,
     blocks: Vec<BlockGroup>,
+    /// Absent in requests of earlier releases, which are final at once. Those releases ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    terms: Option<Terms>,
+    /// One source of each block that was in the time range but had no matching series.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    unaffected: BTreeSet<Ulid>,
     /// Compiled on first use, so that applied requests hold no automata.
     #[serde(skip)]
     compiled: OnceLock<Vec<Vec<Matcher>>>,
+}
+
+/// How a deletion is carried out, in heads as well as in the bucket.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Terms {
+    cancellable_until: Option<Timestamp>,
+    purge: bool,
+    /// The time range as requested. That of the request is narrowed to its blocks.
+    requested: Option<(Timestamp, Timestamp)>,
+    /// The ring members that must apply it.
+    members: BTreeSet<String>,
+    /// No sample that was written before the deletion is known to be newer.
+    written_until: Option<Timestamp>,
+    /// The deletion that this request extends to more blocks, and whose state it shares.
+    part_of: Option<Ulid>,
 }
 
 /// Covered blocks whose series show the same external label names.
@@ -86,13 +118,146 @@ impl DeletionRequest {
             min_time: range.min,
             max_time: range.max,
             blocks: Vec::new(),
+            terms: None,
+            unaffected: BTreeSet::new(),
             compiled: OnceLock::new(),
         }
     }
 
+    /// Allows a cancellation until `until`. Without this, a request is final at once.
+    pub fn with_cancellation_until(mut self, until: Timestamp) -> Self {
+        self.terms_mut().cancellable_until = Some(until);
+        self
+    }
+
+    /// Has the samples erased without any delay.
+    pub fn with_purge(mut self) -> Self {
+        let terms = self.terms_mut();
+        (terms.purge, terms.cancellable_until) = (true, None);
+        self
+    }
+
+    /// Names the ring members that must apply the deletion, and the newest sample time known to be written so far.
+    pub fn with_members(mut self, members: BTreeSet<String>, written_until: Timestamp) -> Self {
+        let terms = self.terms_mut();
+        (terms.members, terms.written_until) = (members, Some(written_until));
+        self
+    }
+
+    fn terms_mut(&mut self) -> &mut Terms {
+        let requested = Some((self.min_time, self.max_time));
+        self.terms.get_or_insert_with(|| Terms {
+            requested,
+            ..Terms::default()
+        })
+    }
+
+    /// The same deletion with its requested range and no blocks.
+    pub fn without_blocks(&self) -> Self {
+        let TimeRange { min, max } = self.requested_range();
+        Self {
+            min_time: min,
+            max_time: max,
+            blocks: Vec::new(),
+            unaffected: BTreeSet::new(),
+            tenant: self.tenant.clone(),
+            selectors: self.selectors.clone(),
+            terms: self.terms.clone(),
+            compiled: OnceLock::new(),
+            ..*self
+        }
+    }
+
+    /// A request without blocks that extends this deletion under another id.
+    pub(crate) fn part(&self, id: Ulid) -> Self {
+        let mut part = self.without_blocks();
+        part.terms_mut().part_of = Some(self.deletion_id());
+        Self { id, ..part }
+    }
+
+    pub(crate) fn narrow(&mut self, range: TimeRange) {
+        (self.min_time, self.max_time) = (range.min, range.max);
+    }
+
+    /// Notes that the block has no series that the selectors match.
+    pub(crate) fn note_unaffected(&mut self, meta: &BlockMeta) {
+        self.unaffected.insert(first_source(meta));
+    }
+
+    /// The id of the deletion that the request belongs to; normally its own.
+    pub fn deletion_id(&self) -> Ulid {
+        self.terms.as_ref().and_then(|terms| terms.part_of).unwrap_or(self.id)
+    }
+
+    /// When the deletion was requested.
+    pub fn created(&self) -> Timestamp {
+        self.id.timestamp_ms() as Timestamp
+    }
+
+    /// Until when it can be cancelled, unless a compactor with a shorter delete delay makes it final earlier.
+    pub fn cancellable_until(&self) -> Option<Timestamp> {
+        self.terms.as_ref()?.cancellable_until
+    }
+
+    /// Whether the samples are to be erased without any delay.
+    pub fn is_purge(&self) -> bool {
+        self.terms.as_ref().is_some_and(|terms| terms.purge)
+    }
+
+    /// Whether the ring member with this name must apply the deletion.
+    pub fn names_member(&self, name: &str) -> bool {
+        self.terms.as_ref().is_some_and(|terms| terms.members.contains(name))
+    }
+
+    /// The time range as requested.
+    pub fn requested_range(&self) -> TimeRange {
+        let requested = self.terms.as_ref().and_then(|terms| terms.requested);
+        requested.map_or(self.range(), |(min, max)| TimeRange::new(min, max))
+    }
+
+    /// The requested range without the times that no sample had reached when the deletion was requested.
+    pub fn written_range(&self) -> TimeRange {
+        let (requested, terms) = (self.requested_range(), self.terms.as_ref());
+        let until = terms.and_then(|terms| terms.written_until).unwrap_or(self.created());
+        let until = if self.has_blocks() {
+            until.max(self.max_time)
+        } else {
+            until
+        };
+        TimeRange::new(requested.min, requested.max.min(until))
+    }
+
+    /// [`Self::written_range`] with a start that can be shown as a date.
+    pub fn shown_range(&self) -> TimeRange {
+        let written = self.written_range();
+        let earliest = if self.has_blocks() { self.min_time.min(0) } else { 0 };
+        let min = written.min.max(earliest.min(written.max));
+        TimeRange::new(min, written.max.max(min))
+    }
+
+    /// Whether it covers any block.
+    pub fn has_blocks(&self) -> bool {
+        !self.blocks.is_empty()
+    }
+
+    /// One source of each covered block.
+    pub(crate) fn covered_sources(&self) -> impl Iterator<Item = &Ulid> {
+        self.blocks.iter().flat_map(|group| &group.sources)
+    }
+
+    /// Whether the block is covered, pending or not.
+    pub(crate) fn covers(&self, meta: &BlockMeta) -> bool {
+        self.group_of(meta).is_some()
+    }
+
+    /// Whether the block, or one that it was made of, was in the bucket when the request was made.
+    pub(crate) fn knows(&self, meta: &BlockMeta) -> bool {
+        self.covers(meta) || lineage(meta).any(|source| self.unaffected.contains(source))
+    }
+
     /// Extends the request to a block. `visible_labels` names the external labels that its series show.
     pub fn cover(&mut self, meta: &BlockMeta, visible_labels: BTreeSet<String>) {
-        let source = meta.compaction.sources.first().copied().unwrap_or(meta.ulid);
+        let source = first_source(meta);
         let mut groups = self.blocks.iter_mut();
         match groups.find(|group| group.visible_labels == visible_labels) {
             Some(group) => drop(group.sources.insert(source)),
@@ -140,12 +305,12 @@ impl DeletionRequest {
         if !meta.range().overlaps(self.range()) {
             return None;
         }
-        let lineage = || meta.compaction.sources.iter().chain([&meta.ulid]);
-        let covers = |group: &&BlockGroup| lineage().any(|source| group.sources.contains(source));
+        let covers = |group: &&BlockGroup| lineage(meta).any(|source| group.sources.contains(source));
         self.blocks.iter().find(covers)
     }
 
-    fn matchers(&self) -> Result<&[Vec<Matcher>], RegexError> {
+    /// The compiled selectors.
+    pub fn matchers(&self) -> Result<&[Vec<Matcher>], RegexError> {
         if let Some(compiled) = self.compiled.get() {
             return Ok(compiled);
         }
@@ -160,6 +325,14 @@ impl DeletionRequest {
         let compiled = compiled.collect::<Result<_, _>>()?;
         Ok(self.compiled.get_or_init(|| compiled))
     }
+}
+
+fn first_source(meta: &BlockMeta) -> Ulid {
+    meta.compaction.sources.first().copied().unwrap_or(meta.ulid)
+}
+
+fn lineage(meta: &BlockMeta) -> impl Iterator<Item = &Ulid> {
+    meta.compaction.sources.iter().chain([&meta.ulid])
 }
 
 /// The entries of `thanos.rewrites`.
@@ -203,13 +376,6 @@ fn object_of(id: Ulid) -> Path {
     Path::from(format!("{DELETIONS_DIR}/{id}.json"))
 }
 
-/// The id of the request stored at `path`, if that is the path of a request.
-pub(super) fn id_of(path: &Path) -> Option<Ulid> {
-    let name = path.as_ref().strip_prefix(DELETIONS_DIR)?.strip_prefix('/')?;
-    let id = Ulid::from_string(name.strip_suffix(".json")?).ok()?;
-    (object_of(id) == *path).then_some(id)
-}
-
 /// Stores a request. Repeating the call is harmless.
 pub async fn write_deletion(store: &dyn ObjectStore, request: &DeletionRequest) -> Result<(), BucketError> {
     let path = object_of(request.id);
@@ -227,39 +393,45 @@ fn check_size(path: &Path, bytes: u64) -> Result<(), BucketError> {
     Err(BucketError::invalid(path, reason))
 }
 
-/// Reads one request; `None` if it does not exist.
-pub(crate) async fn read_deletion(store: &dyn ObjectStore, id: Ulid) -> Result<Option<DeletionRequest>, BucketError> {
-    let path = object_of(id);
-    let got = match store.get(&path).await {
+/// Reads a JSON object; `None` if it does not exist.
+async fn read_object<T: DeserializeOwned>(store: &dyn ObjectStore, path: &Path) -> Result<Option<T>, BucketError> {
+    let got = match store.get(path).await {
         Ok(got) => got,
         Err(object_store::Error::NotFound { .. }) => return Ok(None),
         Err(error) => return Err(BucketError::store(format!("read {path}"))(error)),
     };
-    check_size(&path, got.meta.size)?;
+    check_size(path, got.meta.size)?;
     let bytes = got.bytes().await.map_err(BucketError::store(format!("read {path}")))?;
-    let request: DeletionRequest =
-        serde_json::from_slice(&bytes).map_err(|error| BucketError::invalid(&path, error.to_string()))?;
+    let object = serde_json::from_slice(&bytes).map_err(|error| BucketError::invalid(path, error.to_string()));
+    object.map(Some)
+}
+
+/// Reads one request; `None` if it does not exist, as after its cancellation.
+pub async fn read_deletion(store: &dyn ObjectStore, id: Ulid) -> Result<Option<DeletionRequest>, BucketError> {
+    read_request(store, &object_of(id), id).await
+}
+
+async fn read_request(store: &dyn ObjectStore, path: &Path, id: Ulid) -> Result<Option<DeletionRequest>, BucketError> {
+    let Some(request) = read_object::<DeletionRequest>(store, path).await? else {
+        return Ok(None);
+    };
     if request.version != 1 || request.id != id {
         let reason = format!(
             "expected version 1 of {id}, found version {} of {}",
             request.version, request.id
         );
-        return Err(BucketError::invalid(&path, reason));
+        return Err(BucketError::invalid(path, reason));
     }
     Ok(Some(request))
 }
 
-/// The ids of all requests.
+/// The ids of all requests that are not cancelled.
 pub(crate) async fn list_deletion_ids(store: &dyn ObjectStore) -> Result<BTreeSet<Ulid>, BucketError> {
-    let objects = store.list(Some(&Path::from(DELETIONS_DIR)));
-    let ids = objects.try_filter_map(|object| std::future::ready(Ok(id_of(&object.location))));
-    ids.try_collect()
-        .await
-        .map_err(BucketError::store("list deletion requests"))
+    Ok(DeletionIndex::list(store).await?.active().collect())
 }
 
-/// All requests, oldest first. Fails if one is unreadable: a block written without it could mix samples from before
-/// and after the request.
+/// All requests that are not cancelled, oldest first. Fails if one is unreadable: a block written without it could mix
+/// samples from before and after the request.
 pub async fn list_deletions(store: &dyn ObjectStore) -> Result<Vec<Arc<DeletionRequest>>, BucketError> {
     let ids = list_deletion_ids(store).await?;
     let reads: Vec<_> = ids.into_iter().map(|id| read_deletion(store, id)).collect();

@@ -32,7 +32,11 @@ mod presence;
 pub use deletion::{
     BlockDeletions, DELETIONS_DIR, DeletionRequest, list_deletions, record_deletions, remove_intervals, write_deletion,
 };
-pub(crate) use deletion::{list_deletion_ids, read_deletion};
+pub(crate) use deletion::{CORRECTION_TIME_MS, list_deletion_ids};
+pub use deletion::{
+    Corrections, Decision, DeletionIndex, DeletionState, StoredDeletion, cancel_deletion, decide_deletion,
+    list_deletion_states, read_decision, read_deletion,
+};
 pub(crate) use download::compare_with_file;
 pub use download::{DownloadError, check_files, download_block, list_block};
 pub use folder::{FolderBucket, LocalFile, StoredBytes};

@@ -9,6 +9,7 @@ mod settings;
 mod metrics;
 mod provenance;
 mod stream;
+mod deletions;
 mod plan;
 mod catalog;
 mod lease;

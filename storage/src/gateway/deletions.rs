@@ -1,23 +1,38 @@
-//! Creates and lists the deletion requests of the bucket.
+//! Creates, cancels and lists the deletion requests of the bucket.
 
 use super::{Gateway, Shared, streams::Streams};
 use crate::{
     block::BlockMeta,
-    bucket::{BucketError, DELETIONS_DIR, DeletionRequest, write_deletion},
+    bucket::{
+        BucketError, CORRECTION_TIME_MS, Corrections, DELETIONS_DIR, Decision, DeletionRequest, DeletionState,
+        StoredDeletion, cancel_deletion, list_deletion_states, read_decision, write_deletion,
+    },
 };
 use futures::future::BoxFuture;
 use model::{
-    admin::{AdminError, Administer, Deleted, DeletionStatus},
+    admin::{AdminError, Administer, Cancellation, Deleted, DeletionReport, DeletionStatus},
     external::rewrite_selectors,
-    matcher::Matcher,
+    matcher::{MatchOp, Matcher},
+    sample::SampleBuffer,
+    select::{BLOCK_ID, SelectError, SelectRequest, SelectTenants as _},
     tenant::Tenant,
     time::TimeRange,
 };
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 use ulid::Ulid;
 
 /// Requests that one tenant may have in the bucket. Every reader keeps all of them in memory.
 const TENANT_REQUESTS_MAX: usize = 10_000;
+
+/// A tenant at that limit loses the requests that cover no block and have been final for this long.
+const SPENT_AFTER_MS: i64 = 24 * 3_600_000;
+
+/// A cancellation deletes replaced samples in at most so many series, and so many distinct intervals.
+const REPLACED_SERIES_MAX: usize = 10_000;
+const REPLACED_INTERVALS_MAX: usize = 100;
 
 impl Gateway {
     /// Wraps `inner` so that a deletion extends to this bucket. `inner` must reach every ingester first: a request
@@ -25,6 +40,196 @@ impl Gateway {
     pub fn deleting_after(&self, inner: Arc<dyn Administer>) -> Arc<dyn Administer> {
         let shared = self.shared.clone();
         Arc::new(BucketDeletion { inner, shared })
+    }
+
+    /// Extends `request` to the blocks that may hold matching samples, and stores it even if there is none. Every
+    /// ingester must have been asked first. Returns warnings.
+    pub async fn store_deletion(&self, request: &DeletionRequest) -> Result<Vec<String>, String> {
+        let shared = &self.shared;
+        let mut warnings = shared.sync_for_deletion().await?;
+        let request = shared.covering(request.without_blocks(), request.requested_range(), |_| true);
+        warnings.extend(shared.store(&request.await?).await?);
+        Ok(warnings)
+    }
+
+    /// Extends a deletion that this node has missed to what the bucket's requests do not cover: the `local` blocks that
+    /// the node has uploaded since, or all earlier blocks if this bucket never got the request.
+    pub async fn extend_deletion(&self, missed: &DeletionRequest, local: &BTreeSet<Ulid>) -> Result<(), String> {
+        let shared = &self.shared;
+        shared.sync_for_deletion().await?;
+        let parts = shared.parts_of(missed.tenant(), missed.deletion_id()).await?;
+        let is_unknown = !parts.iter().any(|part| part.request.id() == missed.deletion_id());
+        let is_wanted = |meta: &BlockMeta| {
+            let first = meta.compaction.sources.iter().min().unwrap_or(&meta.ulid);
+            let is_earlier = is_unknown && first.timestamp_ms() <= missed.id().timestamp_ms();
+            (is_earlier || local.contains(&meta.ulid)) && !parts.iter().any(|part| part.request.covers(meta))
+        };
+        let part = missed.part(shared.new_id(missed.created()));
+        let part = shared.covering(part, missed.written_range(), is_wanted).await?;
+        if part.has_blocks() && !parts.iter().any(|part| part.state == DeletionState::Cancelled) {
+            shared.store(&part).await?;
+        }
+        Ok(())
+    }
+
+    /// The requests of the tenant's deletion `id`.
+    pub async fn deletion_parts(&self, tenant: &Tenant, id: Ulid) -> Result<Vec<StoredDeletion>, String> {
+        self.shared.parts_of(tenant.as_str(), id).await
+    }
+
+    /// Cancels the tenant's deletion `id` in the bucket, and serves its samples again.
+    pub async fn cancel_deletion(
+        &self,
+        tenant: &Tenant,
+        id: Ulid,
+        decision: &Decision,
+    ) -> Result<Cancellation, String> {
+        let (shared, text) = (&self.shared, |error: BucketError| error.to_string());
+        shared.sync_for_deletion().await?;
+        let parts = shared.parts_of(tenant.as_str(), id).await?;
+        let known: Vec<_> = shared.syncing.lock().await.known.values().cloned().collect();
+        for part in parts.iter().filter(|part| part.state == DeletionState::Undecided) {
+            let is_applied = |meta: &&BlockMeta| part.request.covers(meta) && !part.request.is_pending_for(meta);
+            if let Some(meta) = known.iter().map(|block| &block.meta).find(is_applied) {
+                return Ok(Cancellation::Refused(format!(
+                    "deletion {id} is final: a compactor of an earlier release has applied it to block {}",
+                    meta.ulid
+                )));
+            }
+        }
+        let cancelled = cancel_deletion(&*shared.bucket, tenant, id, decision).await;
+        let mut warnings = match cancelled.map_err(text)? {
+            Cancellation::Done(warnings) => warnings,
+            other => return Ok(other),
+        };
+        shared.sync_listing().await.map_err(text)?;
+        // An earlier attempt may have made the decision.
+        let decision = read_decision(&*shared.bucket, id).await.map_err(text)?;
+        let is_recent = |decision: &Decision| shared.env.clock.now() < decision.at.saturating_add(CORRECTION_TIME_MS);
+        if let Some(decision) = decision.filter(is_recent) {
+            for part in &parts {
+                warnings.extend(
+                    self.delete_replaced(tenant, &part.request, &decision.corrections)
+                        .await?,
+                );
+            }
+        }
+        let unmarked = known.iter().filter(|block| block.deletion_time.is_none());
+        let live: BTreeSet<&Ulid> = unmarked
+            .flat_map(|block| block.meta.compaction.sources.iter().chain([&block.meta.ulid]))
+            .collect();
+        let undecided = parts.iter().filter(|part| part.state == DeletionState::Undecided);
+        let mut sources = undecided.flat_map(|part| part.request.covered_sources());
+        warnings.extend(sources.find(|source| !live.contains(source)).map(|source| {
+            format!("block {source} has expired or was removed since the deletion; its samples are not restored")
+        }));
+        Ok(Cancellation::Done(warnings))
+    }
+
+    /// Deletes the samples from the blocks of a cancelled request that `corrections` replace. Returns a warning.
+    async fn delete_replaced(
+        &self,
+        tenant: &Tenant,
+        cancelled: &DeletionRequest,
+        corrections: &Corrections,
+    ) -> Result<Option<String>, String> {
+        let found = self.find_replaced(tenant, cancelled, corrections).await;
+        let replaced = match found {
+            Ok(replaced) => replaced,
+            Err(SelectError::Limit(reason)) => {
+                return Ok(Some(format!(
+                    "samples that were written since the deletion do not take precedence in the bucket: {reason}"
+                )));
+            }
+            Err(error) => return Err(error.to_string()),
+        };
+        let shared = &self.shared;
+        for ((min, max), selectors) in replaced {
+            let range = TimeRange::new(min, max);
+            let request = DeletionRequest::new(shared.new_id(shared.env.clock.now()), tenant, &selectors, range);
+            let request = shared.covering(request, range, |meta| cancelled.covers(meta)).await?;
+            shared.store(&request).await?;
+        }
+        Ok(None)
+    }
+
+    /// For each interval of replaced samples, selectors that match exactly its series.
+    async fn find_replaced(
+        &self,
+        tenant: &Tenant,
+        cancelled: &DeletionRequest,
+        corrections: &Corrections,
+    ) -> Result<BTreeMap<(i64, i64), Vec<Vec<Matcher>>>, SelectError> {
+        let (mut replaced, mut count) = (BTreeMap::<_, Vec<_>>::new(), 0);
+        let Some(range) = corrections.span().map(|span| span.intersect(cancelled.range())) else {
+            return Ok(replaced);
+        };
+        let mut blocks = self.blocks_of(tenant);
+        blocks.retain(|meta| meta.resolution() == 0 && meta.range().overlaps(range) && cancelled.covers(meta));
+        if blocks.is_empty() || range.is_empty() {
+            return Ok(replaced);
+        }
+        let ids: Vec<String> = blocks.iter().map(|meta| meta.ulid.to_string()).collect();
+        let (select, mut seen) = (self.tenant(tenant), BTreeSet::new());
+        for matchers in cancelled.matchers()? {
+            let mut request = SelectRequest::new(matchers.clone(), range);
+            request.blocks = vec![Matcher::new(MatchOp::Regex, BLOCK_ID, &ids.join("|"))?];
+            let (mut set, mut found) = (select.select(request).await?, Vec::new());
+            while let Some(batch) = set.next().await {
+                for series in batch?
+                    .into_iter()
+                    .filter(|series| corrections.has_series(&series.labels))
+                {
+                    let mut samples = SampleBuffer::default();
+                    series.samples.read(range, &mut samples)?;
+                    let intervals = corrections.replaced(&series.labels, &samples);
+                    if !intervals.is_empty() && seen.insert(series.labels.clone()) {
+                        found.push((series.labels, intervals));
+                    }
+                }
+            }
+            drop(set);
+            for (labels, intervals) in found {
+                count += 1;
+                let mut exact: Vec<Matcher> = labels.iter().map(|(name, value)| Matcher::equal(name, value)).collect();
+                let names = select.label_names(exact.clone(), range, 0).await?.items;
+                let absent = names.iter().filter(|name| labels.get(name).is_none());
+                exact.extend(absent.map(|name| Matcher::equal(name, "")));
+                for interval in intervals {
+                    replaced
+                        .entry((interval.min, interval.max))
+                        .or_default()
+                        .push(exact.clone());
+                    if count > REPLACED_SERIES_MAX || replaced.len() > REPLACED_INTERVALS_MAX {
+                        return Err(SelectError::Limit(format!(
+                            "they differ in more than {REPLACED_SERIES_MAX} series or {REPLACED_INTERVALS_MAX} intervals"
+                        )));
+                    }
+                }
+            }
+        }
+        Ok(replaced)
+    }
+
+    /// The tenant's deletions in the bucket, cancelled ones included, oldest first.
+    pub async fn deletion_reports(&self, tenant: &Tenant) -> Result<Vec<DeletionReport>, String> {
+        let (shared, text) = (&self.shared, |error: BucketError| error.to_string());
+        shared.sync_listing().await.map_err(text)?;
+        let mut stored = list_deletion_states(&*shared.bucket).await.map_err(text)?;
+        stored.retain(|stored| stored.request.tenant() == tenant.as_str());
+        let (ledger, now) = (shared.syncing.lock().await, shared.env.clock.now());
+        let mut reports = BTreeMap::new();
+        for stored in stored {
+            let request = &stored.request;
+            let report = reports
+                .entry(request.deletion_id())
+                .or_insert_with(|| request.report(stored.state, now));
+            if !report.is_cancelled {
+                let blocks = ledger.known.values();
+                report.status.pending_blocks += blocks.filter(|block| request.is_pending_for(&block.meta)).count();
+            }
+        }
+        Ok(reports.into_values().collect())
     }
 }
 
@@ -35,13 +240,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Stores a request if any block may hold matching samples. Returns warnings.
-    async fn request_deletion(
-        &self,
-        tenant: &Tenant,
-        selectors: &[Vec<Matcher>],
-        range: TimeRange,
-    ) -> Result<Vec<String>, String> {
+    /// Syncs before a request is made or cancelled. Returns warnings.
+    async fn sync_for_deletion(&self) -> Result<Vec<String>, String> {
         self.sync_listing().await.map_err(|error| error.to_string())?;
         let state = self.state();
         if state.is_emptied {
@@ -51,57 +251,98 @@ impl Shared {
             .aside
             .iter()
             .filter(|(_, block)| block.tenant.is_none() && !block.foreign);
-        let mut warnings: Vec<String> = unreadable
-            .map(|(ulid, _)| format!("block {ulid} is unreadable and was not included; repeat the request later"))
-            .collect();
-        let blocks = self.blocks_to_cover(tenant, selectors, range).await;
-        let spans = blocks.iter().map(|(meta, _)| meta.range());
-        let Some(span) = spans.reduce(|a, b| TimeRange::new(a.min.min(b.min), a.max.max(b.max))) else {
-            return Ok(warnings);
-        };
-        if self.deletion_statuses(tenant).await.len() >= TENANT_REQUESTS_MAX {
-            return Err(format!(
-                "the tenant has {TENANT_REQUESTS_MAX} deletion requests; remove applied ones from {DELETIONS_DIR}/"
-            ));
-        }
-        let random = u128::from(self.env.rng.next_u64()) << 64 | u128::from(self.env.rng.next_u64());
-        let id = Ulid::from_parts(self.env.clock.now().max(0) as u64, random);
-        // An open range must not reach later samples that a compactor unaware of requests merges into these blocks.
-        let mut request = DeletionRequest::new(id, tenant, selectors, range.intersect(span));
-        for (meta, visible) in blocks {
-            request.cover(&meta, visible);
-        }
-        let written = write_deletion(&*self.bucket, &request).await;
-        written.map_err(|error| error.to_string())?;
-        tracing::info!(request = %id, %tenant, "stored a deletion request in the bucket");
-        if let Err(error) = self.sync().await {
-            warnings.push(format!(
-                "deletion request {id} is stored and takes effect at the next sync: {error}"
-            ));
-        }
-        Ok(warnings)
+        let warning = |(ulid, _)| format!("block {ulid} is unreadable and was not included; repeat the request later");
+        Ok(unreadable.map(warning).collect())
     }
 
-    /// The tenant's blocks that may hold matching samples, served here or not, each with its visible label names.
-    async fn blocks_to_cover(
+    fn new_id(&self, at: i64) -> Ulid {
+        let random = u128::from(self.env.rng.next_u64()) << 64 | u128::from(self.env.rng.next_u64());
+        Ulid::from_parts(at.max(0) as u64, random)
+    }
+
+    async fn parts_of(&self, tenant: &str, id: Ulid) -> Result<Vec<StoredDeletion>, String> {
+        let stored = list_deletion_states(&*self.bucket).await;
+        let mut parts = stored.map_err(|error| error.to_string())?;
+        parts.retain(|part| part.request.deletion_id() == id && part.request.tenant() == tenant);
+        Ok(parts)
+    }
+
+    /// Stores a request that is final at once, if any block may hold matching samples. Returns warnings.
+    async fn request_deletion(
         &self,
         tenant: &Tenant,
         selectors: &[Vec<Matcher>],
         range: TimeRange,
-    ) -> Vec<(BlockMeta, BTreeSet<String>)> {
+    ) -> Result<Vec<String>, String> {
+        let mut warnings = self.sync_for_deletion().await?;
+        let request = DeletionRequest::new(self.new_id(self.env.clock.now()), tenant, selectors, range);
+        let request = self.covering(request, range, |_| true).await?;
+        if request.has_blocks() {
+            warnings.extend(self.store(&request).await?);
+        }
+        Ok(warnings)
+    }
+
+    /// Writes a request and applies it here. Returns a warning.
+    async fn store(&self, request: &DeletionRequest) -> Result<Option<String>, String> {
+        let (id, tenant) = (request.id(), request.tenant());
+        self.make_room(tenant).await?;
+        let written = write_deletion(&*self.bucket, request).await;
+        written.map_err(|error| error.to_string())?;
+        tracing::info!(request = %id, tenant, "stored a deletion request in the bucket");
+        let warning = |error| format!("deletion request {id} is stored and takes effect at the next sync: {error}");
+        Ok(self.sync().await.err().map(warning))
+    }
+
+    async fn make_room(&self, tenant: &str) -> Result<(), String> {
+        let requests = self.syncing.lock().await.deletions.clone();
+        let mut count = requests.iter().filter(|request| request.tenant() == tenant).count();
+        if count >= TENANT_REQUESTS_MAX {
+            let before = self.env.clock.now().saturating_sub(SPENT_AFTER_MS);
+            let stored = list_deletion_states(&*self.bucket).await;
+            for stored in stored.map_err(|error| error.to_string())? {
+                let request = &stored.request;
+                let is_spent = request.cancellable_until().unwrap_or(request.created()) < before;
+                if request.tenant() == tenant && !request.has_blocks() && is_spent {
+                    stored.remove(&*self.bucket).await.map_err(|error| error.to_string())?;
+                    count = count.saturating_sub(usize::from(stored.state != DeletionState::Cancelled));
+                }
+            }
+        }
+        match count < TENANT_REQUESTS_MAX {
+            true => Ok(()),
+            false => Err(format!(
+                "the tenant has {TENANT_REQUESTS_MAX} deletion requests; remove applied ones from {DELETIONS_DIR}/"
+            )),
+        }
+    }
+
+    /// Extends `request` to the wanted blocks of its tenant that may hold matching samples in `range`, served here or not.
+    async fn covering(
+        &self,
+        mut request: DeletionRequest,
+        range: TimeRange,
+        is_wanted: impl Fn(&BlockMeta) -> bool,
+    ) -> Result<DeletionRequest, String> {
+        let selectors = request.matchers().map_err(|error| error.to_string())?.to_vec();
         let known: Vec<_> = self.syncing.lock().await.known.values().cloned().collect();
         let ha_labels = self.ha_labels.read().clone();
         let streams = Streams::new(&self.settings, &ha_labels, known.iter().map(|block| &block.meta));
         let served: BTreeSet<Ulid> = self.state().blocks().map(|block| block.ulid()).collect();
-        let mut blocks = Vec::new();
-        for block in known.iter().filter(|block| block.meta.range().overlaps(range)) {
-            let Some((_, visible)) = streams.owner(&block.meta).ok().filter(|(owner, _)| owner == tenant) else {
+        let (mut span, mut unaffected) = (None::<TimeRange>, Vec::new());
+        for block in &known {
+            let meta = &block.meta;
+            if !meta.range().overlaps(range) || !is_wanted(meta) {
+                continue;
+            }
+            let owner = streams.owner(meta).ok();
+            let Some((_, visible)) = owner.filter(|(owner, _)| owner.as_str() == request.tenant()) else {
                 continue;
             };
-            let own = rewrite_selectors(selectors, &visible);
+            let own = rewrite_selectors(&selectors, &visible);
             let mut may_match = !own.is_empty();
             if may_match
-                && served.contains(&block.meta.ulid)
+                && served.contains(&meta.ulid)
                 && let Ok(index) = self.header(block).await
             {
                 let finds_none =
@@ -109,13 +350,21 @@ impl Shared {
                 may_match = !own.iter().all(finds_none);
             }
             if may_match {
-                blocks.push((
-                    block.meta.clone(),
-                    visible.iter().map(|(name, _)| name.to_owned()).collect(),
-                ));
+                request.cover(meta, visible.iter().map(|(name, _)| name.to_owned()).collect());
+                let (held, before) = (meta.range(), span.unwrap_or(meta.range()));
+                span = Some(TimeRange::new(before.min.min(held.min), before.max.max(held.max)));
+            } else {
+                unaffected.push(meta);
             }
         }
-        blocks
+        // An open range must not reach later samples that a compactor unaware of requests merges into these blocks.
+        request.narrow(span.map_or(request.shown_range(), |span| range.intersect(span)));
+        if request.has_blocks() && request.cancellable_until().is_some() {
+            let range = request.range();
+            unaffected.retain(|meta| meta.range().overlaps(range));
+            unaffected.into_iter().for_each(|meta| request.note_unaffected(meta));
+        }
+        Ok(request)
     }
 
     async fn deletion_statuses(&self, tenant: &Tenant) -> Vec<DeletionStatus> {

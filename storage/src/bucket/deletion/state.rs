@@ -1,0 +1,290 @@
+//! Whether a deletion is still cancellable, final or cancelled.
+//!
+//! ```text
+//! <id>.json       the request; removed by a cancellation, so that earlier releases stop hiding the samples too
+//! <id>.decision   written once, with a conditional put: a compactor and a cancellation compete for it
+//! <id>.cancelled  the request after its cancellation; it overrides a <id>.json that a restore has put back
+//! ```
+
+use super::{
+    BucketError, Corrections, DELETIONS_DIR, DeletionRequest, READS_IN_FLIGHT, check_size, object_of, read_deletion,
+    read_object, read_request,
+};
+use futures::{StreamExt as _, TryStreamExt as _};
+use model::{
+    admin::{Cancellation, DeletionReport, DeletionStatus},
+    tenant::Tenant,
+    time::Timestamp,
+};
+use object_store::{Error, ObjectStore, ObjectStoreExt as _, PutMode, PutPayload, path::Path};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeSet, sync::Arc};
+use ulid::Ulid;
+
+const REQUEST: &str = "json";
+const DECISION: &str = "decision";
+const CANCELLED: &str = "cancelled";
+
+fn path_of(id: Ulid, extension: &str) -> Path {
+    Path::from(format!("{DELETIONS_DIR}/{id}.{extension}"))
+}
+
+/// The state of a deletion.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum DeletionState {
+    /// Readers hide the samples, but nothing may remove them yet.
+    Undecided,
+    /// The samples may be removed.
+    Final,
+    /// The samples stay.
+    Cancelled,
+}
+
+impl DeletionRequest {
+    /// Describes the deletion at `now`, without counting its pending blocks.
+    pub fn report(&self, state: DeletionState, now: Timestamp) -> DeletionReport {
+        let mut report = DeletionReport::from(DeletionStatus {
+            id: self.deletion_id().to_string(),
+            created: self.created(),
+            selectors: self.selector_texts(),
+            range: self.shown_range(),
+            pending_blocks: 0,
+        });
+        let until = self.cancellable_until().filter(|until| now < *until);
+        report.cancellable_until = until.filter(|_| state == DeletionState::Undecided);
+        (report.is_cancelled, report.is_purge) = (state == DeletionState::Cancelled, self.is_purge());
+        report
+    }
+}
+
+/// How the cancellable time of a deletion ended.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Decision {
+    /// Final or cancelled.
+    pub state: DeletionState,
+    /// When.
+    pub at: Timestamp,
+    /// The samples that take precedence over the restored ones.
+    #[serde(default, skip_serializing_if = "Corrections::is_empty")]
+    pub corrections: Corrections,
+}
+
+impl Decision {
+    /// Makes a deletion final.
+    pub fn finalize(at: Timestamp) -> Self {
+        Self {
+            state: DeletionState::Final,
+            at,
+            corrections: Corrections::default(),
+        }
+    }
+
+    /// Cancels a deletion.
+    pub fn cancel(at: Timestamp, corrections: Corrections) -> Self {
+        Self {
+            state: DeletionState::Cancelled,
+            at,
+            corrections,
+        }
+    }
+}
+
+/// The objects under the prefix of deletion requests, from one listing.
+#[derive(Debug, Default)]
+pub struct DeletionIndex {
+    requests: BTreeSet<Ulid>,
+    decided: BTreeSet<Ulid>,
+    cancelled: BTreeSet<Ulid>,
+}
+
+impl DeletionIndex {
+    /// Lists the bucket.
+    pub async fn list(store: &dyn ObjectStore) -> Result<Self, BucketError> {
+        let (mut index, mut objects) = (Self::default(), store.list(Some(&Path::from(DELETIONS_DIR))));
+        let failed = |error| BucketError::store("list deletion requests")(error);
+        while let Some(object) = objects.try_next().await.map_err(failed)? {
+            let name = object.location.filename().and_then(|name| name.split_once('.'));
+            let Some((Ok(id), extension)) = name.map(|(id, extension)| (Ulid::from_string(id), extension)) else {
+                continue;
+            };
+            let ids = match extension {
+                _ if path_of(id, extension) != object.location => continue,
+                REQUEST => &mut index.requests,
+                DECISION => &mut index.decided,
+                CANCELLED => &mut index.cancelled,
+                _ => continue,
+            };
+            ids.insert(id);
+        }
+        Ok(index)
+    }
+
+    /// The ids of the requests that readers apply.
+    pub fn active(&self) -> impl Iterator<Item = Ulid> {
+        self.requests.difference(&self.cancelled).copied()
+    }
+
+    /// Whether the deletion has a [`Decision`].
+    pub fn is_decided(&self, id: Ulid) -> bool {
+        self.decided.contains(&id)
+    }
+}
+
+/// A request with its state.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct StoredDeletion {
+    /// The request.
+    pub request: Arc<DeletionRequest>,
+    /// Its state.
+    pub state: DeletionState,
+    /// When it was cancelled or made final, if it ever was cancellable.
+    pub decided_at: Option<Timestamp>,
+    /// Whether `<id>.json` exists.
+    is_listed: bool,
+}
+
+impl StoredDeletion {
+    async fn read(store: &dyn ObjectStore, index: &DeletionIndex, id: Ulid) -> Result<Option<Self>, BucketError> {
+        let active = match index.cancelled.contains(&id) {
+            true => None,
+            false => read_deletion(store, id).await?,
+        };
+        let is_cancelled = active.is_none();
+        let request = match active {
+            None => read_request(store, &path_of(id, CANCELLED), id).await?,
+            active => active,
+        };
+        let Some(request) = request else { return Ok(None) };
+        let decision = match is_cancelled || index.is_decided(request.deletion_id()) {
+            true => read_decision(store, request.deletion_id()).await?,
+            false => None,
+        };
+        let state = match &decision {
+            _ if is_cancelled => DeletionState::Cancelled,
+            Some(decision) => decision.state,
+            None if request.cancellable_until().is_none() => DeletionState::Final,
+            None => DeletionState::Undecided,
+        };
+        Ok(Some(Self {
+            request: Arc::new(request),
+            state,
+            decided_at: decision.map(|decision| decision.at),
+            is_listed: index.requests.contains(&id),
+        }))
+    }
+
+    /// Why the deletion cannot be cancelled at `now`, if so. Repeating a cancellation is allowed.
+    pub fn refusal(&self, now: Timestamp) -> Option<String> {
+        let reason = match (self.state, self.request.cancellable_until()) {
+            (DeletionState::Cancelled, _) => return None,
+            (DeletionState::Undecided, Some(until)) if now < until => return None,
+            _ if self.request.is_purge() => "it was requested with purge=true",
+            (_, None) => "it was requested without a delete delay",
+            _ => "the delete delay has passed",
+        };
+        Some(format!("deletion {} is final: {reason}", self.request.deletion_id()))
+    }
+
+    /// Takes a cancelled request out of the view of readers, if it is still there.
+    pub(crate) async fn withdraw(&self, store: &dyn ObjectStore) -> Result<(), BucketError> {
+        if !self.is_listed {
+            return Ok(());
+        }
+        let id = self.request.id();
+        let (path, original) = (path_of(id, CANCELLED), object_of(id));
+        let put = store.put(&path, encode(&path, &*self.request)?).await;
+        put.map_err(BucketError::store(format!("write {path}")))?;
+        delete(store, &original).await
+    }
+
+    /// Removes all objects of a deletion that covers no block.
+    pub(crate) async fn remove(&self, store: &dyn ObjectStore) -> Result<(), BucketError> {
+        for extension in [REQUEST, CANCELLED, DECISION] {
+            delete(store, &path_of(self.request.id(), extension)).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn delete(store: &dyn ObjectStore, path: &Path) -> Result<(), BucketError> {
+    match store.delete(path).await {
+        Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
+        Err(error) => Err(BucketError::store(format!("delete {path}"))(error)),
+    }
+}
+
+fn encode(path: &Path, object: &impl Serialize) -> Result<PutPayload, BucketError> {
+    let bytes = serde_json::to_vec(object).map_err(|error| BucketError::invalid(path, error.to_string()))?;
+    check_size(path, bytes.len() as u64)?;
+    Ok(bytes.into())
+}
+
+/// All requests with their states, cancelled ones included, oldest first. Fails if one is unreadable.
+pub async fn list_deletion_states(store: &dyn ObjectStore) -> Result<Vec<StoredDeletion>, BucketError> {
+    let index = DeletionIndex::list(store).await?;
+    let ids = index.requests.union(&index.cancelled);
+    let reads: Vec<_> = ids.map(|id| StoredDeletion::read(store, &index, *id)).collect();
+    let stored: Vec<_> = futures::stream::iter(reads)
+        .buffered(READS_IN_FLIGHT)
+        .try_collect()
+        .await?;
+    Ok(stored.into_iter().flatten().collect())
+}
+
+/// The decision about the deletion `id`, if there is one.
+pub async fn read_decision(store: &dyn ObjectStore, id: Ulid) -> Result<Option<Decision>, BucketError> {
+    read_object(store, &path_of(id, DECISION)).await
+}
+
+/// Stores `decision` unless the deletion `id` has one already. Returns the one that holds.
+///
+/// In a bucket without conditional puts, two decisions that are made within one request's time may both succeed.
+pub async fn decide_deletion(store: &dyn ObjectStore, id: Ulid, decision: &Decision) -> Result<Decision, BucketError> {
+    if let Some(earlier) = read_decision(store, id).await? {
+        return Ok(earlier);
+    }
+    let path = path_of(id, DECISION);
+    let payload = encode(&path, decision)?;
+    match store.put_opts(&path, payload.clone(), PutMode::Create.into()).await {
+        Ok(_) | Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => {}
+        // Some services refuse the condition.
+        Err(_) => {
+            if read_decision(store, id).await?.is_none() {
+                let put = store.put(&path, payload).await;
+                put.map_err(BucketError::store(format!("write {path}")))?;
+            }
+        }
+    }
+    let stored = read_decision(store, id).await?;
+    stored.ok_or_else(|| BucketError::invalid(&path, "the object is missing after it was written"))
+}
+
+/// Cancels the tenant's deletion `id` in the bucket. Readers return the samples from their next sync on. Repeating the
+/// call is harmless, and completes a call that failed.
+pub async fn cancel_deletion(
+    store: &dyn ObjectStore,
+    tenant: &Tenant,
+    id: Ulid,
+    decision: &Decision,
+) -> Result<Cancellation, BucketError> {
+    let mut parts = list_deletion_states(store).await?;
+    parts.retain(|part| part.request.deletion_id() == id && part.request.tenant() == tenant.as_str());
+    let Some(first) = parts.first() else {
+        return Ok(Cancellation::Unknown);
+    };
+    if let Some(reason) = first.refusal(decision.at) {
+        return Ok(Cancellation::Refused(reason));
+    }
+    if decide_deletion(store, id, decision).await?.state != DeletionState::Cancelled {
+        let reason = format!("deletion {id} is final: the compactor's delete delay has passed");
+        return Ok(Cancellation::Refused(reason));
+    }
+    for part in &parts {
+        part.withdraw(store).await?;
+    }
+    Ok(Cancellation::Done(Vec::new()))
+}

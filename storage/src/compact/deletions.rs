@@ -1,0 +1,145 @@
+//! Which deletion requests the compactor may apply, and what it must leave alone until the others are decided.
+//!
+//! A request that can be cancelled stays pending for the result of a job, because the result keeps its inputs' sources.
+//! That is right as long as no input was uploaded into the request's time range after the request: it would fall under
+//! the request too.
+
+use super::{retention::millis, settings::CompactorSettings};
+use crate::{
+    block::BlockMeta,
+    bucket::{
+        BucketError, CORRECTION_TIME_MS, Decision, DeletionRequest, DeletionState, ObjectStore, StoredDeletion,
+        decide_deletion, list_deletion_states,
+    },
+};
+use model::time::Timestamp;
+use std::{collections::BTreeSet, sync::Arc};
+use ulid::Ulid;
+
+/// The requests that jobs apply; `None` if they could not be read.
+type Due = Option<Vec<Arc<DeletionRequest>>>;
+
+/// Reads the requests: those that are final, and the others.
+pub(super) async fn read_requests(store: &dyn ObjectStore) -> Result<(Due, Held), BucketError> {
+    let stored = list_deletion_states(store).await?.into_iter();
+    let (due, held): (Vec<_>, _) = stored.partition(|stored| stored.state == DeletionState::Final);
+    Ok((Some(due.into_iter().map(|stored| stored.request).collect()), Held(held)))
+}
+
+/// Whether a purge has yet to be applied to the block. It is then rewritten without the consistency delay, and deleted
+/// without the delete delay once it is marked.
+pub(super) fn awaits_purge(due: &Due, meta: &BlockMeta) -> bool {
+    let mut requests = due.iter().flatten();
+    requests.any(|request| request.is_purge() && request.is_pending_for(meta))
+}
+
+/// The requests that no job may apply.
+#[derive(Debug, Default)]
+pub(super) struct Held(Vec<StoredDeletion>);
+
+impl Held {
+    /// Makes the requests final whose delete delay has passed, and completes interrupted cancellations. A request whose
+    /// decision cannot be stored stays held.
+    pub(super) async fn settle(
+        &mut self,
+        store: &dyn ObjectStore,
+        settings: &CompactorSettings,
+        now: Timestamp,
+        due: &mut Due,
+    ) -> Vec<BucketError> {
+        let mut errors = Vec::new();
+        for stored in &mut self.0 {
+            if is_ripe(stored, settings, now) {
+                match decide_deletion(store, stored.request.deletion_id(), &Decision::finalize(now)).await {
+                    Ok(decision) => (stored.state, stored.decided_at) = (decision.state, Some(decision.at)),
+                    Err(error) => errors.push(error),
+                }
+            }
+            if stored.state == DeletionState::Cancelled {
+                errors.extend(stored.withdraw(store).await.err());
+            }
+        }
+        self.release(due, |stored| stored.state == DeletionState::Final);
+        errors
+    }
+
+    /// Assumes that [`Self::settle`] succeeds, for a plan that is only shown.
+    pub(super) fn foresee(&mut self, settings: &CompactorSettings, now: Timestamp, due: &mut Due) {
+        self.release(due, |stored| is_ripe(stored, settings, now));
+    }
+
+    fn release(&mut self, due: &mut Due, is_due: impl Fn(&StoredDeletion) -> bool) {
+        if let Some(due) = due {
+            let released = self.0.extract_if(.., |stored| is_due(stored));
+            due.extend(released.map(|stored| stored.request));
+        }
+    }
+
+    /// The requests that can still be cancelled. Readers hide their samples.
+    pub(super) fn undecided(&self) -> impl Iterator<Item = &Arc<DeletionRequest>> {
+        let undecided = self.0.iter().filter(|stored| stored.state == DeletionState::Undecided);
+        undecided.map(|stored| &stored.request)
+    }
+
+    /// How the requests relate to a block.
+    pub(super) fn coverage(&self, meta: &BlockMeta, settings: &CompactorSettings, now: Timestamp) -> Coverage {
+        let is_recent = |at: Timestamp| now.saturating_sub(at) < CORRECTION_TIME_MS && !settings.delete_delay.is_zero();
+        let mut coverage = Coverage::default();
+        for stored in &self.0 {
+            let request = &stored.request;
+            let matters = stored.state == DeletionState::Undecided || stored.decided_at.is_some_and(is_recent);
+            if !matters || !request.has_blocks() || !request.range().overlaps(meta.range()) {
+                continue;
+            }
+            match request.knows(meta) {
+                true => coverage.earlier.insert(request.id()),
+                false => coverage.later.insert(request.id()),
+            };
+            // A merge of HA replicas removes the labels that tell them apart.
+            let mut names = request.selectors().iter().flatten().map(|(name, ..)| name);
+            coverage.is_pinned |= request.covers(meta) && names.any(|name| settings.replica_labels().contains(name));
+        }
+        coverage
+    }
+
+    /// A cancellable deletion that would no longer apply if the block's labels or sources changed.
+    pub(super) fn pending_for(&self, meta: &BlockMeta) -> Option<Ulid> {
+        let pending = self.undecided().find(|request| request.is_pending_for(meta));
+        pending.map(|request| request.deletion_id())
+    }
+}
+
+fn is_ripe(stored: &StoredDeletion, settings: &CompactorSettings, now: Timestamp) -> bool {
+    let age = now.saturating_sub(stored.request.created()).max(0);
+    stored.state == DeletionState::Undecided && stored.request.has_blocks() && age >= millis(settings.delete_delay)
+}
+
+/// The held requests whose time range a block reaches into.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Coverage {
+    /// Those made after the block was uploaded.
+    earlier: BTreeSet<Ulid>,
+    /// Those made before.
+    later: BTreeSet<Ulid>,
+    /// Whether it must not be merged at all.
+    is_pinned: bool,
+}
+
+impl Coverage {
+    /// The coverage of the result of a job.
+    pub(super) fn union<'a>(inputs: impl IntoIterator<Item = &'a Self>) -> Self {
+        let mut all = Self::default();
+        for input in inputs {
+            all.earlier.extend(&input.earlier);
+            all.later.extend(&input.later);
+            all.is_pinned |= input.is_pinned;
+        }
+        all
+    }
+
+    /// Whether every held request would delete the same samples from the merged block as from these inputs.
+    pub(super) fn allows_merge<'a>(inputs: impl IntoIterator<Item = &'a Self>) -> bool {
+        let all = Self::union(inputs);
+        !all.is_pinned && all.earlier.is_disjoint(&all.later)
+    }
+}
