@@ -189,3 +189,16 @@ async fn what_nobody_knows_yet_is_missed() {
         assert_eq!(ask(&fanout).await.unwrap().1, [""; 0]);
     }
 }
+
+#[tokio::test]
+async fn a_read_that_began_before_the_ring_was_known_keeps_its_warning() {
+    let lack = "the ring is not known yet";
+    let fanout = Fanout::new(vec![]);
+    fanout.set_sources(vec![Source::sole("store", Memory::new().shared())], 0);
+    fanout.set_lack(Some(lack));
+    let select = fanout.tenant(&Tenant::default());
+    fanout.set_sources(vec![Source::replica("a", holding(1.0).shared())], 0);
+    fanout.set_lack(None);
+    let names = select.label_names(vec![], TimeRange::ALL, 0).await.unwrap();
+    assert_eq!(names.warnings, [format!("the result may be incomplete: {lack}")]);
+}

@@ -19,6 +19,9 @@ use std::{rc::Rc, time::Duration};
 const NOTICE: Duration = Duration::from_secs(6);
 const NOTICE_OF_HANG: Duration = Duration::from_secs(15);
 
+/// After this time, a recent query reads no sample that was written while the ring was getting its zones.
+const FORMATION: Duration = Duration::from_secs(14);
+
 /// Within this time another member has taken over a rule group, and evaluated it.
 const ALERT_DELAY: Duration = Duration::from_secs(30);
 
@@ -42,10 +45,12 @@ pub(crate) async fn run(operator: &Operator<'_>, tenants: &[Tenant<'_>], end: Du
     while operator.last_response.borrow().matches("ACTIVE").count() < cluster.receivers.len() {
         operator.wait_for_redundancy().await;
     }
-    if cluster.has_ring_file {
-        // A ring file has no history, so a new disk trusts no copies of the samples before its start.
-        tokio::time::sleep(NOTICE).await;
+    // A store gateway that has only seen an empty bucket cannot tell that it is the members' bucket.
+    while cluster.bucket.blocks().await.is_empty() {
+        operator.cut(world::pick(&cluster.receivers).as_ref()).await;
+        world::sleep_ms(500..501).await;
     }
+    tokio::time::sleep(FORMATION).await;
     while world::elapsed() < end {
         let zone = world::pick(&["a", "b", "c"]);
         match world::between(0..6) {

@@ -7,7 +7,8 @@ const OLDEST: Timestamp = 1000;
 ///
 /// Kinds: `m` is a member without a zone, `a` to `e` members in that zone, `s` a store gateway, `x` a sidecar.
 /// States: `+` sound; `!` failed; `~` has no bucket and covers the range; `?` has no bucket and needs it.
-/// Remarks: `n` zoned only since after the query's start; `o` another bucket; `p` a part of the bucket; `0` has never listed it.
+/// Remarks: `n` zoned only since after the query's start; `o` another bucket; `p` a part of the bucket; `0` has never listed it;
+/// `e` has found it empty.
 fn is_complete(sources: &str, spare: Spare, unqueried: usize) -> bool {
     is_complete_after_loss(sources, spare, unqueried, None)
 }
@@ -23,7 +24,7 @@ fn is_complete_after_loss(sources: &str, spare: Spare, unqueried: usize, lost_zo
         let mut status = BucketStatus::default();
         status
             .anchors
-            .extend((!has(word, b'0')).then_some(u64::from(has(word, b'o'))));
+            .extend((!has(word, b'0') && !has(word, b'e')).then_some(u64::from(has(word, b'o'))));
         (status.is_whole, status.is_current) = (!has(word, b'p'), word[1] == b'+');
         status
             .warnings
@@ -34,7 +35,7 @@ fn is_complete_after_loss(sources: &str, spare: Spare, unqueried: usize, lost_zo
     let report = |(index, word): (usize, &&[u8])| {
         let is_replica = word[0] <= b'm';
         let view = BucketView {
-            id: u64::from(has(word, b'o')) + 2 * u64::from(has(word, b'p')),
+            id: u64::from(has(word, b'o')) + 2 * u64::from(has(word, b'p')) + 4 * u64::from(has(word, b'e')),
             is_all: !is_replica,
         };
         Report {
@@ -95,6 +96,8 @@ fn failures_are_made_up_for_by_copies_zones_gateways_and_heads() {
         ("m~ m~ m~ s?", 1, true),
         ("m~ m~ m~ s?p", 1, true),
         ("m~ m~ m~ s?0", 1, false),
+        ("m~e m~e m~e s?e", 1, true),
+        ("m~ m~ m~ s?e", 1, false),
         ("s+ s?0", 0, false),
         ("m~ m~ m~ s!", 1, true),
         ("m~ m~ m~ s?o", 1, false),
