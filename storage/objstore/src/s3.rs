@@ -108,11 +108,11 @@ pub(super) fn open(config: &S3Config, variables: &Variables, env: &Env) -> anyho
     let address = config.address(variables)?;
     let profiles = Profiles::new(variables, env.fs.clone());
     let region = config.assumed_region(&address, &profiles, variables)?;
+    // Objects are deleted one at a time, and some services lack the multi-object delete.
+    let defaults = AmazonS3Builder::new().with_disable_bulk_delete(true);
     let mut builder = variables
         .keys("AWS_")
-        .fold(AmazonS3Builder::new(), |builder, (key, value)| {
-            builder.with_config(key, value)
-        })
+        .fold(defaults, |builder, (key, value)| builder.with_config(key, value))
         .with_bucket_name(&config.bucket)
         .with_region(&region)
         .with_retry(retry(config.max_retries));

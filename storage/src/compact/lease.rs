@@ -15,6 +15,9 @@ const LEASES_DIR: &str = "narthex-compactor/leases";
 pub(super) const LEASE_TTL_MS: i64 = 120_000;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 
+/// A lease that ends more than this too late comes from a wrong clock, and would block its work until then.
+const CLOCK_SKEW_MAX_MS: i64 = 15 * 60_000;
+
 /// A larger object is not a lease.
 const LEASE_BYTES_MAX: u64 = 4096;
 
@@ -30,61 +33,81 @@ pub(super) struct Leases {
     store: Arc<dyn ObjectStore>,
     clock: Arc<dyn Clock>,
     pub(super) owner: String,
-    /// Whether the store honours conditional puts.
-    conditional: bool,
+    /// Whether the store honours `If-None-Match`.
+    can_create: bool,
+    /// Whether it honours `If-Match`.
+    can_update: bool,
 }
 
 impl Leases {
-    /// Probes the store for conditional puts.
+    /// Probes the store for each kind of conditional put, and for deletion.
     pub(super) async fn open(
         store: Arc<dyn ObjectStore>,
         clock: Arc<dyn Clock>,
         owner: String,
     ) -> Result<Self, BucketError> {
         let path = path_of(&format!("probe-{owner}"));
-        let put = store.put(&path, "probe".into()).await;
-        put.map_err(BucketError::store(format!("write {path}")))?;
-        let again = store.put_opts(&path, "probe".into(), PutMode::Create.into()).await;
-        let conditional = again.is_err_and(|error| is_conflict(&error));
+        let mut leases = Self {
+            store: Arc::clone(&store),
+            clock,
+            owner,
+            can_create: false,
+            can_update: false,
+        };
         delete_object(&*store, &path).await?;
-        if !conditional {
+        let put = async |text: &'static str, mode: PutMode| store.put_opts(&path, text.into(), mode.into()).await;
+        // A store may reject a condition that holds, or ignore one that does not.
+        if put("1", PutMode::Create).await.is_ok() {
+            leases.can_create = put("1", PutMode::Create).await.is_err_and(|error| is_conflict(&error));
+        } else {
+            let written = put("1", PutMode::Overwrite).await;
+            written.map_err(BucketError::store(format!("write {path}")))?;
+        }
+        if let Some((_, version)) = leases.read(&path).await?
+            && put("2", PutMode::Update(version.clone())).await.is_ok()
+        {
+            leases.can_update = (put("3", PutMode::Update(version)).await).is_err_and(|error| is_conflict(&error));
+        }
+        delete_object(&*store, &path).await?;
+        if !leases.can_create {
             tracing::warn!(
                 "the bucket does not support conditional puts; several compactors may repeat each other's work"
             );
         }
-        Ok(Self {
-            store,
-            clock,
-            owner,
-            conditional,
-        })
+        Ok(leases)
     }
 
     /// Takes or renews the lease `name`. Returns `false` if another compactor holds it.
     pub(super) async fn acquire(&self, name: &str) -> Result<bool, BucketError> {
         let path = path_of(name);
         let mode = match self.read(&path).await? {
-            Some((lease, _)) if lease.owner != self.owner && lease.expires > self.clock.now() => return Ok(false),
-            _ if !self.conditional => PutMode::Overwrite,
-            Some((_, version)) => PutMode::Update(version),
-            None => PutMode::Create,
+            Some((lease, _)) if self.is_taken(&lease) => return Ok(false),
+            Some((_, version)) if self.can_update => PutMode::Update(version),
+            None if self.can_create => PutMode::Create,
+            _ => PutMode::Overwrite,
         };
         let lease = Lease {
             owner: self.owner.clone(),
             expires: self.clock.now().saturating_add(LEASE_TTL_MS),
         };
         let json = serde_json::to_vec(&lease).map_err(|error| BucketError::invalid(&path, error.to_string()))?;
-        let put = match self.store.put_opts(&path, json.clone().into(), mode.into()).await {
-            // A directory supports create-if-absent, but not compare-and-swap.
-            Err(Error::NotImplemented { .. } | Error::NotSupported { .. }) => self.store.put(&path, json.into()).await,
-            put => put,
-        };
-        match put {
+        match self.store.put_opts(&path, json.into(), mode.into()).await {
             Ok(_) => Ok(true),
-            // A retried request can conflict with its own first attempt.
-            Err(error) if is_conflict(&error) => self.is_held(&path).await,
+            Err(error) if is_conflict(&error) => match self.read(&path).await? {
+                // A retried request can conflict with its own first attempt.
+                Some((found, _)) if found.owner == self.owner => Ok(true),
+                // The store rejected a condition that holds, so the work would never be done.
+                Some((found, _)) if !self.is_taken(&found) => Err(BucketError::store(format!("write {path}"))(error)),
+                _ => Ok(false),
+            },
             Err(error) => Err(BucketError::store(format!("write {path}"))(error)),
         }
+    }
+
+    /// Whether another compactor holds a lease.
+    fn is_taken(&self, lease: &Lease) -> bool {
+        let remaining = lease.expires.saturating_sub(self.clock.now());
+        lease.owner != self.owner && (1..=LEASE_TTL_MS + CLOCK_SKEW_MAX_MS).contains(&remaining)
     }
 
     /// Renews the lease until another compactor has taken it.

@@ -4,6 +4,7 @@ mod certificates;
 mod conformance;
 mod credentials;
 mod faults;
+mod look_alikes;
 mod measures;
 mod memory;
 mod mock;

@@ -1,5 +1,5 @@
 //! Adds what `object_store` lacks to its S3 requests, and signs them again: the discovered region, version 1 listings,
-//! object metadata and `Content-MD5`.
+//! object metadata, `Content-MD5`, and `If-Match` without quotes.
 
 use super::address::{Address, is_region};
 use crate::{
@@ -7,7 +7,10 @@ use crate::{
     listing::{MARKER_TOKEN, xml_text},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use http::{HeaderMap, Method, header::AUTHORIZATION};
+use http::{
+    HeaderMap, Method, StatusCode,
+    header::{AUTHORIZATION, IF_MATCH},
+};
 use md5::{Digest as _, Md5};
 use object_store::{
     aws::{AwsAuthorizer, AwsCredentialProvider},
@@ -36,14 +39,45 @@ pub(super) struct Requests {
 impl HttpService for Requests {
     async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
         self.amend(&mut request).await.map_err(fatal)?;
+        let unquoted = with_unquoted_etag(&request);
+        match (self.dispatch(request).await?, unquoted) {
+            (response, Some(unquoted)) if response.status() == StatusCode::PRECONDITION_FAILED => {
+                drop(response);
+                match self.dispatch(unquoted).await? {
+                    // A service that insists on the quotes meant its first response.
+                    mut second if second.status() == StatusCode::BAD_REQUEST => {
+                        *second.status_mut() = StatusCode::PRECONDITION_FAILED;
+                        Ok(second)
+                    }
+                    second => Ok(second),
+                }
+            }
+            (response, _) => Ok(response),
+        }
+    }
+}
+
+/// A conditional put in the only form that Ceph's gateway and its derivatives accept. The condition is the same.
+fn with_unquoted_etag(request: &HttpRequest) -> Option<HttpRequest> {
+    let etag = request
+        .headers()
+        .get(IF_MATCH)
+        .filter(|_| request.method() == Method::PUT)?;
+    let etag = etag.to_str().ok()?.strip_prefix('"')?.strip_suffix('"')?.parse().ok()?;
+    let mut request = request.clone();
+    request.headers_mut().insert(IF_MATCH, etag);
+    request.headers_mut().remove(AUTHORIZATION);
+    Some(request)
+}
+
+impl Requests {
+    async fn dispatch(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         match self.region.get() {
             Some(region) => self.send(request, region).await,
             None => self.send_and_discover(request).await,
         }
     }
-}
 
-impl Requests {
     /// Removes the signature if a change invalidates it.
     async fn amend(&self, request: &mut HttpRequest) -> anyhow::Result<()> {
         let is_put = request.method() == Method::PUT;
