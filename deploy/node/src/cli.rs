@@ -74,6 +74,10 @@ enum Tool {
     /// Test rules
     #[command(subcommand)]
     Rules(tools::rules::RulesTool),
+    /// Copy a running node or cluster to another bucket; a repeated run copies only what is new
+    Backup(Box<tools::backup::Backup>),
+    /// Bring back a backup, or one tenant or time range of it
+    Restore(Box<tools::restore::Restore>),
     #[command(flatten)]
     Manual(tools::manual::Manual),
 }
@@ -143,6 +147,14 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
         }
         Some(Command::Tools(Tool::Released(tool))) => return tool.run(&start_tool()?),
         Some(Command::Tools(Tool::Rules(tool))) => return Ok(start_tool()?.block_on(tool.run())),
+        Some(Command::Tools(Tool::Backup(tool))) => {
+            let runtime = start_tool()?;
+            return runtime.block_on(tool.run(&env::real(runtime.handle().clone())));
+        }
+        Some(Command::Tools(Tool::Restore(tool))) => {
+            let runtime = start_tool()?;
+            return runtime.block_on(tool.run(&env::real(runtime.handle().clone())));
+        }
         Some(Command::Tools(Tool::Manual(tool))) => return tool.print(arguments::prepared(CommandLine::command())),
         Some(Command::Check(Check::Rules(files))) => return Ok(start_tool()?.block_on(files.check())),
         Some(Command::Healthcheck(healthcheck)) => return start_tool()?.block_on(healthcheck.run()),

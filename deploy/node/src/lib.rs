@@ -11,6 +11,7 @@ mod budget;
 pub mod server;
 pub mod ops;
 pub mod assemble;
+mod backup;
 pub mod tools;
 pub mod cli;
 

@@ -12,6 +12,8 @@ pub(crate) mod compact;
 pub(crate) mod manual;
 mod rewrite;
 mod transfer;
+pub(crate) mod backup;
+pub(crate) mod restore;
 pub(crate) mod maintenance;
 
 use clap::Subcommand;

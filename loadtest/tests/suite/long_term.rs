@@ -2,3 +2,5 @@
 
 pub(crate) mod downsampled;
 mod deletion;
+pub(crate) mod site;
+mod backup;

@@ -20,7 +20,7 @@ pub struct Spare {
 
 impl Spare {
     /// For reads that go back to `oldest`.
-    fn since(self, oldest: Timestamp) -> usize {
+    pub fn since(self, oldest: Timestamp) -> usize {
         match self.thin {
             Some((until, spare)) if oldest < until => spare.min(self.now),
             _ => self.now,

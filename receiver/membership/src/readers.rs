@@ -235,6 +235,23 @@ impl Ring {
         self.members(&Fetched::default()).0
     }
 
+    /// How many members may fail while another still has each sample from `oldest` on.
+    pub fn tolerated_failures(&self, oldest: Timestamp) -> usize {
+        self.members(&Fetched::default()).1.since(oldest)
+    }
+
+    /// Why this member's bucket may lack samples even after the `others` have uploaded their heads.
+    pub async fn upload_gaps(&self, others: BTreeSet<String>) -> Vec<String> {
+        let Ring::Own(membership) = self else {
+            return Vec::new();
+        };
+        let separate = membership.with_other_bucket(others).await;
+        let separate = separate
+            .iter()
+            .map(|address| format!("member {address} does not confirm that it uses the same bucket"));
+        separate.chain(membership.gap(TimeRange::ALL)).collect()
+    }
+
     /// Addresses of the members that can be read, this process left out, and how many of all may fail.
     fn members(&self, fetched: &Fetched) -> (BTreeSet<String>, Spare) {
         let membership = match self {

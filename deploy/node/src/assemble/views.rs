@@ -36,6 +36,8 @@ impl Build<'_> {
             gateway: local.gateway.clone(),
             membership: membership.cloned(),
             receiver: receiver.cloned(),
+            admin_api: self.settings.web_enable_admin_api,
+            limits_file: self.settings.tenancy.limits_file.clone(),
         };
         views.serve(&self.stop)
     }

@@ -57,6 +57,23 @@ const ALWAYS: &[OtherCall] = &[
         ],
     },
     OtherCall {
+        path: "/api/v1/admin/flush",
+        methods: &["post"],
+        tag: "admin",
+        about: "Makes every ring member cut and upload its head, as a backup needs. Needs --web.enable-admin-api.",
+        body: "",
+        answers: &[
+            (
+                "200",
+                "The uploaded blocks, the limits file, and under `problems` why the bucket may still lack samples.",
+                "application/json",
+            ),
+            ("403", "The admin API is disabled.", "application/json"),
+            ("404", "This process does not ingest samples.", "application/json"),
+            ("503", "The ring is not known yet.", "application/json"),
+        ],
+    },
+    OtherCall {
         path: "/api/v1/admin/cut",
         methods: &["post", "put"],
         tag: "admin",

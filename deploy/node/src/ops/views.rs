@@ -1,4 +1,5 @@
 //! The cluster-wide views that need more than a querier: senders, tenant usage, node health, and where a series is.
+//! The flush before a backup reaches the nodes in the same way.
 //!
 //! Each submodule serves a [`querier::cluster::Topic`] for this node and has the route that gathers it from all.
 
@@ -6,6 +7,7 @@ mod senders;
 mod tenants;
 mod nodes;
 mod locate;
+pub(crate) mod flush;
 
 use super::{admin::error, metrics::Shown};
 use axum::{
@@ -13,7 +15,7 @@ use axum::{
     extract::FromRequestParts,
     http::{StatusCode, request::Parts},
     response::{IntoResponse as _, Response},
-    routing::get,
+    routing::{get, post},
 };
 use config::role::Role;
 use ingest::Ingester;
@@ -26,7 +28,7 @@ use querier::cluster::Cluster;
 use receiver::Receiver;
 use serde::Serialize;
 use serde_json::json;
-use std::sync::Arc;
+use std::{path::PathBuf, sync::Arc};
 use storage::gateway::Gateway;
 use tokio_util::sync::CancellationToken;
 use tower_http::compression::CompressionLayer;
@@ -42,6 +44,8 @@ pub(crate) struct Views {
     pub(crate) gateway: Option<Arc<Gateway>>,
     pub(crate) membership: Option<Arc<Membership>>,
     pub(crate) receiver: Option<Arc<Receiver>>,
+    pub(crate) admin_api: bool,
+    pub(crate) limits_file: Option<PathBuf>,
 }
 
 impl Views {
@@ -51,6 +55,7 @@ impl Views {
         tenants::serve(&self, stop);
         nodes::serve(&self);
         locate::serve(&self);
+        flush::serve(&self);
         if !self.role.queries() {
             return Router::new();
         }
@@ -61,6 +66,7 @@ impl Views {
             .route("/api/v1/cluster/tenants", get(tenants::of_all))
             .route("/api/v1/cluster/nodes", get(nodes::list))
             .route("/api/v1/status/locate", get(locate::find))
+            .route("/api/v1/admin/flush", post(flush::flush))
             .layer(CompressionLayer::new())
             .with_state(Arc::new(self))
     }

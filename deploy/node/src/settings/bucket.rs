@@ -7,6 +7,7 @@ use model::env::Env;
 use std::path::Path;
 use storage::bucket::Selector;
 
+pub(crate) use super::values::time_bound;
 pub use objstore::{Bucket, open_document, open_own};
 
 /// Opens the bucket of the settings for a process that puts blocks there; a folder is created when it is missing.

@@ -55,7 +55,7 @@ pub(crate) fn label(text: &str) -> Result<(String, String), String> {
 }
 
 /// Parses a point in time, or a span before or after now.
-pub(super) fn time_bound(text: &str) -> Result<TimeBound, String> {
+pub(crate) fn time_bound(text: &str) -> Result<TimeBound, String> {
     let (sign, span) = match text.strip_prefix('-') {
         Some(span) => (-1, span),
         None => (1, text),

@@ -1,8 +1,8 @@
 //! `narthex tools ring`: shows and changes the ring of a running process over its HTTP API.
 
-use super::server::{Credentials, server, shown};
+use super::server::{Credentials, call, server};
 use crate::ops::banner::say;
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
 use cluster::group::Group;
 use serde_json::{Value, json};
@@ -100,7 +100,7 @@ impl Ring {
         let client = self.credentials.client(&self.server, ANSWER_TIME_MAX)?;
         let (change, wish) = match &self.verb {
             Verb::Show { json } => {
-                let shown = answer(client.get(&base), &base).await?;
+                let shown = call(client.get(&base), &base).await?;
                 if *json {
                     say(serde_json::to_string_pretty(&shown)?);
                 } else {
@@ -118,7 +118,7 @@ impl Ring {
             Verb::ReplicationFactor { copies } => ("replication-factor", json!({"replication_factor": copies})),
         };
         let url = format!("{base}/{change}");
-        let mut shown = answer(client.post(&url).json(&wish), &url).await?["data"].take();
+        let mut shown = call(client.post(&url).json(&wish), &url).await?["data"].take();
         if let Verb::Drain {
             member,
             wait: true,
@@ -137,7 +137,7 @@ async fn wait_until_whole(client: &reqwest::Client, base: &str, timeout: Duratio
     let clock = crate::env::real(tokio::runtime::Handle::current()).clock;
     let (deadline, url) = (clock.monotonic().saturating_add(timeout), format!("{base}/repair"));
     loop {
-        let reason = match answer(client.post(&url).json(&json!({})), &url).await {
+        let reason = match call(client.post(&url).json(&json!({})), &url).await {
             Ok(response) => {
                 let reasons = response["data"]["under_replicated"].as_array();
                 let reasons = reasons.context("the response does not report redundancy")?;
@@ -187,7 +187,7 @@ async fn wait_until_gone(
             "{member} has not left after {timeout:?}{failure}\n{ring}"
         );
         clock.sleep(POLL_INTERVAL).await;
-        match answer(client.get(url), url).await {
+        match call(client.get(url), url).await {
             Ok(ring) => (shown, failure) = (ring, String::new()),
             Err(error) => failure = format!("; {error:#}"),
         }
@@ -212,20 +212,4 @@ async fn recover(data_dir: &Path) -> anyhow::Result<ExitCode> {
          --force`"
     ));
     Ok(ExitCode::SUCCESS)
-}
-
-async fn answer(request: reqwest::RequestBuilder, url: &str) -> anyhow::Result<Value> {
-    let url = shown(url);
-    let answer = request.send().await.with_context(|| format!("ask {url}"))?;
-    let status = answer.status();
-    let body = answer
-        .text()
-        .await
-        .with_context(|| format!("read the response of {url}"))?;
-    let json: Option<Value> = serde_json::from_str(&body).ok();
-    match json {
-        Some(json) if status.is_success() => Ok(json),
-        Some(json) if json["error"].is_string() => bail!("{}", json["error"].as_str().unwrap_or_default()),
-        _ => bail!("{url} answered {status}: {}", body.trim()),
-    }
 }

@@ -4,9 +4,10 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use config::Secret;
 use reqwest::{
-    Certificate, Client, ClientBuilder, Identity, Url,
+    Certificate, Client, ClientBuilder, Identity, RequestBuilder, Url,
     header::{AUTHORIZATION, HeaderValue},
 };
+use serde_json::Value;
 use std::{path::PathBuf, time::Duration};
 
 /// Parses where a process serves HTTP: `HOST:PORT`, or a URL, which may have a user and a password before its host.
@@ -31,6 +32,23 @@ pub(super) fn shown(url: &str) -> String {
     // Neither fails for a URL that has a host.
     let _ = (parsed.set_username(""), parsed.set_password(None));
     parsed.into()
+}
+
+/// Sends a request to the JSON API at `url`. An error response becomes an error with its message.
+pub(super) async fn call(request: RequestBuilder, url: &str) -> anyhow::Result<Value> {
+    let url = shown(url);
+    let response = request.send().await.with_context(|| format!("request {url}"))?;
+    let status = response.status();
+    let body = response
+        .text()
+        .await
+        .with_context(|| format!("read the response of {url}"))?;
+    let json: Option<Value> = serde_json::from_str(&body).ok();
+    match json {
+        Some(json) if status.is_success() => Ok(json),
+        Some(json) if json["error"].is_string() => bail!("{}", json["error"].as_str().unwrap_or_default()),
+        _ => bail!("{url} answered {status}: {}", body.trim()),
+    }
 }
 
 /// How a tool authenticates to the process, and verifies it.

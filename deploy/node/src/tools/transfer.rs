@@ -1,23 +1,29 @@
 //! `narthex tools bucket replicate` and `upload-blocks`: copy blocks into a bucket. Both can be repeated.
 
-use super::bucket::{Location, TempDir};
+use super::bucket::Location;
 use crate::{
+    backup::{
+        copy::{copy_block, get, put},
+        inventory::{Block, Inventory},
+        objects::{self, Kind},
+    },
     ops::banner::say,
     settings::{bucket, duration, label},
 };
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use config::{Secret, reload};
 use model::{env::Env, matcher::Matcher};
-use object_store::{ObjectStore, ObjectStoreExt as _};
-use std::{collections::BTreeMap, path::PathBuf, process::ExitCode, time::Duration};
+use object_store::ObjectStore;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    process::ExitCode,
+    time::Duration,
+};
 use storage::{
     block::BlockMeta,
-    bucket::{
-        BlockListing, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE, block_object, check_files,
-        download_block, list_blocks, list_deletions, missing_blocks, read_meta, upload_block, upload_block_with_labels,
-        write_deletion,
-    },
+    bucket::{upload_block, upload_block_with_labels},
 };
 use ulid::Ulid;
 
@@ -62,22 +68,28 @@ impl Replicate {
         let selector = self.matcher.as_deref().map(promql::parse::parse_selector).transpose();
         let selector = selector.context("--matcher")?.unwrap_or_default();
         let (source, target) = (self.bucket.open(env)?, bucket::open_document(&text, env)?.store);
-        let mut blocks = list_blocks(&*source).await?;
-        blocks.retain(|_, block| block.is_complete() && !block.is_marked_for_deletion());
-        if let Some(id) = self.id.iter().find(|id| !blocks.contains_key(id)) {
+        let listed = Inventory::read(&*source, &Inventory::default()).await?;
+        let mut blocks = Vec::from_iter(listed.live());
+        let is_live = |id: &Ulid| blocks.iter().any(|block| block.listing.ulid == *id);
+        if let Some(id) = self.id.iter().find(|id| !is_live(id)) {
             bail!("block {id} is not in the bucket, or is marked for deletion");
         }
-        blocks.retain(|id, _| self.id.is_empty() || self.id.contains(id));
-        // First, so that the target never serves deleted samples.
-        for request in list_deletions(&*source).await? {
-            write_deletion(&*target, &request).await?;
+        blocks.retain(|block| self.id.is_empty() || self.id.contains(&block.listing.ulid));
+        // First, so that the target never serves deleted samples; and a cancellation before its request.
+        let known = BTreeSet::from_iter(objects::deletions(&*target).await?);
+        let mut deletions = objects::deletions(&*source).await?;
+        deletions.sort_by_key(|path| matches!(Kind::of(path.as_ref()), Some(Kind::Deletion(_))));
+        for path in deletions.iter().filter(|path| !known.contains(path)) {
+            put(&*target, path, get(&*source, path).await?).await?;
         }
+        let present = Inventory::read(&*target, &Inventory::default()).await?;
         let (mut copied, mut failed) = (0, 0);
-        for id in missing_blocks(&*target, &blocks.keys().copied().collect()).await? {
+        for block in blocks {
+            let id = block.listing.ulid;
             let copy = async {
-                let meta = read_meta(&*source, id).await?;
-                if self.selects(&meta, &selector) {
-                    copy_block(&*source, &*target, &blocks[&id], &meta, env).await?;
+                let meta = block.whole().map_err(|problem| anyhow!(problem))?;
+                if self.selects(meta, &selector) && !present.holds(meta) {
+                    replicate_block((&*source, &*target), block, &present).await?;
                     say(format_args!("{id}: copied"));
                     copied += 1;
                 }
@@ -107,27 +119,25 @@ impl Replicate {
     }
 }
 
-async fn copy_block(
-    source: &dyn ObjectStore,
-    target: &dyn ObjectStore,
-    listing: &BlockListing,
-    meta: &BlockMeta,
-    env: &Env,
+async fn replicate_block(
+    (source, target): (&dyn ObjectStore, &dyn ObjectStore),
+    block: &Block,
+    present: &Inventory,
 ) -> anyhow::Result<()> {
-    let problems = check_files(&listing.files, meta);
-    ensure!(problems.is_empty(), "{}", problems.join("; "));
-    let dir = TempDir::new(env);
-    download_block(source, env, listing, &dir.path).await?;
-    for mark in [NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE] {
-        if listing.files.contains_key(mark) {
-            let path = block_object(listing.ulid, mark);
-            target
-                .put(&path, source.get(&path).await?.bytes().await?.into())
-                .await?;
-        }
+    let id = block.listing.ulid;
+    if let Some(reason) = &block.quarantine {
+        // It must not replace a copy that may be intact.
+        ensure!(!present.blocks.contains_key(&id), "it is quarantined: {reason}");
     }
-    upload_block(target, &*env.fs, &dir.path, env.clock.now()).await?;
-    Ok(())
+    if present.unmark(target, id).await? {
+        return Ok(());
+    }
+    let copied = copy_block((source, target), &block.listing, None).await?;
+    present.release(target, id).await?;
+    for path in objects::marks(block) {
+        put(target, &path, get(source, &path).await?).await?;
+    }
+    copied.publish(target).await
 }
 
 /// Flags of `upload-blocks`.

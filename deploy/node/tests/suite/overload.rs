@@ -220,7 +220,11 @@ fn requests(route: &str) -> Vec<Request> {
             let limits = r#"{"tenant": "other", "limits": {"active_series_max": 1}}"#;
             vec![post("Content-Type: application/json\r\n", limits)]
         }
-        "/api/v1/admin/tsdb/clean_tombstones" | "/api/v1/admin/tsdb/snapshot" | "/api/v1/admin/cut" | "/-/reload" => {
+        "/api/v1/admin/tsdb/clean_tombstones"
+        | "/api/v1/admin/tsdb/snapshot"
+        | "/api/v1/admin/cut"
+        | "/api/v1/admin/flush"
+        | "/-/reload" => {
             vec![post("", "")]
         }
         // No parameter makes these more expensive.

@@ -140,6 +140,10 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
     ),
     (
         Permission::AdminCluster,
-        &["/api/v1/admin/cut", "/api/v1/cluster/ring/{change}"],
+        &[
+            "/api/v1/admin/cut",
+            "/api/v1/admin/flush",
+            "/api/v1/cluster/ring/{change}",
+        ],
     ),
 ];

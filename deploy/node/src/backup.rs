@@ -1,0 +1,8 @@
+//! Backups of a bucket in another bucket. docs/backup.md describes the layout.
+
+pub(crate) mod copy;
+pub(crate) mod inventory;
+pub(crate) mod objects;
+pub(crate) mod manifest;
+pub(crate) mod create;
+pub(crate) mod restore;

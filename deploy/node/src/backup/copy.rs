@@ -1,0 +1,155 @@
+//! Copies blocks between buckets, byte for byte and without a local file.
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use object_store::{ObjectStore, ObjectStoreExt as _, WriteMultipart, path::Path};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use storage::{
+    block::META_FILE,
+    bucket::{BlockListing, DELETION_MARK_FILE, block_object},
+};
+
+/// The unit of reading and of multipart uploads.
+const PART_BYTES: u64 = 16 << 20;
+
+/// Blocks that are copied at the same time. Each holds up to three parts in memory.
+pub(crate) const BLOCKS_IN_FLIGHT: usize = 4;
+
+/// The size and CRC-32C of an object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Checksum {
+    pub(crate) bytes: u64,
+    crc32c: u32,
+}
+
+/// The checksums of a block's files, by their path in the block.
+pub(crate) type Checksums = BTreeMap<String, Checksum>;
+
+/// The files of a block with their sizes. Marks are left out, since they change.
+pub(crate) fn block_files(listing: &BlockListing) -> impl Iterator<Item = (&String, u64)> {
+    let files = listing.files.iter().filter(|(name, _)| !name.ends_with("-mark.json"));
+    files.map(|(name, size)| (name, *size))
+}
+
+/// A block whose data is in the target, and which stays invisible there until it is published.
+pub(crate) struct Copied {
+    pub(crate) checksums: Checksums,
+    meta: Bytes,
+    id: ulid::Ulid,
+}
+
+impl Copied {
+    /// Writes its `meta.json`.
+    pub(crate) async fn publish(self, target: &dyn ObjectStore) -> Result<()> {
+        put(target, &block_object(self.id, META_FILE), self.meta).await
+    }
+}
+
+/// Copies the data of a block. A file that differs from its `expected` checksum is an error, and is not written.
+pub(crate) async fn copy_block(
+    (source, target): (&dyn ObjectStore, &dyn ObjectStore),
+    listing: &BlockListing,
+    expected: Option<&Checksums>,
+) -> Result<Copied> {
+    let id = listing.ulid;
+    let expected = |name: &str| expected.and_then(|checksums| checksums.get(name)).copied();
+    let path = block_object(id, META_FILE);
+    let meta = get(source, &path).await?;
+    let checksum = Checksum {
+        bytes: meta.len() as u64,
+        crc32c: crc32c::crc32c(&meta),
+    };
+    check(&path, checksum, expected(META_FILE))?;
+    let mut checksums = Checksums::from([(META_FILE.to_owned(), checksum)]);
+    // A compactor would take a marked block without a `meta.json` for an interrupted deletion, and finish it.
+    delete(target, &block_object(id, DELETION_MARK_FILE)).await?;
+    for (name, size) in block_files(listing).filter(|(name, _)| *name != META_FILE) {
+        let path = block_object(id, name);
+        let copied = copy_object((source, target), &path, size, expected(name)).await;
+        checksums.insert(name.clone(), copied.with_context(|| format!("copy {name}"))?);
+    }
+    Ok(Copied { checksums, meta, id })
+}
+
+async fn copy_object(
+    (source, target): (&dyn ObjectStore, &dyn ObjectStore),
+    path: &Path,
+    bytes: u64,
+    expected: Option<Checksum>,
+) -> Result<Checksum> {
+    let mut checksum = Checksum { bytes: 0, crc32c: 0 };
+    let mut add = |part: &Bytes| {
+        checksum.bytes += part.len() as u64;
+        checksum.crc32c = crc32c::crc32c_append(checksum.crc32c, part);
+        checksum
+    };
+    let is_whole = |found: Checksum| {
+        ensure!(found.bytes == bytes, "read {} of its {bytes} bytes", found.bytes);
+        check(path, found, expected)
+    };
+    if bytes <= PART_BYTES {
+        let content = get(source, path).await?;
+        is_whole(add(&content))?;
+        target.put(path, content.into()).await?;
+    } else {
+        let mut upload = WriteMultipart::new_with_chunk_size(target.put_multipart(path).await?, PART_BYTES as usize);
+        let send = async {
+            let mut found = add(&Bytes::new());
+            for start in (0..bytes).step_by(PART_BYTES as usize) {
+                let part = source.get_range(path, start..bytes.min(start + PART_BYTES)).await?;
+                found = add(&part);
+                upload.wait_for_capacity(2).await?;
+                upload.put(part);
+            }
+            is_whole(found)
+        };
+        if let Err(error) = send.await {
+            // The first error is the one to report.
+            let _ = upload.abort().await;
+            return Err(error);
+        }
+        upload.finish().await?;
+    }
+    let stored = target.head(path).await?.size;
+    ensure!(stored == bytes, "the copy has {stored} bytes instead of {bytes}");
+    Ok(checksum)
+}
+
+fn check(path: &Path, found: Checksum, expected: Option<Checksum>) -> Result<()> {
+    ensure!(
+        expected.is_none_or(|expected| expected == found),
+        "{path} has changed since it was backed up (checksum mismatch)"
+    );
+    Ok(())
+}
+
+pub(crate) async fn get(store: &dyn ObjectStore, path: &Path) -> Result<Bytes> {
+    let read = async { store.get(path).await?.bytes().await };
+    read.await.with_context(|| format!("read {path}"))
+}
+
+/// `None` if the object does not exist.
+pub(crate) async fn get_optional(store: &dyn ObjectStore, path: &Path) -> Result<Option<Bytes>> {
+    match get(store, path).await {
+        Err(error) if is_not_found(&error) => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+pub(crate) async fn put(store: &dyn ObjectStore, path: &Path, content: Bytes) -> Result<()> {
+    let written = store.put(path, content.into()).await;
+    written.map(drop).with_context(|| format!("write {path}"))
+}
+
+/// An object that does not exist is no error.
+pub(crate) async fn delete(store: &dyn ObjectStore, path: &Path) -> Result<()> {
+    match store.delete(path).await {
+        Err(object_store::Error::NotFound { .. }) => Ok(()),
+        deleted => deleted.with_context(|| format!("delete {path}")),
+    }
+}
+
+pub(crate) fn is_not_found(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(object_store::Error::NotFound { .. }))
+}

@@ -1,0 +1,235 @@
+//! Makes a backup while the bucket keeps changing, and deletes old backups.
+
+use super::{
+    copy::{BLOCKS_IN_FLIGHT, block_files, copy_block, delete, get_optional, is_not_found, put},
+    inventory::{Block, Inventory},
+    manifest::{self, CHECKSUMS_DIR, CONTENT_DIR, Entry, MARKER, Manifest},
+    objects::{self, OBJECTS_IN_FLIGHT, RULES_DIR},
+};
+use anyhow::{Result, anyhow, bail, ensure};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use object_store::{ObjectStore, path::Path};
+use std::{collections::BTreeSet, num::NonZeroUsize};
+use storage::bucket::{delete_block, list_blocks, removed_blocks};
+use ulid::Ulid;
+
+/// How often a backup starts over because a compactor removed blocks. What was copied is not copied again.
+const ROUNDS_MAX: usize = 20;
+
+/// A partial copy that has not changed for this long belongs to no running backup.
+const ABANDONED_AFTER_MS: i64 = 48 * 3_600_000;
+
+/// A backup in progress.
+pub(crate) struct Backup<'a> {
+    source: &'a dyn ObjectStore,
+    target: &'a dyn ObjectStore,
+    pub(crate) manifest: Manifest,
+    /// The blocks and bytes that were not in the target yet.
+    pub(crate) copied: (usize, u64),
+}
+
+impl<'a> Backup<'a> {
+    /// Fails if the target is in use for something else.
+    pub(crate) async fn begin(source: &'a dyn ObjectStore, target: &'a dyn ObjectStore, id: Ulid) -> Result<Self> {
+        ensure!(
+            !manifest::is_backup_bucket(source).await?,
+            "the source is itself a backup bucket; are the two buckets swapped?"
+        );
+        if !manifest::is_backup_bucket(target).await? {
+            let is_ours = |object: object_store::ObjectMeta| {
+                let first = object.location.as_ref().split('/').next().unwrap_or_default();
+                std::future::ready(first.starts_with("narthex-") || Ulid::from_string(first).is_ok())
+            };
+            ensure!(
+                !target.list(None).try_any(is_ours).await?,
+                "the backup bucket holds data that is not a backup; give it an empty bucket or prefix"
+            );
+            put(target, &MARKER.into(), Default::default()).await?;
+            if manifest::is_backup_bucket(source).await? {
+                delete(target, &MARKER.into()).await?;
+                bail!("the source and the backup bucket are the same");
+            }
+        }
+        // The newest backup must sort last, also after the clock was set back.
+        let newest = Manifest::ids(target).await?.pop();
+        let after_newest = newest.map(|newest| Ulid::from_parts(newest.timestamp_ms() + 1, id.random()));
+        Ok(Self {
+            source,
+            target,
+            manifest: Manifest::new(id.max(after_newest.unwrap_or(id))),
+            copied: (0, 0),
+        })
+    }
+
+    /// Copies the source and records the backup. The blocks in `uploaded` must have reached the source.
+    pub(crate) async fn run(&mut self, uploaded: &[Ulid]) -> Result<()> {
+        let mut listing = Inventory::read(self.source, &Inventory::default()).await?;
+        let removed = removed_blocks(self.source).await?;
+        let is_missing = |id: &&Ulid| !listing.has_source(**id) && !removed.contains(id);
+        let missing = Vec::from_iter(uploaded.iter().filter(is_missing).copied());
+        for _ in 0..ROUNDS_MAX {
+            let before = listing;
+            listing = Inventory::read(self.source, &before).await?;
+            if !is_settled(&before, &listing) {
+                continue;
+            }
+            if let Some(id) = missing.iter().find(|id| !listing.has_source(**id)) {
+                bail!(
+                    "block {id}, which the server has just uploaded, is not in the source bucket; name the server's bucket"
+                );
+            }
+            // After the blocks, so that every deletion request is known that is older than one of them.
+            self.copy_objects(&listing).await?;
+            if self.copy_blocks(&listing).await? {
+                return self.finish().await;
+            }
+        }
+        bail!("the source bucket kept changing during {ROUNDS_MAX} attempts; repeat the backup, which resumes")
+    }
+
+    async fn copy_objects(&mut self, listing: &Inventory) -> Result<()> {
+        let (source, target) = (self.source, self.target);
+        let mut paths = objects::deletions(source).await?;
+        paths.extend(objects::list(source, RULES_DIR).await?);
+        paths.extend(listing.live().flat_map(|block| objects::marks(block)));
+        let copy = async |path: Path| {
+            let Some(content) = get_optional(source, &path).await? else {
+                return anyhow::Ok(None);
+            };
+            let digest = manifest::digest(&content);
+            // The second path makes the backup bucket readable as it is.
+            for copy in [&manifest::content_path(&digest), &path] {
+                if get_optional(target, copy).await?.as_ref() != Some(&content) {
+                    put(target, copy, content.clone()).await?;
+                }
+            }
+            Ok(Some((path.to_string(), digest)))
+        };
+        let copies = stream::iter(paths.into_iter().map(copy)).buffer_unordered(OBJECTS_IN_FLIGHT);
+        self.manifest.objects = copies.try_collect::<Vec<_>>().await?.into_iter().flatten().collect();
+        Ok(())
+    }
+
+    /// Returns `false` if a block disappeared from the source.
+    async fn copy_blocks(&mut self, listing: &Inventory) -> Result<bool> {
+        let (source, target) = (self.source, self.target);
+        let (stored, recorded) = (
+            Inventory::read(target, &Inventory::default()).await?,
+            recorded_blocks(target).await?,
+        );
+        let (stored, recorded) = (&stored, &recorded);
+        let copy = async |block: &Block| {
+            let id = block.listing.ulid;
+            let entry = |block: &Block| {
+                let bytes = block_files(&block.listing).map(|(_, size)| size).sum();
+                block.whole().map(|meta| Entry::new(meta, bytes))
+            };
+            // An earlier copy also stands in for an original that was damaged since.
+            let earlier = stored.blocks.get(&id).filter(|_| recorded.contains(&id));
+            if let Some(Ok(entry)) = earlier.map(|block| entry(block)) {
+                return Ok((entry, false));
+            }
+            let entry = entry(block).map_err(|problem| anyhow!(problem))?;
+            let copied = copy_block((source, target), &block.listing, None).await?;
+            let checksums = serde_json::to_vec(&copied.checksums)?;
+            put(target, &manifest::checksums_path(id), checksums.into()).await?;
+            copied.publish(target).await?;
+            anyhow::Ok((entry, true))
+        };
+        let copies = listing.live().map(async |block| (block, copy(block).await));
+        let mut copies = stream::iter(copies).buffer_unordered(BLOCKS_IN_FLIGHT);
+        let (mut problems, mut is_whole) = (Vec::new(), true);
+        self.manifest.blocks.clear();
+        while let Some((block, copied)) = copies.next().await {
+            let id = block.listing.ulid;
+            match copied {
+                Ok((entry, is_new)) => {
+                    if is_new {
+                        self.copied = (self.copied.0 + 1, self.copied.1 + entry.bytes);
+                        tracing::info!(block = %id, bytes = entry.bytes, "copied a block");
+                    }
+                    let damage = block.quarantine.iter().filter(|_| is_new);
+                    problems.extend(damage.map(|reason| format!("block {id} is quarantined: {reason}")));
+                    self.manifest.blocks.insert(id, entry);
+                }
+                Err(error) if is_not_found(&error) => is_whole = false,
+                Err(error) if block.whole().is_err() => problems.push(format!("block {id} is damaged: {error}")),
+                Err(error) => return Err(error.context(format!("block {id}"))),
+            }
+        }
+        if is_whole {
+            problems.sort();
+            self.manifest.problems.append(&mut problems);
+        }
+        Ok(is_whole)
+    }
+
+    async fn finish(&self) -> Result<()> {
+        let manifest = &self.manifest;
+        ensure!(
+            !manifest.blocks.is_empty() || manifest.count_objects().0 > 0,
+            "the source bucket has neither an intact block nor a rule group; no backup was recorded"
+        );
+        // Another backup may have deleted what this one relies on.
+        let stored = list_blocks(self.target).await?;
+        let is_lost = |id: &&Ulid| stored.get(id).is_none_or(|listing| !listing.is_complete());
+        if let Some(id) = manifest.blocks.keys().find(is_lost) {
+            bail!("block {id} disappeared from the backup bucket; repeat the backup");
+        }
+        manifest.write(self.target).await?;
+        let mut readable = objects::deletions(self.target).await?;
+        readable.extend(objects::list(self.target, RULES_DIR).await?);
+        readable.retain(|path| !manifest.objects.contains_key(path.as_ref()));
+        delete_all(self.target, readable).await
+    }
+
+    /// Deletes the backups before the newest `keep` complete ones, and what only they need. Returns how many backups.
+    pub(crate) async fn prune(&self, keep: NonZeroUsize) -> Result<usize> {
+        let target = self.target;
+        // Listed first, so that the parts of a backup that ends meanwhile are either unlisted or known to be needed.
+        let (mut blocks, mut contents) = (
+            recorded_blocks(target).await?,
+            objects::list(target, CONTENT_DIR).await?,
+        );
+        let abandoned_before = self.manifest.id.timestamp_ms() as i64 - ABANDONED_AFTER_MS;
+        let mut partial = list_blocks(target).await?;
+        partial.retain(|_, listing| !listing.is_complete() && listing.modified < abandoned_before);
+        blocks.extend(partial.into_keys());
+        let (mut old, mut kept) = (Manifest::ids(target).await?, 0);
+        while kept < keep.get()
+            && let Some(id) = old.pop()
+        {
+            let manifest = Manifest::read(target, id).await?;
+            kept += usize::from(manifest.problems.is_empty());
+            let digests = BTreeSet::from_iter(manifest.objects.values().map(String::as_str));
+            blocks.retain(|id| !manifest.blocks.contains_key(id));
+            contents.retain(|path| path.filename().is_some_and(|digest| !digests.contains(digest)));
+        }
+        delete_all(target, old.iter().map(|id| Manifest::path(*id)).collect()).await?;
+        for id in blocks {
+            delete_block(target, id).await?;
+            delete(target, &manifest::checksums_path(id)).await?;
+        }
+        delete_all(target, contents).await.map(|()| old.len())
+    }
+}
+
+/// Whether a listing lacks no successor. A listing is not atomic: it can show the inputs of a compaction as replaced,
+/// and miss the result. The next one then has it.
+fn is_settled(before: &Inventory, after: &Inventory) -> bool {
+    let live = BTreeSet::from_iter(after.live().map(|block| block.listing.ulid));
+    let is_kept =
+        |block: &Block| live.contains(&block.listing.ulid) || block.whole().is_ok_and(|meta| after.holds(meta));
+    before.live().all(|block| is_kept(block))
+}
+
+/// The blocks that backups have copied.
+async fn recorded_blocks(target: &dyn ObjectStore) -> Result<BTreeSet<Ulid>> {
+    let paths = objects::list(target, CHECKSUMS_DIR).await?;
+    Ok(paths.iter().filter_map(manifest::id_of).collect())
+}
+
+async fn delete_all(store: &dyn ObjectStore, paths: Vec<Path>) -> Result<()> {
+    let deletions = stream::iter(&paths).map(|path| delete(store, path));
+    deletions.buffer_unordered(OBJECTS_IN_FLIGHT).try_collect().await
+}

@@ -1,0 +1,154 @@
+//! The blocks of a bucket, and whether they hold the samples of a block from elsewhere.
+
+use super::copy::delete;
+use anyhow::Result;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use object_store::ObjectStore;
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+};
+use storage::{
+    block::BlockMeta,
+    bucket::{
+        BlockListing, BucketError, DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NoCompactMark, block_object, check_files,
+        list_block, list_blocks, read_mark, read_meta,
+    },
+    compact::QUARANTINE_REASON,
+};
+use ulid::Ulid;
+
+const READS_IN_FLIGHT: usize = 32;
+
+/// A block that has a `meta.json`.
+pub(crate) struct Block {
+    pub(crate) listing: BlockListing,
+    /// Its `meta.json`, or why that is invalid.
+    meta: Result<BlockMeta, String>,
+    pub(crate) quarantine: Option<String>,
+}
+
+impl Block {
+    /// `None` if it was deleted meanwhile.
+    async fn read(store: &dyn ObjectStore, listing: BlockListing) -> Result<Option<Self>, BucketError> {
+        let meta = match read_meta(store, listing.ulid).await {
+            Ok(meta) => Ok(meta),
+            Err(BucketError::Invalid { reason, .. }) => Err(format!("meta.json: {reason}")),
+            Err(BucketError::Store {
+                error: object_store::Error::NotFound { .. },
+                ..
+            }) => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        let mark = match listing.is_marked_no_compact() {
+            true => read_mark::<NoCompactMark>(store, listing.ulid).await,
+            false => Ok(None),
+        };
+        let quarantine = match mark {
+            Err(BucketError::Invalid { .. }) => None,
+            mark => mark?.and_then(|mark| (mark.reason == QUARANTINE_REASON).then_some(mark.details)),
+        };
+        Ok(Some(Self {
+            listing,
+            meta,
+            quarantine,
+        }))
+    }
+
+    /// Its `meta.json` if it has all its files, or else what is wrong.
+    pub(crate) fn whole(&self) -> Result<&BlockMeta, String> {
+        let meta = self.meta.as_ref().map_err(String::clone)?;
+        let problems = check_files(&self.listing.files, meta);
+        problems.is_empty().then_some(meta).ok_or_else(|| problems.join("; "))
+    }
+
+    fn intact(&self) -> Option<&BlockMeta> {
+        self.whole().ok().filter(|_| self.quarantine.is_none())
+    }
+}
+
+/// One listing of a bucket.
+#[derive(Default)]
+pub(crate) struct Inventory {
+    pub(crate) blocks: BTreeMap<Ulid, Arc<Block>>,
+    /// The intact blocks that are not marked for deletion, by resolution and source.
+    by_source: HashMap<(i64, Ulid), Vec<Arc<Block>>>,
+}
+
+impl Inventory {
+    /// Lists the bucket. Blocks that are unchanged since the `known` listing are not read again.
+    pub(crate) async fn read(store: &dyn ObjectStore, known: &Self) -> Result<Self> {
+        let read = async |listing: BlockListing| match known.blocks.get(&listing.ulid) {
+            Some(block) if block.listing == listing => Ok(Some(Arc::clone(block))),
+            _ => Block::read(store, listing).await.map(|block| block.map(Arc::new)),
+        };
+        let listed = list_blocks(store).await?.into_values();
+        let reads = stream::iter(listed.filter(BlockListing::is_complete).map(read));
+        let blocks: Vec<_> = reads.buffer_unordered(READS_IN_FLIGHT).try_collect().await?;
+        let mut inventory = Self::default();
+        for block in blocks.into_iter().flatten() {
+            if let Some(meta) = block.intact().filter(|_| !block.listing.is_marked_for_deletion()) {
+                for source in sources(meta) {
+                    let relatives = inventory.by_source.entry((meta.resolution(), source));
+                    relatives.or_default().push(Arc::clone(&block));
+                }
+            }
+            inventory.blocks.insert(block.listing.ulid, block);
+        }
+        Ok(inventory)
+    }
+
+    /// The blocks that are not marked for deletion.
+    pub(crate) fn live(&self) -> impl Iterator<Item = &Arc<Block>> {
+        let blocks = self.blocks.values();
+        blocks.filter(|block| !block.listing.is_marked_for_deletion())
+    }
+
+    /// Whether the block, or a successor at its resolution, is intact and not marked for deletion.
+    pub(crate) fn holds(&self, meta: &BlockMeta) -> bool {
+        let wanted = sources(meta);
+        let replaces = |other: &BlockMeta| {
+            let own = sources(other);
+            own.is_superset(&wanted)
+                && (own.len(), other.compaction.level, other.ulid) >= (wanted.len(), meta.compaction.level, meta.ulid)
+                && (other.min_time <= meta.min_time && meta.max_time <= other.max_time)
+        };
+        let first = wanted.first().map(|source| (meta.resolution(), *source));
+        let mut relatives = first.and_then(|key| self.by_source.get(&key)).into_iter().flatten();
+        relatives.any(|block| block.meta.as_ref().is_ok_and(replaces))
+    }
+
+    /// Whether the uploaded block `id`, or any block that was made from it, is in the bucket.
+    pub(crate) fn has_source(&self, id: Ulid) -> bool {
+        let metas = self.blocks.values().filter_map(|block| block.meta.as_ref().ok());
+        metas
+            .into_iter()
+            .any(|meta| meta.ulid == id || meta.compaction.sources.contains(&id))
+    }
+
+    /// Lifts the quarantine of the block `id`, whose files were replaced.
+    pub(crate) async fn release(&self, store: &dyn ObjectStore, id: Ulid) -> Result<()> {
+        match self.blocks.get(&id).is_some_and(|block| block.quarantine.is_some()) {
+            true => delete(store, &block_object(id, NO_COMPACT_MARK_FILE)).await,
+            false => Ok(()),
+        }
+    }
+
+    /// Removes the deletion mark of the block `id` if the block is intact. Returns whether it is in use again.
+    pub(crate) async fn unmark(&self, store: &dyn ObjectStore, id: Ulid) -> Result<bool> {
+        let Some(meta) = self.blocks.get(&id).and_then(|block| block.intact()) else {
+            return Ok(false);
+        };
+        delete(store, &block_object(id, DELETION_MARK_FILE)).await?;
+        // A compactor may have begun to delete it.
+        let listing = list_block(store, id).await?;
+        Ok(listing.is_complete() && check_files(&listing.files, meta).is_empty())
+    }
+}
+
+fn sources(meta: &BlockMeta) -> BTreeSet<Ulid> {
+    let sources = meta.compaction.sources.iter().copied();
+    sources
+        .chain(meta.compaction.sources.is_empty().then_some(meta.ulid))
+        .collect()
+}

@@ -1,0 +1,165 @@
+//! The record of one backup, and where a backup bucket keeps its parts.
+
+use super::{
+    copy::{Checksums, get, get_optional, put},
+    objects,
+};
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use model::{external::TENANT_LABEL, time::Timestamp};
+use object_store::{ObjectStore, path::Path};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+use std::collections::BTreeMap;
+use storage::block::BlockMeta;
+use ulid::Ulid;
+
+/// Tells a backup bucket from one that is in use.
+pub(super) const MARKER: &str = "narthex-backup/backup-bucket.marker";
+
+const MANIFESTS_DIR: &str = "narthex-backup/manifests";
+pub(super) const CHECKSUMS_DIR: &str = "narthex-backup/checksums";
+pub(super) const CONTENT_DIR: &str = "narthex-backup/content";
+
+const VERSION: u32 = 1;
+
+/// The limits of a cluster.
+#[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Limits {
+    /// The ring's default.
+    pub(crate) default: Option<Value>,
+    /// The ring's limits by tenant.
+    pub(crate) tenants: BTreeMap<String, Value>,
+    /// The content of `--limits.file`.
+    pub(crate) file: Option<String>,
+}
+
+/// A block of a backup.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Entry {
+    /// `None` for the default tenant of whichever process reads it.
+    pub(crate) tenant: Option<String>,
+    pub(crate) resolution: i64,
+    pub(crate) min_time: Timestamp,
+    /// Exclusive.
+    pub(crate) max_time: Timestamp,
+    pub(crate) samples: u64,
+    pub(crate) bytes: u64,
+}
+
+impl Entry {
+    pub(super) fn new(meta: &BlockMeta, bytes: u64) -> Self {
+        Self {
+            tenant: (meta.thanos.as_ref()).and_then(|thanos| thanos.labels.get(TENANT_LABEL).cloned()),
+            resolution: meta.resolution(),
+            min_time: meta.min_time,
+            max_time: meta.max_time,
+            samples: meta.stats.num_samples,
+            bytes,
+        }
+    }
+}
+
+/// One backup. It is written last, so an interrupted backup has none.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    version: u32,
+    /// Its timestamp is the start of the backup.
+    pub(crate) id: Ulid,
+    pub(crate) blocks: BTreeMap<Ulid, Entry>,
+    /// The SHA-256 of each of the [`objects`], by its path.
+    pub(crate) objects: BTreeMap<String, String>,
+    pub(crate) limits: Limits,
+    /// What the backup lacks.
+    pub(crate) problems: Vec<String>,
+}
+
+impl Manifest {
+    pub(crate) fn new(id: Ulid) -> Self {
+        Self {
+            version: VERSION,
+            id,
+            blocks: BTreeMap::new(),
+            objects: BTreeMap::new(),
+            limits: Limits::default(),
+            problems: Vec::new(),
+        }
+    }
+
+    pub(super) fn path(id: Ulid) -> Path {
+        format!("{MANIFESTS_DIR}/{id}.json").into()
+    }
+
+    /// The ids of a bucket's backups, oldest first.
+    pub(crate) async fn ids(store: &dyn ObjectStore) -> Result<Vec<Ulid>> {
+        let paths = objects::list(store, MANIFESTS_DIR).await?;
+        let mut ids = Vec::from_iter(paths.iter().filter_map(id_of));
+        ids.sort_unstable();
+        Ok(ids)
+    }
+
+    pub(crate) async fn read(store: &dyn ObjectStore, id: Ulid) -> Result<Self> {
+        let path = Self::path(id);
+        let manifest = serde_json::from_slice::<Self>(&get(store, &path).await?);
+        let manifest = manifest.with_context(|| format!("parse {path}"))?;
+        ensure!(
+            manifest.version == VERSION,
+            "backup {id} has format version {}; this release reads version {VERSION}",
+            manifest.version
+        );
+        Ok(manifest)
+    }
+
+    pub(super) async fn write(&self, store: &dyn ObjectStore) -> Result<()> {
+        put(store, &Self::path(self.id), serde_json::to_vec(self)?.into()).await
+    }
+
+    /// How many of its objects are rule groups, and how many deletion requests.
+    pub(crate) fn count_objects(&self) -> (usize, usize) {
+        let kinds = || self.objects.keys().filter_map(|path| objects::Kind::of(path));
+        (
+            kinds()
+                .filter(|kind| matches!(kind, objects::Kind::RuleGroup(_)))
+                .count(),
+            kinds()
+                .filter(|kind| matches!(kind, objects::Kind::Deletion(_)))
+                .count(),
+        )
+    }
+}
+
+/// The id in the name of a manifest or a checksum record.
+pub(super) fn id_of(path: &Path) -> Option<Ulid> {
+    path.filename()?.strip_suffix(".json")?.parse().ok()
+}
+
+pub(crate) async fn is_backup_bucket(store: &dyn ObjectStore) -> Result<bool> {
+    Ok(get_optional(store, &MARKER.into()).await?.is_some())
+}
+
+pub(super) fn checksums_path(block: Ulid) -> Path {
+    format!("{CHECKSUMS_DIR}/{block}.json").into()
+}
+
+pub(super) async fn read_checksums(store: &dyn ObjectStore, block: Ulid) -> Result<Checksums> {
+    let path = checksums_path(block);
+    serde_json::from_slice(&get(store, &path).await?).with_context(|| format!("parse {path}"))
+}
+
+pub(super) fn digest(content: &[u8]) -> String {
+    String::from_iter(Sha256::digest(content).iter().map(|byte| format!("{byte:02x}")))
+}
+
+pub(super) fn content_path(digest: &str) -> Path {
+    Path::from_iter(CONTENT_DIR.split('/').chain([digest]))
+}
+
+/// The content with this digest, verified.
+pub(super) async fn read_content(store: &dyn ObjectStore, expected: &str) -> Result<Bytes> {
+    let path = content_path(expected);
+    let content = get(store, &path).await?;
+    ensure!(digest(&content) == expected, "{path} is damaged (checksum mismatch)");
+    Ok(content)
+}

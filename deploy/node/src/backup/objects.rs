@@ -1,0 +1,99 @@
+//! The small objects that belong to a backup besides the blocks: rule groups, deletion requests and marks.
+
+use super::inventory::Block;
+use anyhow::{Context, Result};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use futures::TryStreamExt as _;
+use object_store::{ObjectStore, path::Path};
+use storage::bucket::{DELETIONS_DIR, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE, block_object};
+use ulid::{ULID_LEN, Ulid};
+
+pub(crate) const RULES_DIR: &str = "narthex-rules";
+
+/// Objects that are read or written at the same time.
+pub(crate) const OBJECTS_IN_FLIGHT: usize = 16;
+
+const MARKS: [&str; 3] = [NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE];
+
+/// What an object is, by its path.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// The tenant, namespace and name of a rule group.
+    RuleGroup([String; 3]),
+    /// Another object of the rule store.
+    RuleStore,
+    /// The deletion request with this id.
+    Deletion(Ulid),
+    /// A record about the deletion request with this id.
+    DeletionState(Ulid),
+    /// A mark of this block.
+    Mark(Ulid),
+}
+
+impl Kind {
+    /// `None` for an object that is not part of a backup.
+    pub(crate) fn of(path: &str) -> Option<Self> {
+        match path.split_once('/')? {
+            (RULES_DIR, rest) => {
+                let decode = |part| String::from_utf8(URL_SAFE_NO_PAD.decode(part).ok()?).ok();
+                let names: Option<Vec<String>> = rest.split('/').map(decode).collect();
+                let names = names.and_then(|names| names.try_into().ok());
+                Some(names.map_or(Self::RuleStore, Self::RuleGroup))
+            }
+            (DELETIONS_DIR, rest) => match rest.split_at_checked(ULID_LEN)? {
+                (id, ".json") => id.parse().ok().map(Self::Deletion),
+                (id, _) => id.parse().ok().map(Self::DeletionState),
+            },
+            (id, name) => id.parse().ok().filter(|_| MARKS.contains(&name)).map(Self::Mark),
+        }
+    }
+}
+
+/// The paths of all objects below `dir`.
+pub(crate) async fn list(store: &dyn ObjectStore, dir: &str) -> Result<Vec<Path>> {
+    let paths = store.list(Some(&dir.into())).map_ok(|object| object.location);
+    paths.try_collect().await.with_context(|| format!("list {dir}"))
+}
+
+/// The paths of the deletion requests and their records.
+pub(crate) async fn deletions(store: &dyn ObjectStore) -> Result<Vec<Path>> {
+    let mut paths = list(store, DELETIONS_DIR).await?;
+    paths.retain(|path| Kind::of(path.as_ref()).is_some());
+    Ok(paths)
+}
+
+/// The paths of a block's marks. A quarantine concerns only the copy in that bucket.
+pub(crate) fn marks(block: &Block) -> impl Iterator<Item = Path> {
+    let is_set = |name: &&str| {
+        block.listing.files.contains_key(*name) && (*name != NO_COMPACT_MARK_FILE || block.quarantine.is_none())
+    };
+    let names = MARKS.into_iter().filter(is_set);
+    names.map(|name| block_object(block.listing.ulid, name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_known_objects_belong_to_a_backup() {
+        let id = Ulid::from_parts(5, 7);
+        let group = ["a", "b", "c"].map(str::to_owned);
+        for (path, kind) in [
+            ("narthex-rules/YQ/Yg/Yw".to_owned(), Some(Kind::RuleGroup(group))),
+            ("narthex-rules/in-use.marker".to_owned(), Some(Kind::RuleStore)),
+            (format!("narthex-deletions/{id}.json"), Some(Kind::Deletion(id))),
+            (
+                format!("narthex-deletions/{id}.decision"),
+                Some(Kind::DeletionState(id)),
+            ),
+            ("narthex-deletions/ééééééééééééaé".to_owned(), None),
+            (format!("{id}/no-query-mark.json"), Some(Kind::Mark(id))),
+            (format!("{id}/deletion-mark.json"), None),
+            (format!("{id}/index"), None),
+            ("narthex-manifest.json".to_owned(), None),
+        ] {
+            assert_eq!(Kind::of(&path), kind, "{path}");
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! `/api/v1/admin/flush`: makes the whole ring upload its heads, so that a copy of the bucket has every sample.
+
+use super::{Views, error, success};
+use axum::{extract::State, http::StatusCode, response::Response};
+use config::reload;
+use membership::readers::Ring;
+use querier::cluster::{Outcome, Report, Topic};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use ulid::Ulid;
+
+/// A cut writes and uploads everything that is in memory.
+const TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+/// Samples that are not uploaded yet are normally younger than this.
+const HEAD_SPAN_MS: i64 = 4 * 3_600_000;
+
+const DISABLED: &str = "the admin API is disabled; start with --web.enable-admin-api to enable it";
+
+#[derive(Serialize, Deserialize)]
+struct Flush;
+
+impl Topic for Flush {
+    const NAME: &'static str = "flush";
+    /// The blocks that the process has uploaded.
+    type Reply = Vec<Ulid>;
+}
+
+/// The response of the route.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Flushed {
+    pub(crate) blocks: Vec<Ulid>,
+    /// Why the bucket may lack acknowledged samples.
+    pub(crate) problems: Vec<String>,
+    /// Failures that copies make up for, and processes outside the ring.
+    pub(crate) warnings: Vec<String>,
+    /// The content of `--limits.file`.
+    pub(crate) limits_file: Option<String>,
+}
+
+pub(super) fn serve(views: &Views) {
+    let (ingester, is_enabled) = (views.ingester.clone(), views.admin_api);
+    views.cluster.serve(move |Flush| {
+        let ingester = ingester.clone();
+        async move {
+            let Some(ingester) = ingester else {
+                return Ok(Vec::new());
+            };
+            if !is_enabled {
+                return Err(DISABLED.to_owned());
+            }
+            let blocks = ingester.cut_now().await.map_err(|error| error.to_string())?;
+            Ok(blocks.iter().map(|block| block.ulid).collect())
+        }
+    });
+}
+
+pub(super) async fn flush(State(views): State<Arc<Views>>) -> Response {
+    if !views.admin_api {
+        return error(StatusCode::FORBIDDEN, "unavailable", DISABLED);
+    }
+    let Some(membership) = &views.membership else {
+        let text = "this process does not ingest samples; send the request to a receiver";
+        return error(StatusCode::NOT_FOUND, "not_found", text);
+    };
+    if let Some(reason) = membership.hindrance() {
+        return error(StatusCode::SERVICE_UNAVAILABLE, "unavailable", reason);
+    }
+    let limits_file = match views.limits_file.as_ref().map(|path| reload::read(&views.env, path)) {
+        Some(Err(failure)) => return error(StatusCode::SERVICE_UNAVAILABLE, "unavailable", &format!("{failure:#}")),
+        text => text.and_then(Result::ok),
+    };
+    let ring = Ring::Own(Arc::clone(membership));
+    let members = ring.others();
+    let tolerated = ring.tolerated_failures(views.env.clock.now().saturating_sub(HEAD_SPAN_MS));
+    let reports = views.cluster.gather(&Flush, TIMEOUT).await;
+    let replied = reports
+        .iter()
+        .filter(|report| matches!(report.outcome, Outcome::Reply(_)));
+    let replied = replied.map(|report| report.node.clone());
+    let gaps = ring
+        .upload_gaps(replied.filter(|node| members.contains(node)).collect())
+        .await;
+    let outcomes = reports.into_iter().map(|Report { node, outcome, .. }| (node, outcome));
+    let mut flushed = Flushed {
+        limits_file,
+        ..summarize(outcomes, members, tolerated)
+    };
+    flushed.problems.extend(gaps);
+    success(flushed, Vec::new())
+}
+
+/// The first outcome is that of this process; `members` are the other members of its ring.
+fn summarize(
+    outcomes: impl Iterator<Item = (String, Outcome<Vec<Ulid>>)>,
+    mut members: BTreeSet<String>,
+    tolerated: usize,
+) -> Flushed {
+    let (mut flushed, mut failures) = (Flushed::default(), Vec::new());
+    for (index, (node, outcome)) in outcomes.enumerate() {
+        let is_member = members.remove(&node) || index == 0;
+        let reason = match outcome {
+            Outcome::Reply(blocks) if is_member => {
+                flushed.blocks.extend(blocks);
+                continue;
+            }
+            Outcome::Reply(_) => continue,
+            Outcome::NotServed | Outcome::Foreign => "it does not support this request".to_owned(),
+            Outcome::TimedOut => "it did not respond in time".to_owned(),
+            Outcome::Failed(reason) => reason,
+        };
+        match is_member {
+            true => failures.push(format!("member {node} did not upload its recent samples: {reason}")),
+            false => (flushed.warnings).push(format!("endpoint {node} did not upload its recent samples: {reason}")),
+        }
+    }
+    failures.extend(members.iter().map(|node| format!("member {node} was not reached")));
+    match failures.len() <= tolerated {
+        true => (flushed.warnings).extend(failures.iter().map(|failure| format!("{failure}; others have copies"))),
+        false => flushed.problems = failures,
+    }
+    flushed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_members_are_a_problem_beyond_what_the_quorum_tolerates() {
+        let block = Ulid::from_parts(1, 1);
+        let summary = |tolerated| {
+            let outcomes = [
+                ("self", Outcome::Reply(vec![block])),
+                ("old", Outcome::NotServed),
+                ("sidecar", Outcome::Foreign),
+                ("other site", Outcome::Reply(vec![Ulid::nil()])),
+            ];
+            let outcomes = outcomes.into_iter().map(|(node, outcome)| (node.to_owned(), outcome));
+            let flushed = summarize(outcomes, ["old", "new"].map(str::to_owned).into(), tolerated);
+            (flushed.blocks, flushed.problems.len(), flushed.warnings.len())
+        };
+        assert_eq!(summary(1), (vec![block], 2, 1));
+        assert_eq!(summary(2), (vec![block], 0, 3));
+    }
+}

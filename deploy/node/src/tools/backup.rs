@@ -1,0 +1,128 @@
+//! `narthex tools backup`: uploads the heads of a running node or cluster, and copies its bucket.
+
+use super::{
+    bucket::Location,
+    server::{Credentials, call, server},
+};
+use crate::{
+    backup::{create, manifest::Limits},
+    ops::{banner::say, views::flush::Flushed},
+    settings::bucket,
+};
+use anyhow::{Context, bail};
+use clap::Args;
+use config::{Secret, reload};
+use model::env::Env;
+use object_store::ObjectStore;
+use serde_json::Value;
+use std::{num::NonZeroUsize, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
+use ulid::Ulid;
+
+/// Longer than the server waits for its members.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+
+/// The bucket that holds the backups.
+#[derive(Debug, Args)]
+pub(super) struct BackupLocation {
+    /// The backup bucket in Thanos's objstore YAML
+    #[arg(
+        long = "objstore-backup.config-file",
+        value_name = "FILE",
+        required_unless_present = "backup_config",
+        conflicts_with = "backup_config"
+    )]
+    backup_config_file: Option<PathBuf>,
+    /// The same YAML inline
+    #[arg(long = "objstore-backup.config", value_name = "YAML", allow_hyphen_values = true)]
+    backup_config: Option<Secret>,
+}
+
+impl BackupLocation {
+    pub(super) fn open(&self, env: &Env) -> anyhow::Result<Arc<dyn ObjectStore>> {
+        let text = match (&self.backup_config, &self.backup_config_file) {
+            (Some(text), _) => text.expose().to_owned(),
+            (None, Some(path)) => reload::read(env, path)?,
+            (None, None) => bail!("give --objstore-backup.config-file"),
+        };
+        Ok(bucket::open_document(&text, env).context("the backup bucket")?.store)
+    }
+}
+
+/// Flags of the tool.
+#[derive(Debug, Args)]
+pub(crate) struct Backup {
+    #[command(flatten)]
+    bucket: Location,
+    #[command(flatten)]
+    backup: BackupLocation,
+    /// HTTP address of the node, or of any ring member: HOST:PORT or a URL, optionally with user:password@. All members
+    /// must run with --web.enable-admin-api
+    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:10902", value_parser = server)]
+    server: String,
+    /// Contact no server. The backup then lacks the limits, and the samples that are not uploaded yet
+    #[arg(long, conflicts_with = "server")]
+    bucket_only: bool,
+    /// After a complete backup, delete all but this many complete backups. Default: keep all
+    #[arg(long, value_name = "COUNT")]
+    keep: Option<NonZeroUsize>,
+    #[command(flatten)]
+    credentials: Credentials,
+}
+
+impl Backup {
+    /// The exit code is 1 if the backup lacks something.
+    pub(crate) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
+        let (source, target) = (self.bucket.open(env)?, self.backup.open(env)?);
+        let id = Ulid::from_parts(env.clock.now().unsigned_abs(), env.rng.next_u64().into());
+        let mut backup = create::Backup::begin(&*source, &*target, id).await?;
+        let mut flushed = Flushed::default();
+        if !self.bucket_only {
+            let prepared = self.flush().await;
+            (flushed, backup.manifest.limits) =
+                prepared.context("upload the server's recent samples (--bucket-only goes without them)")?;
+        }
+        flushed.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        backup.manifest.problems = flushed.problems;
+        backup.run(&flushed.blocks).await?;
+        let (manifest, (copied, copied_bytes)) = (&backup.manifest, backup.copied);
+        let (rule_groups, deletions) = manifest.count_objects();
+        let bytes: u64 = manifest.blocks.values().map(|block| block.bytes).sum();
+        say(format_args!(
+            "backup {}: {} blocks ({bytes} bytes), {rule_groups} rule groups, {deletions} deletion requests\n\
+             copied {copied} new blocks ({copied_bytes} bytes)",
+            manifest.id,
+            manifest.blocks.len(),
+        ));
+        if !manifest.problems.is_empty() {
+            bail!("the backup is incomplete:\n{}", manifest.problems.join("\n"));
+        }
+        if let Some(keep) = self.keep {
+            let deleted = backup.prune(keep).await.context("delete old backups")?;
+            say(format_args!("deleted {deleted} old backups"));
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    async fn flush(&self) -> anyhow::Result<(Flushed, Limits)> {
+        let client = self.credentials.client(&self.server, FLUSH_TIMEOUT)?;
+        let url = format!("{}/api/v1/admin/flush", self.server);
+        let mut flushed: Flushed = serde_json::from_value(call(client.post(&url), &url).await?["data"].take())?;
+        let limits = Limits {
+            file: flushed.limits_file.take(),
+            ..ring_limits(&client, &self.server).await?
+        };
+        Ok((flushed, limits))
+    }
+}
+
+/// The limits that the ring of `server` stores.
+pub(super) async fn ring_limits(client: &reqwest::Client, server: &str) -> anyhow::Result<Limits> {
+    let url = format!("{server}/api/v1/cluster/ring");
+    let mut ring = call(client.get(&url), &url).await?;
+    let tenants = ring["tenants"].as_object().into_iter().flatten();
+    Ok(Limits {
+        tenants: tenants.map(|(name, limits)| (name.clone(), limits.clone())).collect(),
+        default: Some(ring["limits"].take()).filter(Value::is_object),
+        file: None,
+    })
+}

@@ -1,0 +1,266 @@
+//! `tools backup`, `tools restore` and `tools bucket replicate`.
+
+use super::site::{Site, damage, get, post, server_flag, write};
+use crate::{
+    compaction::history,
+    equivalence::deployment::{Deployment, client, eventually},
+};
+use anyhow::{Result, ensure};
+use loadtest::{clock::now_ms, process::Server};
+use serde_json::{Value, json};
+
+const DAY: i64 = 86_400_000;
+const NO_DELAYS: [&str; 2] = ["--consistency-delay=0s", "--delete-delay=0s"];
+const RULES_API: &str = "--rule.enable-api";
+const GROUP: &str = "{name: g, rules: [{alert: Down, expr: up == 0}]}";
+
+fn expect_count(server: &Server, tenant: &str, expected: Option<&str>) -> Result<()> {
+    eventually(|| {
+        let found = get(
+            server,
+            tenant,
+            "query?query=sum(count_over_time(%7B__name__=%22m%22%7D[60d]))",
+        )?;
+        ensure!(found["result"][0]["value"][1].as_str() == expected, "{tenant}: {found}");
+        Ok(())
+    })
+}
+
+#[track_caller]
+fn assert_fails(result: Result<String>, part: &str) {
+    let text = format!("{:#}", result.unwrap_err());
+    assert!(text.contains(part), "{text}");
+}
+
+#[test]
+fn a_ring_with_a_dead_member_comes_back_with_its_head_rules_limits_and_deletions() -> Result<()> {
+    let deployment = Deployment::new()?;
+    let (dir, now) = (deployment.dir("")?, now_ms());
+    let limits = dir.join("limits.yml");
+    std::fs::write(&limits, "default: {active_series_max: 7000}\n")?;
+    let mut ring = deployment.ring(|_| vec![format!("--limits.file={}", limits.display()), RULES_API.to_owned()])?;
+    write(
+        &ring[0],
+        "main",
+        "m",
+        &[(now - 3000, 1.0), (now - 2000, 1.0), (now - 1000, 1.0)],
+    )?;
+    write(&ring[1], "acme", "m", &[(now - 1000, 1.0)])?;
+    post(&ring[0], "acme", "/config/v1/rules/space", "application/yaml", GROUP)?;
+    let tenant_limits = json!({"active_series_max": 500, "query_series_max": 50});
+    let change = json!({"tenant": "acme", "limits": tenant_limits}).to_string();
+    post(
+        &ring[0],
+        "main",
+        "/api/v1/cluster/ring/limits",
+        "application/json",
+        &change,
+    )?;
+    let (source, backups) = (Site::new(&dir, "")?, Site::new(&dir, "backups")?);
+    let (to, server) = (backups.flag("objstore-backup"), server_flag(&ring[0]));
+    let elsewhere = Site::new(&dir, "elsewhere")?;
+    assert_fails(
+        elsewhere.run("tools backup", &[&to, &server]),
+        "is not in the source bucket",
+    );
+    let delete = format!(
+        "/api/v1/admin/tsdb/delete_series?match[]=m&end={}",
+        (now - 2500) as f64 / 1e3
+    );
+    post(&ring[0], "main", &delete, "text/plain", "")?;
+    write(&ring[0], "main", "m", &[(now, 1.0)])?;
+    ring.pop().unwrap().kill()?;
+    let report = source.run("tools backup", &[&to, &server])?;
+    assert!(
+        report.contains("1 rule groups") && report.contains("others have copies"),
+        "{report}"
+    );
+    assert!(
+        source
+            .run("tools backup", &[&to, &server])?
+            .contains("copied 0 new blocks")
+    );
+    ring.pop().unwrap().kill()?;
+    assert_fails(source.run("tools backup", &[&to, &server]), "the backup is incomplete");
+    let listed = source.run("tools restore", &[&to, "--list"])?;
+    let complete = listed.lines().rfind(|line| line.contains(" complete")).unwrap();
+    let id = complete.split_whitespace().find(|word| word.len() == 26).unwrap();
+    drop(ring);
+
+    let deployment = Deployment::new()?;
+    let (target, which) = (Site::new(&deployment.dir("")?, "")?, format!("--backup={id}"));
+    let report = target.run("tools restore", &[&to, &which, "--limits.file=limits.yml"])?;
+    assert!(report.contains("repeat the restore with --server"), "{report}");
+    assert_eq!(
+        std::fs::read(deployment.dir("")?.join("limits.yml"))?,
+        std::fs::read(limits)?
+    );
+    let ring = deployment.ring(|_| vec![RULES_API.to_owned()])?;
+    target.run("tools restore", &[&to, &which, &server_flag(&ring[1])])?;
+    expect_count(&ring[0], "main", Some("3"))?;
+    expect_count(&ring[0], "acme", Some("1"))?;
+    assert!(
+        client(&ring[2], "acme")
+            .get("/config/v1/rules/space/g")?
+            .text()
+            .contains("up == 0")
+    );
+    let shown: Value = serde_json::from_slice(&ring[1].api().get("/api/v1/cluster/ring")?.body)?;
+    assert_eq!(shown["tenants"]["acme"], tenant_limits);
+    assert_fails(
+        target.run("tools restore", &[&to, &which, &server_flag(&ring[1])]),
+        "nothing to restore",
+    );
+    Ok(())
+}
+
+#[test]
+fn a_restore_takes_one_tenant_or_time_range_and_fails_on_nothing() -> Result<()> {
+    let (dir, now) = (tempfile::tempdir()?, now_ms());
+    let [source, backups, target] = ["source", "backups", "target"].map(|name| Site::new(dir.path(), name).unwrap());
+    let (node, to) = (source.launch()?.start()?, backups.flag("objstore-backup"));
+    assert_fails(
+        source.run("tools backup", &[&to, &server_flag(&node)]),
+        "no backup was recorded",
+    );
+    assert_fails(target.run("tools restore", &[&to]), "holds no backup");
+    for tenant in ["main", "acme"] {
+        write(
+            &node,
+            tenant,
+            "m",
+            &[(now - 50 * DAY, 1.0), (now - 25 * DAY, 1.0), (now, 1.0)],
+        )?;
+        post(&node, tenant, "/config/v1/rules/space", "application/yaml", GROUP)?;
+    }
+    source.run("tools backup", &[&to, &server_flag(&node)])?;
+    let itself = source.flag("objstore-backup");
+    assert_fails(source.run("tools backup", &[&itself, "--bucket-only"]), "not a backup");
+    assert_fails(backups.run("tools restore", &[&to]), "is a backup bucket");
+    assert_fails(target.run("tools restore", &[&to, "--tenant=acne"]), "\"acne\"");
+    assert_fails(
+        target.run("tools restore", &[&to, "--max-time=-70d"]),
+        "nothing to restore",
+    );
+    assert!(
+        target
+            .run("tools restore", &[&to, "--dry-run"])?
+            .contains("6 blocks, 2 rule groups")
+    );
+    assert_eq!(std::fs::read_dir(&target.bucket)?.count(), 0);
+
+    let report = target.run(
+        "tools restore",
+        &[&to, "--tenant=acme", "--min-time=-26d", "--max-time=-24d"],
+    )?;
+    assert!(
+        report.contains("tenant acme, raw: 1 blocks, 1 samples") && report.contains("0 rule groups"),
+        "{report}"
+    );
+    let restored = target.launch()?.start()?;
+    expect_count(&restored, "acme", Some("1"))?;
+    assert!(
+        target
+            .run("tools restore", &[&to, "--tenant=acme"])?
+            .contains("2 blocks, 1 rule groups")
+    );
+    expect_count(&restored, "acme", Some("3"))?;
+    expect_count(&restored, "main", None)?;
+
+    post(
+        &restored,
+        "acme",
+        "/config/v1/rules/space",
+        "application/yaml",
+        &GROUP.replace('0', "1"),
+    )?;
+    assert_fails(
+        target.run("tools restore", &[&to, "--tenant=acme"]),
+        "--overwrite replaces it",
+    );
+    target.run("tools restore", &[&to, "--tenant=acme", "--overwrite"])?;
+    assert!(
+        client(&restored, "acme")
+            .get("/config/v1/rules/space/g")?
+            .text()
+            .contains("up == 0")
+    );
+    Ok(())
+}
+
+#[test]
+fn expired_and_damaged_blocks_return_and_old_backups_go() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups, copy] = ["site", "backups", "copy"].map(|name| Site::new(dir.path(), name).unwrap());
+    history(8, 1).write(&site.bucket)?;
+    let to = backups.flag("objstore-backup");
+    let live = |site: &Site| Vec::from_iter(site.live_blocks().unwrap().into_iter().map(|(_, meta)| meta));
+    site.run("tools backup", &[&to, "--bucket-only"])?;
+    site.run("compact", &NO_DELAYS)?;
+    assert_fails(site.run("tools restore", &[&to]), "blocks that replaced it");
+    let report = site.run("tools backup", &[&to, "--bucket-only", "--keep=1"])?;
+    let blocks = live(&site);
+    assert!(
+        report.contains("deleted 1 old backups") && live(&backups) == blocks,
+        "{report}"
+    );
+    site.run("tools bucket replicate", &[&copy.flag("objstore-to")])?;
+
+    for delay in ["--delete-delay=48h", "--delete-delay=0s"] {
+        for use_replicate in [false, true] {
+            site.run("compact --retention=1d", &[delay])?;
+            assert_eq!(live(&site), [Value::Null; 0]);
+            match use_replicate {
+                true => copy.run("tools bucket replicate", &[&site.flag("objstore-to")])?,
+                false => site.run("tools restore", &[&to])?,
+            };
+            assert_eq!(live(&site), blocks);
+        }
+    }
+    site.run("tools bucket verify --deep", &[])?;
+
+    let (block, _) = site.live_blocks()?.remove(0);
+    std::fs::remove_file(block.join("index"))?;
+    // The backup keeps its intact copy.
+    site.run("tools backup", &[&to, "--bucket-only", "--keep=1"])?;
+    assert!(site.run("tools restore", &[&to])?.contains(": 1 blocks, 0 rule groups"));
+    site.run("tools bucket verify --deep", &[])?;
+
+    damage(&backups.live_blocks()?[0].0)?;
+    let empty = Site::new(dir.path(), "empty")?;
+    assert_fails(empty.run("tools restore", &[&to]), "checksum mismatch");
+    assert_eq!(live(&empty), blocks[1..]);
+    Ok(())
+}
+
+#[test]
+fn backups_beside_a_running_compactor_lack_no_sample() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups] = ["site", "backups"].map(|name| Site::new(dir.path(), name).unwrap());
+    let (history, to) = (history(120, 1), backups.flag("objstore-backup"));
+    history.write(&site.bucket)?;
+    let sources = |site: &Site| {
+        let mut blocks = site.live_blocks()?;
+        blocks.retain(|(_, meta)| meta["thanos"]["downsample"]["resolution"] == 0);
+        let sources = blocks
+            .iter()
+            .flat_map(|(_, meta)| meta["compaction"]["sources"].as_array());
+        anyhow::Ok(std::collections::BTreeSet::from_iter(
+            sources.flatten().map(Value::to_string),
+        ))
+    };
+    let expected = sources(&site)?;
+    assert_eq!(expected.len(), 60);
+    let mut compactor = site.spawn("compact", &NO_DELAYS)?;
+    for round in 0.. {
+        let is_done = compactor.try_wait()?.is_some();
+        site.run("tools backup", &[&to, "--bucket-only"])?;
+        let target = Site::new(dir.path(), &format!("target{round}"))?;
+        target.run("tools restore", &[&to])?;
+        assert_eq!(sources(&target)?, expected, "backup {round}");
+        if is_done {
+            break;
+        }
+    }
+    super::site::output_of(compactor).map(drop)
+}
