@@ -15,7 +15,7 @@ RELEASED := 35140cd
 # Tests compile in a quarter of the time so. Cargo keeps our crates apart from those of other verbs, which compile them once more.
 QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 
-.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard protocols speed gate model crash s3s buckets fuzz parsers soak overload scale repair sim outages rules-differential planted
+.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard protocols speed gate model history crash s3s buckets fuzz parsers soak overload scale repair sim outages rules-differential planted
 
 help: ## list the verbs
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
@@ -138,6 +138,9 @@ planted: ## checks that the simulation catches bugs planted in a copy of the sou
 
 model: ## ten thousand random lives of an ingester against a map (an hour or less)
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-10000} $(CARGO) test --release -p ingest --test model
+
+history: build ## 100 seeds of random deletions, backfill, retention, repairs and restores against a model (half an hour)
+	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-100} $(CARGO) test --release -p loadtest --test suite long_term::model::
 
 crash: ## power losses, kills, faults and flipped bits by the thousand (an hour or less)
 	NARTHEX_SEEDS=1000 $(CARGO) test --release -p ingest --test crash -- --skip flipped_bit

@@ -2,6 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "tests use real time, files and processes")]
 
 pub(crate) mod fleet;
+mod alternation;
 mod data;
 mod replay;
 mod live;

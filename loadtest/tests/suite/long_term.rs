@@ -4,3 +4,4 @@ pub(crate) mod downsampled;
 mod deletion;
 pub(crate) mod site;
 mod backup;
+mod model;

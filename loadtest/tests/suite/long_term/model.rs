@@ -1,0 +1,472 @@
+//! Random writes, backfill, deletions, cancellations, compactions, retention changes, repairs, backups and restores.
+//! After each step, every resolution must agree with a map of the samples. `NARTHEX_SEEDS` is a count or `FROM..TO`.
+
+use super::site::{Site, damage, get, output_of, post, server_flag, write};
+use crate::{differential::chance::Chance, equivalence::deployment::cut};
+use anyhow::{Context, Result, ensure};
+use loadtest::{api::seconds, clock::now_ms, http::form, process::Server};
+use serde_json::Value;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+use tempfile::TempDir;
+
+const MINUTE: i64 = 60_000;
+const HOUR: i64 = 60 * MINUTE;
+const DAY: i64 = 24 * HOUR;
+
+const STEPS: usize = 40;
+const DAYS: i64 = 6;
+const TENANTS: [&str; 2] = ["main", "acme"];
+const METRICS: [&str; 3] = ["a", "b", "counter"];
+
+/// Queries compare periods of this length.
+const PERIOD: i64 = 12 * HOUR;
+
+type Key = (&'static str, &'static str, i64);
+
+#[derive(Clone, Default)]
+struct Model {
+    /// The value of each sample, and the deletions that cover it.
+    samples: BTreeMap<Key, (f64, BTreeSet<String>)>,
+    /// The tenant and id of the deletions that can be cancelled.
+    cancellable: Vec<(&'static str, String)>,
+    /// Whether the raw samples of some time may be gone.
+    lacks_raw: bool,
+}
+
+impl Model {
+    fn series(&self, tenant: &'static str, metric: &'static str) -> impl Iterator<Item = (i64, f64)> {
+        let all = self
+            .samples
+            .range((tenant, metric, i64::MIN)..(tenant, metric, i64::MAX));
+        all.filter(|(_, (_, deletions))| deletions.is_empty())
+            .map(|((_, _, at), (value, _))| (*at, *value))
+    }
+}
+
+struct World {
+    chance: Chance,
+    /// The start of the data, a multiple of two days. It crosses a 14-day boundary in some runs.
+    start: i64,
+    model: Model,
+    /// The model at the last backup.
+    backed_up: Option<Model>,
+    /// The newest sample that was written in order.
+    newest: i64,
+    node: Server,
+    site: Site,
+    backups: Site,
+    log: Vec<String>,
+    dir: TempDir,
+}
+
+impl World {
+    fn new(seed: u64) -> Result<Self> {
+        let (dir, mut chance) = (tempfile::tempdir()?, Chance::new(seed));
+        let site = Site::new(dir.path(), "site")?;
+        let start = (now_ms() / (14 * DAY) - 3) * 14 * DAY + chance.of(&[0, 10]) * DAY;
+        Ok(Self {
+            chance,
+            start,
+            model: Model::default(),
+            backed_up: None,
+            newest: start,
+            node: site.launch()?.start()?,
+            site,
+            backups: Site::new(dir.path(), "backups")?,
+            log: Vec::new(),
+            dir,
+        })
+    }
+
+    fn below(&mut self, end: i64) -> i64 {
+        self.chance.below(end as usize) as i64
+    }
+
+    fn step(&mut self) -> Result<()> {
+        match self.chance.weighted(&[4, 4, 3, 3, 2, 6, 1, 2, 2, 2, 1, 1]) {
+            0 => self.append(),
+            1 => {
+                let (from, span) = (
+                    self.start + self.below(DAYS * DAY - 6 * HOUR),
+                    self.chance.of(&[HOUR, 6 * HOUR]),
+                );
+                self.write(from, span)
+            }
+            2 => {
+                self.log.push("cut".to_owned());
+                cut(&self.node)
+            }
+            3 => self.delete(),
+            4 => self.cancel(),
+            5 => {
+                let finalizes = self.chance.percent(40);
+                self.compact(finalizes, &[])
+            }
+            6 => self.expire_for_good(),
+            7 => self.expire_by_mistake(),
+            8 => self.repair(),
+            9 => self.back_up(),
+            10 => self.restore_lost_block(),
+            _ => self.restore_everything(),
+        }
+    }
+
+    fn append(&mut self) -> Result<()> {
+        let span = (self.start + DAYS * DAY - self.newest).min(DAY);
+        self.newest += span;
+        (0..4).try_for_each(|_| self.write(self.newest - span, span))
+    }
+
+    /// A timestamp is written only once, because windows cannot tell a repeated sample from a new one.
+    fn write(&mut self, from: i64, span: i64) -> Result<()> {
+        let (tenant, metric) = (self.chance.of(&TENANTS), self.chance.of(&METRICS));
+        let mut samples = BTreeMap::new();
+        for _ in 0..span / (20 * MINUTE) {
+            let (at, gauge) = (from + self.below(span), self.below(1000) - 300);
+            let value = if metric == "counter" {
+                (at - self.start) / 1000
+            } else {
+                gauge
+            };
+            samples.insert(at, value as f64);
+        }
+        samples.retain(|at, _| !self.model.samples.contains_key(&(tenant, metric, *at)));
+        let samples = Vec::from_iter(samples);
+        if samples.is_empty() {
+            return Ok(());
+        }
+        let hours = ((from - self.start) / HOUR, span / HOUR);
+        self.log
+            .push(format!("write {tenant} {metric} from hour {} for {}", hours.0, hours.1));
+        write(&self.node, tenant, metric, &samples)?;
+        let entries = samples
+            .into_iter()
+            .map(|(at, value)| ((tenant, metric, at), (value, BTreeSet::new())));
+        self.model.samples.extend(entries);
+        Ok(())
+    }
+
+    fn deletion_ids(&self, tenant: &str) -> Result<BTreeSet<String>> {
+        let listed = get(&self.node, tenant, "admin/tsdb/deletions")?;
+        let ids = listed
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|request| request["id"].as_str());
+        Ok(ids.map(str::to_owned).collect())
+    }
+
+    /// Windows are hidden whole until they are rebuilt, so a range that cuts one is purged and compacted at once.
+    fn delete(&mut self) -> Result<()> {
+        let (tenant, metric) = (self.chance.of(&TENANTS), self.chance.of(&METRICS));
+        let (mut min, hours) = (self.start + self.below(DAYS * 24) * HOUR, self.chance.of(&[1, 7, 40]));
+        let mut max = min + hours * HOUR - 1;
+        let purges = self.chance.percent(25);
+        let cuts_windows = purges && !self.model.lacks_raw;
+        if cuts_windows {
+            (min, max) = (min + self.below(HOUR / 2), max - self.below(HOUR / 2));
+        }
+        let known = self.deletion_ids(tenant)?;
+        let (start, end, purge) = (seconds(min), seconds(max), purges.to_string());
+        let fields = form(&[("match[]", metric), ("start", &start), ("end", &end), ("purge", &purge)]);
+        let hour = (min - self.start) / HOUR;
+        self.log.push(format!(
+            "delete {tenant} {metric} from hour {hour} for {hours}, purge: {purges}"
+        ));
+        post(
+            &self.node,
+            tenant,
+            &format!("/api/v1/admin/tsdb/delete_series?{fields}"),
+            "text/plain",
+            "",
+        )?;
+        // A request that covers nothing need not be recorded.
+        let id = self.deletion_ids(tenant)?.difference(&known).next().cloned();
+        for (_, (_, deletions)) in self
+            .model
+            .samples
+            .range_mut((tenant, metric, min)..=(tenant, metric, max))
+        {
+            deletions.insert(id.clone().unwrap_or_default());
+        }
+        if purges {
+            // It also erases what earlier deletions have kept, and the compactor may take those along.
+            return self.compact(true, &[]);
+        }
+        self.model.cancellable.extend(id.map(|id| (tenant, id)));
+        Ok(())
+    }
+
+    fn cancel(&mut self) -> Result<()> {
+        if self.model.cancellable.is_empty() {
+            return Ok(());
+        }
+        let index = self.chance.below(self.model.cancellable.len());
+        let (tenant, id) = self.model.cancellable.remove(index);
+        self.log.push(format!("cancel deletion {index} of {tenant}"));
+        post(
+            &self.node,
+            tenant,
+            &format!("/api/v1/admin/tsdb/cancel_deletion?id={id}"),
+            "text/plain",
+            "",
+        )?;
+        for (_, deletions) in self.model.samples.values_mut() {
+            deletions.remove(&id);
+        }
+        Ok(())
+    }
+
+    /// Runs one or two compactors. Without a delete delay, they make all deletions final.
+    fn compact(&mut self, finalizes: bool, flags: &[&str]) -> Result<()> {
+        let count = self.chance.of(&[1, 2]);
+        let delay = if finalizes {
+            "--delete-delay=0s"
+        } else {
+            "--delete-delay=48h"
+        };
+        self.log.push(format!("{count} compactors {delay} {flags:?}"));
+        if finalizes {
+            self.model.cancellable.clear();
+        }
+        let flags = [&[delay, "--consistency-delay=0s"], flags].concat();
+        let start = |number| {
+            self.site
+                .spawn(&format!("compact --data.dir=compactor{number}"), &flags)
+        };
+        if count == 2 {
+            // Each may leave work to the other, or lose an input to it.
+            for child in [start(0)?, start(1)?] {
+                child.wait_with_output()?;
+            }
+        }
+        output_of(start(0)?).map(drop)
+    }
+
+    /// The retention that ends the first `days` of the data.
+    fn retention(&self, flag: &str, days: i64) -> String {
+        format!("--{flag}={}h", (now_ms() - self.start - days * DAY) / HOUR - 1)
+    }
+
+    fn expire_for_good(&mut self) -> Result<()> {
+        let days = self.chance.of(&[2, 4, DAYS]);
+        let flags = ["retention.resolution-raw", "retention.resolution-5m"].map(|flag| self.retention(flag, days));
+        let count = self.chance.of(&[1, 2]);
+        self.model.lacks_raw = true;
+        self.compact(true, &Vec::from_iter(flags[..count].iter().map(String::as_str)))
+    }
+
+    fn expire_by_mistake(&mut self) -> Result<()> {
+        let flag = self.chance.of(&["retention", "retention.resolution-raw"]);
+        self.compact(false, &[&self.retention(flag, DAYS)])?;
+        self.compact(false, &[])
+    }
+
+    /// Damages a block that can be had again: from the blocks that it was merged from, or from raw data.
+    fn repair(&mut self) -> Result<()> {
+        let exists = |parent: &Value| {
+            let id = parent["ulid"].as_str().unwrap_or_default();
+            self.site.bucket.join(id).join("meta.json").exists()
+        };
+        let mut blocks = self.site.live_blocks()?;
+        blocks.retain(|(_, meta)| match meta["thanos"]["downsample"]["resolution"] == 0 {
+            true => {
+                (meta["compaction"]["parents"].as_array()).is_some_and(|all| all.len() > 1 && all.iter().all(exists))
+            }
+            false => !self.model.lacks_raw,
+        });
+        if blocks.is_empty() {
+            return Ok(());
+        }
+        let (block, meta) = &blocks[self.chance.below(blocks.len())];
+        self.log
+            .push(format!("repair {} {}", meta["ulid"], meta["thanos"]["downsample"]));
+        damage(block)?;
+        let id = format!("--id={}", meta["ulid"].as_str().unwrap_or_default());
+        self.site.run("tools bucket verify --repair", &[&id])?;
+        self.compact(false, &[])
+    }
+
+    fn back_up(&mut self) -> Result<()> {
+        self.log.push("backup".to_owned());
+        let flags = [
+            &*self.backups.flag("objstore-backup"),
+            &server_flag(&self.node),
+            "--keep=2",
+        ];
+        self.site.run("tools backup", &flags)?;
+        self.backed_up = Some(self.model.clone());
+        Ok(())
+    }
+
+    fn restore_lost_block(&mut self) -> Result<()> {
+        self.back_up()?;
+        let blocks = self.site.live_blocks()?;
+        let (block, meta) = &blocks[self.chance.below(blocks.len())];
+        self.log.push(format!(
+            "lose and restore {} {}",
+            meta["ulid"], meta["thanos"]["downsample"]
+        ));
+        std::fs::remove_dir_all(block)?;
+        let restored = self.site.run("tools restore", &[&self.backups.flag("objstore-backup")]);
+        match restored {
+            // Another block has the same samples.
+            Err(error) if error.to_string().contains("blocks that replaced it") => Ok(()),
+            restored => restored.map(drop),
+        }
+    }
+
+    fn restore_everything(&mut self) -> Result<()> {
+        let Some(model) = self.backed_up.clone() else {
+            return Ok(());
+        };
+        self.log.push("restore into a new site".to_owned());
+        self.site = Site::new(self.dir.path(), &format!("site{}", self.log.len()))?;
+        self.site
+            .run("tools restore", &[&self.backups.flag("objstore-backup")])?;
+        (self.node, self.model) = (self.site.launch()?.start()?, model);
+        Ok(())
+    }
+
+    /// The points of each series of a result, by the label `q`.
+    fn query(&self, tenant: &str, path: &str, fields: &[(&str, &str)]) -> Result<BTreeMap<String, Vec<(i64, f64)>>> {
+        let data = get(&self.node, tenant, &format!("{path}?{}", form(fields)))?;
+        let mut found = BTreeMap::new();
+        for series in data["result"].as_array().context("no result")? {
+            let point = |point: &Value| {
+                let at = (point[0].as_f64()? * 1e3).round() as i64;
+                Some((at - self.start, point[1].as_str()?.parse().ok()?))
+            };
+            let points = series["values"].as_array().into_iter().flatten().filter_map(point);
+            let name = series["metric"]["q"].as_str().or(series["metric"]["__name__"].as_str());
+            found.insert(name.context("no name")?.to_owned(), points.collect());
+        }
+        Ok(found)
+    }
+
+    fn check_windows(&self, tenant: &'static str, resolution: &str) -> Result<()> {
+        type Aggregate = (&'static str, fn(&[f64]) -> f64);
+        let aggregates: [Aggregate; 4] = [
+            ("count", |values| values.len() as f64),
+            ("sum", |values| values.iter().sum()),
+            ("min", |values| values.iter().copied().fold(f64::MAX, f64::min)),
+            ("max", |values| values.iter().copied().fold(f64::MIN, f64::max)),
+        ];
+        let named = |query: String, name: &str| format!(r#"label_replace({query}, "q", "{name}", "", "")"#);
+        let mut queries = vec![named("resets(counter[7d]) > 0".to_owned(), "resets")];
+        let mut expected = BTreeMap::new();
+        for metric in METRICS {
+            let mut periods: BTreeMap<i64, Vec<f64>> = BTreeMap::new();
+            for (at, value) in self.model.series(tenant, metric) {
+                let end = (at - self.start) / PERIOD * PERIOD + PERIOD - 1;
+                periods.entry(end).or_default().push(value);
+            }
+            for (function, aggregate) in aggregates {
+                let name = format!("{function} {metric}");
+                queries.push(named(format!("{function}_over_time({metric}[12h])"), &name));
+                let points = Vec::from_iter(periods.iter().map(|(end, values)| (*end, aggregate(values))));
+                expected.extend((!points.is_empty()).then_some((name, points)));
+            }
+        }
+        let (start, end) = (seconds(self.start + PERIOD - 1), seconds(self.start + DAYS * DAY - 1));
+        let fields = [
+            ("query", &*queries.join(" or ")),
+            ("start", &start),
+            ("end", &end),
+            ("step", "12h"),
+            ("max_source_resolution", resolution),
+        ];
+        compare(&self.query(tenant, "query_range", &fields)?, &expected)
+    }
+
+    fn check_raw(&self, tenant: &'static str) -> Result<()> {
+        let points = |metric| {
+            Vec::from_iter(
+                self.model
+                    .series(tenant, metric)
+                    .map(|(at, value)| (at - self.start, value)),
+            )
+        };
+        let mut expected = BTreeMap::from(METRICS.map(|metric| (metric.to_owned(), points(metric))));
+        expected.retain(|_, points| !points.is_empty());
+        let time = seconds(self.start + DAYS * DAY);
+        let fields = [("query", "{__name__=~\".+\"}[7d]"), ("time", &time)];
+        compare(&self.query(tenant, "query", &fields)?, &expected)
+    }
+
+    /// Gives the node the time to list the bucket.
+    #[expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
+    fn check(&self) -> Result<()> {
+        let check_tenant = |tenant| {
+            if !self.model.lacks_raw {
+                self.check_raw(tenant)
+                    .with_context(|| format!("raw samples of {tenant}"))?;
+            }
+            for resolution in ["", "5m", "auto", "1h"] {
+                // A stated limit excludes coarser blocks, which may be all that is left.
+                if resolution != "5m" || !self.model.lacks_raw {
+                    let checked = self.check_windows(tenant, resolution);
+                    checked.with_context(|| format!("{tenant} at resolution {resolution:?}"))?;
+                }
+            }
+            anyhow::Ok(())
+        };
+        let deadline = Instant::now() + Duration::from_secs(20);
+        loop {
+            std::thread::sleep(Duration::from_millis(150));
+            match TENANTS.into_iter().try_for_each(check_tenant) {
+                Err(_) if Instant::now() < deadline => {}
+                checked => return checked,
+            }
+        }
+    }
+}
+
+fn compare(found: &BTreeMap<String, Vec<(i64, f64)>>, expected: &BTreeMap<String, Vec<(i64, f64)>>) -> Result<()> {
+    for name in found.keys().chain(expected.keys()) {
+        let [found, expected] = [found, expected].map(|series| series.get(name).cloned().unwrap_or_default());
+        let only_in = |one: &[(i64, f64)], other: &[(i64, f64)]| {
+            let points = one.iter().filter(|point| !other.contains(point));
+            Vec::from_iter(
+                points
+                    .map(|(at, value)| format!("{value} in hour {}", at / HOUR))
+                    .take(8),
+            )
+        };
+        ensure!(
+            found == expected,
+            "{name}: found {:?}, expected {:?}",
+            only_in(&found, &expected),
+            only_in(&expected, &found)
+        );
+    }
+    Ok(())
+}
+
+fn run(seed: u64) -> Result<()> {
+    let mut world = World::new(seed)?;
+    let mut outcome = world.append();
+    for _ in 0..STEPS {
+        outcome = outcome.and_then(|()| world.step()).and_then(|()| world.check());
+    }
+    if let Err(error) = outcome {
+        let kept = world.dir.keep();
+        return Err(error.context(format!(
+            "seed {seed}, kept in {kept:?}, after:\n{}",
+            world.log.join("\n")
+        )));
+    }
+    Ok(())
+}
+
+#[test]
+fn every_resolution_agrees_with_the_model() -> Result<()> {
+    let text = std::env::var("NARTHEX_SEEDS").unwrap_or_else(|_| "2".to_owned());
+    let (from, to) = text.split_once("..").unwrap_or(("0", &text));
+    let seeds = from.parse()?..to.parse()?;
+    ensure!(!seeds.is_empty(), "NARTHEX_SEEDS names no seed");
+    seeds.into_iter().try_for_each(run)
+}
