@@ -34,7 +34,7 @@ pub(super) fn awaits_purge(due: &Due, meta: &BlockMeta) -> bool {
 }
 
 /// The requests that no job may apply.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Held(Vec<StoredDeletion>);
 
 impl Held {
