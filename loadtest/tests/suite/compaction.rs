@@ -276,11 +276,54 @@ fn a_damaged_copy_is_quarantined_repaired_and_merged() -> Result<()> {
     let site = Site::with(history)?;
     let before = site.samples(history)?;
     flip(&site.bucket().join(id(&site.blocks(0)?[0])).join("chunks/000001"))?;
-    assert!(site.run("compact", &NO_DELAYS)?.contains("1 quarantined"));
+    let blocked = site.run("compact", &NO_DELAYS).unwrap_err().to_string();
+    assert!(
+        blocked.contains("1 quarantined") && blocked.contains("verify --repair"),
+        "{blocked}"
+    );
     assert!(site.run("tools bucket verify --deep", &[]).is_err());
     assert!(site.run("tools bucket verify --repair", &[])?.contains("replaced by"));
     assert!(site.run("compact", &NO_DELAYS)?.contains("0 quarantined"));
     assert_eq!(site.blocks(0)?.len(), 1);
     assert!(site.samples(history)? == before);
+    Ok(())
+}
+
+#[test]
+fn mistakes_are_shown_first_and_undone() -> Result<()> {
+    let site = Site::with(history(2, 2))?;
+    let before = site.samples(history(2, 2))?;
+    let flags = ["--consistency-delay=0s", "--downsampling.disable"];
+    site.run("compact", &flags)?;
+    let merged = id(&site.blocks(0)?[0]).to_owned();
+
+    let rewrite = [
+        &*format!("--id={merged}"),
+        r#"--rewrite.to-delete-config=[{matchers: '{absent!="x"}'}]"#,
+    ];
+    let refusal = site.run("tools bucket rewrite", &rewrite).unwrap_err().to_string();
+    assert!(refusal.contains("--rewrite.semantics"), "{refusal}");
+    assert!(
+        site.run("tools bucket rewrite --delete-blocks", &rewrite)?
+            .contains("no series matches")
+    );
+    let impact = site.run("tools bucket rewrite --rewrite.semantics=query", &rewrite)?;
+    assert!(
+        impact.contains("would delete 1200 samples of 5 series from"),
+        "{impact}"
+    );
+
+    let output = site.command("compact --retention=6m --dry-run", &flags)?.output()?;
+    assert!(String::from_utf8(output.stderr)?.contains("ONLY 6 MINUTES"));
+    assert!(String::from_utf8(output.stdout)?.contains("in total at resolution raw: 1200 samples of 5 series"));
+    assert!(site.run("compact --retention=6m", &flags)?.contains("1 expired"));
+    assert!(site.run("compact --retention=180d", &flags)?.contains("1 restored"));
+
+    std::fs::remove_dir_all(site.bucket().join(merged))?;
+    let problem = site.run("tools bucket verify", &[]).unwrap_err().to_string();
+    assert!(problem.contains("successor is missing"), "{problem}");
+    site.run("tools bucket verify --repair", &[])?;
+    site.run("tools bucket verify", &[])?;
+    assert!(site.samples(history(2, 2))? == before);
     Ok(())
 }

@@ -54,7 +54,7 @@ pub use mark::{
 pub use metered::MeteredBucket;
 pub use presence::missing_blocks;
 pub use removed::removed_blocks;
-pub(crate) use removed::{prune_removals, record_removal};
+pub(crate) use removed::{forget_removal, prune_removals, record_removal};
 pub use selector::{Selector, SelectorAction, SelectorRule};
 pub use upload::{UploadError, Uploaded, upload_block, upload_block_as, upload_block_with_labels, upload_open_block};
 pub(crate) use upload::{publish_meta, upload_data};

@@ -25,6 +25,11 @@ pub(crate) async fn record_removal(store: &dyn ObjectStore, ulid: Ulid, sources:
     put.map(drop).map_err(BucketError::store(format!("write {path}")))
 }
 
+/// Withdraws the record of a block that is in use again.
+pub(crate) async fn forget_removal(store: &dyn ObjectStore, ulid: Ulid) -> Result<(), BucketError> {
+    super::mark::delete_object(store, &Path::from(format!("{REMOVED_DIR}/{ulid}.json"))).await
+}
+
 /// The level-1 blocks whose raw samples were recently removed on purpose.
 pub async fn removed_blocks(store: &dyn ObjectStore) -> Result<BTreeSet<Ulid>, BucketError> {
     let mut blocks = BTreeSet::new();

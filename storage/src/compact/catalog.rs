@@ -1,17 +1,19 @@
 //! The compactor's view of the bucket. Only blocks whose listing changed since the last scan are read again.
 
 use super::{
+    deletions::{Held, awaits_purge, read_requests},
     plan::Candidate,
     provenance::Provenance,
+    reason::{Cause, Reason},
     retention::{SeriesRule, millis},
     settings::CompactorSettings,
     stream::Stream,
 };
 use crate::{
-    block::{BlockMeta, INDEX_FILE},
+    block::{BlockMeta, CHUNKS_DIR, INDEX_FILE},
     bucket::{
         BlockListing, BucketError, DeletionMark, DeletionRequest, NoCompactMark, ObjectStore, check_files, list_blocks,
-        list_deletions, read_mark, read_meta,
+        read_mark, read_meta,
     },
     gateway::owners,
 };
@@ -26,12 +28,14 @@ pub const QUARANTINE_REASON: &str = "quarantine";
 const READS_IN_FLIGHT: usize = 32;
 
 /// Everything under one ULID.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Stored {
     pub(super) listing: BlockListing,
     /// `None` for a partial upload, the reason for an invalid `meta.json`.
     pub(super) meta: Option<Result<BlockMeta, String>>,
     pub(super) marked_at: Option<Timestamp>,
+    /// Why it is marked for deletion.
+    pub(super) reason: Option<Reason>,
     /// Why it is quarantined.
     pub(super) quarantine: Option<String>,
 }
@@ -41,12 +45,24 @@ impl Stored {
         self.meta.as_ref()?.as_ref().ok()
     }
 
+    pub(super) fn cause(&self) -> Option<Cause> {
+        self.reason.as_ref().map(|reason| reason.cause)
+    }
+
+    pub(super) fn is_damaged(&self) -> bool {
+        self.quarantine.is_some()
+            || self
+                .valid_meta()
+                .is_none_or(|meta| !file_problems(&self.listing, meta).is_empty())
+    }
+
     async fn read(store: &dyn ObjectStore, listing: BlockListing) -> Result<Self, BucketError> {
         let ulid = listing.ulid;
         let mut stored = Self {
             listing,
             meta: None,
             marked_at: None,
+            reason: None,
             quarantine: None,
         };
         if stored.listing.is_complete() {
@@ -57,10 +73,11 @@ impl Stored {
             };
         }
         if stored.listing.is_marked_for_deletion() {
-            stored.marked_at = match read_mark::<DeletionMark>(store, ulid).await {
-                Err(BucketError::Invalid { .. }) => Some(stored.listing.modified),
-                mark => mark?.map(|mark| mark.deletion_time.saturating_mul(1000)),
+            let mark = match read_mark::<DeletionMark>(store, ulid).await {
+                Err(BucketError::Invalid { .. }) => Some((stored.listing.modified, Reason::parse(""))),
+                mark => mark?.map(|mark| (mark.deletion_time.saturating_mul(1000), Reason::parse(&mark.details))),
             };
+            (stored.marked_at, stored.reason) = mark.unzip();
         }
         if stored.listing.is_marked_no_compact() {
             stored.quarantine = match read_mark::<NoCompactMark>(store, ulid).await {
@@ -107,6 +124,12 @@ pub(super) struct Catalog {
     /// What could not be read. Planning without such a block is safe, but may repeat work.
     pub(super) errors: Vec<BucketError>,
     pub(super) scanned_at: Timestamp,
+    /// The deletion requests that no job may apply.
+    pub(super) held: Held,
+    /// How many blocks are missing from `blocks` because of `errors`.
+    pub(super) unread: usize,
+    /// How far the local clock is ahead of the bucket's, if that is too far.
+    pub(super) clock_lead: i64,
 }
 
 impl Catalog {
@@ -129,38 +152,70 @@ impl Catalog {
                 Err(error) => self.errors.push(error),
             }
         }
+        self.unread = self.errors.len();
         // After the blocks, so that every request is known that is older than one of them.
-        match list_deletions(store).await {
-            Ok(requests) => self.deletions = Some(requests),
+        match read_requests(store).await {
+            Ok(requests) => (self.deletions, self.held) = requests,
             Err(error) => self.errors.push(error),
         }
         Ok(())
     }
 
-    pub(super) fn live_blocks(&self, settings: &CompactorSettings) -> BTreeMap<Ulid, LiveBlock<'_>> {
-        let complete = self.blocks.values();
-        let (stored, metas): (Vec<&Stored>, Vec<&BlockMeta>) = complete
+    /// The time by which blocks expire and are deleted.
+    pub(super) fn trusted_now(&self) -> Timestamp {
+        self.scanned_at.saturating_sub(self.clock_lead)
+    }
+
+    /// A copy in which the deletion requests that a pass would make final are final.
+    pub(super) fn foresee(&self, settings: &CompactorSettings) -> Self {
+        let mut copy = Self {
+            blocks: self.blocks.clone(),
+            deletions: self.deletions.clone(),
+            errors: Vec::new(),
+            held: self.held.clone(),
+            ..*self
+        };
+        copy.held.foresee(settings, self.trusted_now(), &mut copy.deletions);
+        copy
+    }
+
+    /// The blocks with a valid `meta.json`, marked or not.
+    pub(super) fn described(&self) -> impl Iterator<Item = (&Stored, &BlockMeta)> {
+        self.blocks
+            .values()
             .filter_map(|stored| Some((&**stored, stored.valid_meta()?)))
-            .unzip();
-        let owners = owners(&settings.default_tenant, &metas);
+    }
+
+    /// Those of them that a compactor works on, each with its tenant and the external labels that its series show.
+    pub(super) fn owned(&self, settings: &CompactorSettings) -> Vec<(&Stored, &BlockMeta, String, Labels)> {
+        let metas: Vec<&BlockMeta> = self.described().map(|(_, meta)| meta).collect();
+        let blocks = self.described().zip(owners(&settings.default_tenant, &metas));
+        let selected = blocks.filter(|((_, meta), _)| settings.selector.selects(meta));
+        let owned = selected.filter_map(|((stored, meta), owner)| {
+            let owner = owner.map(|(tenant, visible)| (tenant.as_str().to_owned(), visible));
+            let (tenant, visible) = owner.or_else(|| unserved_owner(meta))?;
+            Some((stored, meta, tenant, visible))
+        });
+        owned.collect()
+    }
+
+    pub(super) fn live_blocks(&self, settings: &CompactorSettings) -> BTreeMap<Ulid, LiveBlock<'_>> {
         let mut live = BTreeMap::new();
-        for ((stored, meta), owner) in stored.into_iter().zip(metas).zip(owners) {
-            if stored.marked_at.is_some() || !settings.selector.selects(meta) {
+        for (stored, meta, tenant, visible) in self.owned(settings) {
+            if stored.marked_at.is_some() {
                 continue;
             }
-            let owner = owner.map(|(tenant, visible)| (tenant.as_str().to_owned(), visible));
-            let Some((tenant, visible)) = owner.or_else(|| unserved_owner(meta)) else {
-                continue;
-            };
             let mut block = LiveBlock {
                 meta,
                 candidate: self.candidate(stored, meta, settings),
                 tenant,
                 visible,
             };
-            let mut requests = self.deletions.iter().flatten();
-            block.candidate.needs_rewrite = requests.any(|request| request.is_pending_for(meta))
-                || !block.pending_rules(settings, self.scanned_at).is_empty();
+            // Requests that cannot be read may be pending, so raw data must stay for them.
+            let is_pending =
+                |requests: &Vec<Arc<DeletionRequest>>| requests.iter().any(|request| request.is_pending_for(meta));
+            block.candidate.needs_rewrite = self.deletions.as_ref().is_none_or(is_pending)
+                || !block.pending_rules(settings, self.trusted_now()).is_empty();
             live.insert(meta.ulid, block);
         }
         live
@@ -169,7 +224,8 @@ impl Catalog {
     fn candidate(&self, stored: &Stored, meta: &BlockMeta, settings: &CompactorSettings) -> Candidate {
         let listing = &stored.listing;
         let delay = millis(settings.consistency_delay);
-        let is_upload = meta.compaction.level <= 1 && Provenance::of(meta).compactor.is_empty();
+        let provenance = Provenance::of(meta);
+        let is_upload = meta.compaction.level <= 1 && provenance.compactor.is_empty();
         Candidate {
             ulid: meta.ulid,
             resolution: meta.resolution(),
@@ -177,23 +233,58 @@ impl Catalog {
             max_time: meta.max_time,
             level: meta.compaction.level,
             sources: sources_of(meta),
+            nominal: provenance.nominal,
+            sections: provenance.sections,
             bytes: listing.files.values().sum(),
             index_bytes: listing.files.get(INDEX_FILE).copied().unwrap_or(0),
-            fresh: is_upload && delay > 0 && self.scanned_at.saturating_sub(listing.modified) < delay,
+            fresh: is_upload
+                && delay > 0
+                && self.scanned_at.saturating_sub(listing.modified) < delay
+                && !awaits_purge(&self.deletions, meta),
             no_compact: listing.is_marked_no_compact(),
             no_downsample: listing.is_marked_no_downsample(),
             no_query: listing.is_marked_no_query(),
             quarantined: stored.quarantine.is_some(),
-            incomplete: !check_files(&listing.files, meta).is_empty(),
+            incomplete: !file_problems(listing, meta).is_empty(),
             needs_rewrite: false,
+            has_undecided_deletion: self.held.undecided().any(|request| {
+                let range = request.range();
+                request.is_pending_for(meta) && (range.min > meta.min_time || range.max < meta.range().max)
+            }),
+            coverage: self.held.coverage(meta, settings, self.scanned_at),
         }
     }
 }
 
-/// The level-1 blocks whose samples are in a block, sorted.
-pub(super) fn sources_of(meta: &BlockMeta) -> Vec<Ulid> {
+/// How the objects of a block differ from its `meta.json`, which need not list them.
+pub fn file_problems(listing: &BlockListing, meta: &BlockMeta) -> Vec<String> {
+    let mut problems = check_files(&listing.files, meta);
+    let has_chunks = listing.files.keys().any(|name| name.starts_with(CHUNKS_DIR));
+    if problems.is_empty() && meta.stats.num_chunks > 0 && !has_chunks {
+        problems.push("the chunks are missing".to_owned());
+    }
+    problems
+}
+
+/// The sources that a block lists, which its successor lists too.
+pub(super) fn own_sources(meta: &BlockMeta) -> Vec<Ulid> {
     let mut sources = meta.compaction.sources.clone();
     sources.extend(sources.is_empty().then_some(meta.ulid));
+    sources
+}
+
+/// The uploads and revisions of a block, sorted. Thanos's `rewrite` moves the earlier ones to `thanos.rewrites`.
+pub(super) fn sources_of(meta: &BlockMeta) -> Vec<Ulid> {
+    let rewrites = meta
+        .thanos
+        .as_ref()
+        .and_then(|thanos| thanos.unknown.get("rewrites")?.as_array());
+    let earlier = rewrites
+        .into_iter()
+        .flatten()
+        .filter_map(|rewrite| rewrite.get("sources")?.as_array());
+    let mut sources = own_sources(meta);
+    sources.extend(earlier.flatten().filter_map(|id| Ulid::from_string(id.as_str()?).ok()));
     sources.sort_unstable();
     sources.dedup();
     sources

@@ -1,13 +1,16 @@
 //! Deletes blocks whose delete delay has passed, and abandoned uploads.
 
 use super::{
-    catalog::{Catalog, Stored, sources_of},
+    catalog::{Catalog, Stored, own_sources, sources_of},
+    deletions::awaits_purge,
+    reason::Cause,
+    recovery::{Holdings, Orphans, is_given_up},
     retention::millis,
     settings::CompactorSettings,
 };
-use crate::bucket::{BucketError, ObjectStore, check_files, delete_block, list_block, record_removal};
-use model::env::Clock;
-use std::{collections::HashSet, time::Duration};
+use crate::bucket::{BucketError, ObjectStore, delete_block, list_block, record_removal};
+use model::{env::Clock, time::Timestamp};
+use std::{collections::HashMap, time::Duration};
 use ulid::Ulid;
 
 /// An upload without `meta.json` that has not changed for this long is abandoned.
@@ -22,43 +25,68 @@ pub(super) struct Garbage<'a> {
     pub(super) stored: &'a Stored,
     /// Its sources, if it is raw and no remaining raw block has them.
     orphaned: Option<Vec<Ulid>>,
+    /// Blocks that it replaced. They go first, or their successor would seem to be lost.
+    pub(super) after: Vec<Ulid>,
 }
 
-/// Finds the blocks to delete.
+/// Whether the time has come to delete a block or an upload.
+pub(super) fn is_due(stored: &Stored, settings: &CompactorSettings, now: Timestamp) -> bool {
+    let age = |at| now.saturating_sub(at).max(0);
+    let is_due = match (stored.marked_at, &stored.meta) {
+        (Some(at), Some(_)) => age(at) >= millis(settings.delete_delay),
+        // An interrupted deletion.
+        (Some(_), None) => true,
+        (None, None) => age(stored.listing.modified) >= ABANDONED_AFTER_MS,
+        (None, Some(_)) => false,
+    };
+    is_due && stored.valid_meta().is_none_or(|meta| settings.selector.selects(meta))
+}
+
+/// Finds the blocks to delete, in the order in which they may go.
 pub(super) fn find_garbage<'a>(catalog: &'a Catalog, settings: &CompactorSettings) -> Vec<Garbage<'a>> {
-    let (mut healthy, mut damaged) = (HashSet::new(), HashSet::new());
-    for stored in catalog.blocks.values().filter(|stored| stored.marked_at.is_none()) {
-        if let Some(meta) = stored.valid_meta() {
-            let is_damaged = stored.quarantine.is_some() || !check_files(&stored.listing.files, meta).is_empty();
-            let set = if is_damaged { &mut damaged } else { &mut healthy };
-            set.extend(sources_of(meta).into_iter().map(|id| (meta.resolution(), id)));
+    let (live, orphans) = (Holdings::live(catalog), Orphans::find(catalog));
+    // Replaced blocks whose successor is marked too, by one of the sources that only that has.
+    let mut dependents: HashMap<(i64, Ulid), Vec<Ulid>> = HashMap::new();
+    for (_, meta) in catalog
+        .described()
+        .filter(|(stored, _)| stored.cause() == Some(Cause::Replaced))
+    {
+        let source = own_sources(meta).into_iter().find(|id| !live.has(meta, *id));
+        if let Some(source) = source.filter(|_| !orphans.contains(&meta.ulid)) {
+            dependents
+                .entry((meta.resolution(), source))
+                .or_default()
+                .push(meta.ulid);
         }
     }
-    let age = |at| catalog.scanned_at.saturating_sub(at);
     let mut garbage = Vec::new();
     for stored in catalog.blocks.values() {
-        let is_due = match (stored.marked_at, &stored.meta) {
-            (Some(at), Some(_)) => age(at) >= millis(settings.delete_delay),
-            // An interrupted deletion.
-            (Some(_), None) => true,
-            (None, None) => age(stored.listing.modified) >= ABANDONED_AFTER_MS,
-            (None, Some(_)) => false,
+        let is_purged = |meta| {
+            stored.marked_at.is_some() && settings.selector.selects(meta) && awaits_purge(&catalog.deletions, meta)
         };
-        if !is_due || stored.valid_meta().is_some_and(|meta| !settings.selector.selects(meta)) {
+        let is_due = is_due(stored, settings, catalog.trusted_now()) || stored.valid_meta().is_some_and(is_purged);
+        if !is_due || orphans.contains(&stored.listing.ulid) {
             continue;
         }
-        let mut orphaned = None;
+        let (mut orphaned, mut after) = (None, Vec::new());
         if let Some(meta) = stored.valid_meta() {
-            let mut sources = sources_of(meta);
-            sources.retain(|id| !healthy.contains(&(meta.resolution(), *id)));
-            // Its successor is damaged, and a repair can restore it from this block.
-            if sources.iter().any(|id| damaged.contains(&(meta.resolution(), *id))) {
-                continue;
-            }
+            let (mut sources, own) = (sources_of(meta), own_sources(meta));
+            let vouches = |id: &&Ulid| is_given_up(stored) || (sources.len() > own.len() && !own.contains(id));
+            let replaced = sources
+                .iter()
+                .filter(vouches)
+                .filter_map(|id| dependents.get(&(meta.resolution(), *id)));
+            after.extend(replaced.flatten());
+            sources.retain(|id| !live.has(meta, *id));
             orphaned = (meta.resolution() == 0 && !sources.is_empty()).then_some(sources);
         }
-        garbage.push(Garbage { stored, orphaned });
+        garbage.push(Garbage {
+            stored,
+            orphaned,
+            after,
+        });
     }
+    garbage.sort_by_key(|block| (!block.after.is_empty(), is_given_up(block.stored)));
     garbage
 }
 

@@ -5,26 +5,33 @@
 
 use super::{
     build::{Build, Relabel},
-    catalog::{LiveBlock, QUARANTINE_REASON},
+    catalog::{Catalog, LiveBlock, QUARANTINE_REASON, file_problems},
     error::CompactError,
     input::{Filter, Input, LocalBlock},
-    plan::{Job, Kind, result_of},
+    plan::{Job, Kind},
     provenance::Provenance,
-    settings::CompactorSettings,
+    reason::{EMPTIED, REPLACED_BY, details},
+    revision::add_revision,
+    settings::{CompactorSettings, Scope},
 };
 use crate::{
     block::{BlockMeta, BlockParent, INDEX_FILE, META_FILE},
     bucket::{
         BlockDeletions, BlockListing, BucketError, DeletionRequest, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE,
-        NO_QUERY_MARK_FILE, NoCompactMark, NoDownsampleMark, block_object, check_files, compare_with_file,
-        delete_block, download_block, list_block, mark_for_deletion, publish_meta, record_deletions, record_removal,
-        upload_data, write_mark,
+        NO_QUERY_MARK_FILE, NoCompactMark, NoDownsampleMark, block_object, compare_with_file, delete_block,
+        download_block, list_block, mark_for_deletion, publish_meta, record_deletions, record_removal, upload_data,
+        write_mark,
     },
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use model::{env::Env, external::rewrite_selectors, time::Timestamp};
+use model::{
+    env::Env,
+    external::rewrite_selectors,
+    time::{TimeRange, Timestamp},
+};
 use object_store::{ObjectStore, ObjectStoreExt as _};
 use std::{
+    collections::{BTreeMap, BTreeSet},
     io,
     path::PathBuf,
     sync::{
@@ -47,11 +54,12 @@ pub(super) struct JobRun<'a> {
     /// Empty for a manual rewrite.
     pub(super) compactor: &'a str,
     pub(super) job: &'a Job,
-    pub(super) inputs: Vec<&'a LiveBlock<'a>>,
+    pub(super) catalog: &'a Catalog,
+    pub(super) live: &'a BTreeMap<Ulid, LiveBlock<'a>>,
     pub(super) deletions: &'a [Arc<DeletionRequest>],
-    /// The time of the plan.
-    pub(super) now: Timestamp,
     pub(super) relabel: Option<Relabel>,
+    /// What is removed after relabelling.
+    pub(super) after_relabel: Filter,
     pub(super) salvage: bool,
     /// Write the result locally, but change nothing in the bucket.
     pub(super) dry_run: bool,
@@ -99,12 +107,24 @@ impl Drop for Scratch {
 }
 
 impl JobRun<'_> {
+    fn blocks(&self, ids: &[Ulid]) -> Vec<&LiveBlock<'_>> {
+        ids.iter().map(|id| &self.live[id]).collect()
+    }
+
+    fn inputs(&self) -> Vec<&LiveBlock<'_>> {
+        self.blocks(&self.job.inputs)
+    }
+
     pub(super) async fn run(self) -> Result<Outcome, CompactError> {
         let scratch = Scratch::new(self.env, self.settings);
-        let listings = self.list_inputs().await?;
+        let listings = self.list(&self.job.inputs).await?;
         let is_filter_only = self.job.kind == Kind::Rewrite && self.relabel.is_none() && !self.salvage;
-        if is_filter_only && !self.is_affected(&scratch, &listings[0]).await? {
-            self.record_unaffected().await?;
+        let checks = if is_filter_only {
+            &self.job.inputs
+        } else {
+            &self.job.checks
+        };
+        if !checks.is_empty() && !self.is_any_affected(&scratch, checks).await? {
             return Ok(Outcome::Unaffected);
         }
         let needed = self.job.bytes.saturating_mul(2);
@@ -112,10 +132,10 @@ impl JobRun<'_> {
         if needed > free {
             return Err(CompactError::DiskSpace { needed, free });
         }
-        let downloads = self.inputs.iter().zip(&listings);
+        let downloads = self.inputs().into_iter().zip(&listings);
         let downloads = downloads.map(|(block, listing)| self.download(block, listing, scratch.dir.join("inputs")));
         let downloads = stream::iter(downloads.collect::<Vec<_>>()).buffered(DOWNLOADS_IN_FLIGHT);
-        let build = Build {
+        let mut build = Build {
             fs: Arc::clone(&self.env.fs),
             dir: scratch.dir.clone(),
             inputs: downloads.try_collect().await?,
@@ -129,7 +149,20 @@ impl JobRun<'_> {
             salvage: self.salvage,
             cancelled: Arc::clone(&scratch.cancelled),
         };
-        let written = in_background(self.env, move || build.run()).await?;
+        let (filter, dir) = (self.after_relabel.clone(), scratch.dir.clone());
+        let write = move || {
+            if !filter.is_empty() {
+                build.dir = dir.join("relabelled");
+                build.fs.create_dir(&build.dir)?;
+                let Some(meta) = build.run()? else { return Ok(None) };
+                let mut block = LocalBlock::unfiltered(build.dir.join(meta.ulid.to_string()), meta);
+                block.filter = filter;
+                build.fs.remove_dir(&dir.join("inputs"))?;
+                (build.dir, build.inputs, build.relabel) = (dir, vec![block], None);
+            }
+            build.run()
+        };
+        let written = in_background(self.env, write).await?;
         if !self.dry_run {
             if let Some(meta) = &written {
                 self.upload(meta.ulid, scratch.dir.join(meta.ulid.to_string())).await?;
@@ -139,16 +172,16 @@ impl JobRun<'_> {
         Ok(written.map_or(Outcome::Empty, |meta| Outcome::Written(Box::new(meta))))
     }
 
-    /// Lists each input again, and fails if one is gone, marked for deletion or incomplete.
-    async fn list_inputs(&self) -> Result<Vec<BlockListing>, CompactError> {
-        let lists: Vec<_> = self.job.inputs.iter().map(|id| list_block(self.store, *id)).collect();
+    /// Lists each block again, and fails if one is gone, marked for deletion or incomplete.
+    async fn list(&self, ids: &[Ulid]) -> Result<Vec<BlockListing>, CompactError> {
+        let lists: Vec<_> = ids.iter().map(|id| list_block(self.store, *id)).collect();
         let listings: Vec<_> = stream::iter(lists).buffered(REQUESTS_IN_FLIGHT).try_collect().await?;
-        for (listing, block) in listings.iter().zip(&self.inputs) {
+        for (listing, block) in listings.iter().zip(self.blocks(ids)) {
             let is_newly_hidden = listing.is_marked_no_query() && !block.candidate.no_query;
             if !listing.is_complete() || listing.is_marked_for_deletion() || is_newly_hidden {
                 return Err(CompactError::Obsolete);
             }
-            let problems = check_files(&listing.files, block.meta);
+            let problems = file_problems(listing, block.meta);
             if !problems.is_empty() && !self.salvage {
                 return Err(CompactError::damaged(listing.ulid, problems.join("; ")));
             }
@@ -164,12 +197,14 @@ impl JobRun<'_> {
     ) -> Result<LocalBlock, CompactError> {
         let dir = parent.join(listing.ulid.to_string());
         download_block(self.store, self.env, listing, &dir).await?;
-        let rules = block.pending_rules(self.settings, self.now).into_iter();
-        let selectors: Vec<_> = rules.map(|rule| rule.selector.clone()).collect();
-        let filter = Filter {
-            deletions: BlockDeletions::new(self.deletions, block.meta)?,
-            expired: rewrite_selectors(&selectors, &block.visible),
-        };
+        let mut requests = self.deletions.to_vec();
+        for (min_time, max_time) in self.job.cuts.iter().filter(|_| block.meta.ulid == self.job.inputs[0]) {
+            let range = TimeRange::new(*min_time, max_time.saturating_sub(1));
+            let mut cut = DeletionRequest::new(Ulid::nil(), &self.settings.default_tenant, &[Vec::new()], range);
+            cut.cover(block.meta, BTreeSet::new());
+            requests.push(Arc::new(cut));
+        }
+        let filter = pending_filter(block, &requests, self.settings, self.catalog.trusted_now())?;
         let meta = block.meta.clone();
         let visible = block.visible.clone();
         Ok(LocalBlock {
@@ -180,36 +215,39 @@ impl JobRun<'_> {
         })
     }
 
-    /// Whether the only input has anything to remove, judged by its index.
-    async fn is_affected(&self, scratch: &Scratch, listing: &BlockListing) -> Result<bool, CompactError> {
-        let mut listing = listing.clone();
-        listing.files.retain(|name, _| name == INDEX_FILE);
-        let parent = scratch.dir.join("index");
-        let block = self.download(self.inputs[0], &listing, parent.clone()).await?;
-        let fs = Arc::clone(&self.env.fs);
-        let is_affected = in_background(self.env, move || Input::open(&*fs, &block)?.is_affected()).await?;
-        self.env.fs.remove_dir(&parent)?;
-        Ok(is_affected)
+    /// Whether one of the blocks has anything to remove, judged by its index. Those before it are recorded as clean.
+    async fn is_any_affected(&self, scratch: &Scratch, ids: &[Ulid]) -> Result<bool, CompactError> {
+        for (block, mut listing) in self.blocks(ids).into_iter().zip(self.list(ids).await?) {
+            listing.files.retain(|name, _| name == INDEX_FILE);
+            let parent = scratch.dir.join("index");
+            let local = self.download(block, &listing, parent.clone()).await?;
+            let fs = Arc::clone(&self.env.fs);
+            let is_affected = in_background(self.env, move || Input::open(&*fs, &local)?.is_affected()).await?;
+            self.env.fs.remove_dir(&parent)?;
+            if is_affected {
+                return Ok(true);
+            }
+            self.record_unaffected(block).await?;
+        }
+        Ok(false)
     }
 
-    /// Notes in the input's own `meta.json` that it is clean. This saves copying every block that a request covers.
-    async fn record_unaffected(&self) -> Result<(), CompactError> {
+    /// Notes in the block's own `meta.json` that it is clean. This saves copying every block that a request covers.
+    async fn record_unaffected(&self, block: &LiveBlock<'_>) -> Result<(), CompactError> {
         if self.dry_run {
             return Ok(());
         }
-        let mut meta = self.inputs[0].meta.clone();
+        let mut meta = block.meta.clone();
         let provenance = Provenance::of(&meta);
         self.record_filters(&mut meta, provenance);
-        self.list_inputs().await?;
+        self.list(&[meta.ulid]).await?;
         Ok(publish_meta(self.store, &meta).await?)
     }
 
     fn record_filters(&self, meta: &mut BlockMeta, mut provenance: Provenance) {
         record_deletions(meta, self.deletions);
-        let due = self
-            .settings
-            .retention
-            .due_rules(&self.inputs[0].tenant, meta.max_time, self.now);
+        let (tenant, now) = (&self.inputs()[0].tenant, self.catalog.trusted_now());
+        let due = self.settings.retention.due_rules(tenant, meta.max_time, now);
         provenance
             .retention_applied
             .extend(due.iter().map(|rule| rule.fingerprint()));
@@ -221,14 +259,25 @@ impl JobRun<'_> {
         let newest = self.job.inputs.iter().map(Ulid::timestamp_ms).max().unwrap_or(0);
         let time = u64::try_from(self.env.clock.now()).unwrap_or(0).max(newest);
         let random = u128::from(self.env.rng.next_u64()) << 64 | u128::from(self.env.rng.next_u64());
-        let candidates: Vec<_> = self.inputs.iter().map(|block| &block.candidate).collect();
-        let result = result_of(self.job, &candidates, Ulid::from_parts(time, random));
+        let (ulid, is_manual) = (Ulid::from_parts(time, random), self.compactor.is_empty());
+        let mut result = self.job.result(|id| &self.live[id].candidate, ulid, is_manual);
+        // Of blocks with the same sources Thanos keeps the older, even if that is marked for deletion.
+        let rivals = self.catalog.described().filter(|(stored, meta)| {
+            let sources = &meta.compaction.sources;
+            (stored.marked_at.is_some() || stored.is_damaged())
+                && (meta.resolution(), sources.len()) == (result.resolution, result.sources.len())
+                && sources.iter().all(|id| result.lists(id))
+        });
+        if let Some(rival) = rivals.map(|(_, meta)| meta.ulid).max() {
+            add_revision(&mut result.sources, result.resolution, false, &[rival]);
+        }
+        let inputs = self.inputs();
         let replica_labels = match self.job.kind {
             Kind::Merge => self.settings.replica_labels(),
             Kind::Downsample(_) | Kind::Rewrite => &[],
         };
         let meta = BlockMeta::new(result.ulid, result.min_time, result.max_time);
-        let mut meta = self.inputs[0].stream(replica_labels).label(meta);
+        let mut meta = inputs[0].stream(replica_labels).label(meta);
         meta.compaction.level = result.level;
         meta.compaction.sources = result.sources;
         let parent = |block: &&LiveBlock<'_>| BlockParent {
@@ -236,10 +285,10 @@ impl JobRun<'_> {
             min_time: block.meta.min_time,
             max_time: block.meta.max_time,
         };
-        meta.compaction.parents = self.inputs.iter().map(parent).collect();
+        meta.compaction.parents = inputs.iter().map(parent).collect();
         let thanos = meta.thanos.get_or_insert_default();
         thanos.downsample.resolution = result.resolution;
-        if self.compactor.is_empty() && thanos.source == "compactor" {
+        if is_manual && thanos.source == "compactor" {
             thanos.source = if self.salvage {
                 "bucket.repair"
             } else {
@@ -249,6 +298,8 @@ impl JobRun<'_> {
         }
         let provenance = Provenance {
             compactor: self.compactor.to_owned(),
+            nominal: result.nominal,
+            sections: result.sections,
             ..Provenance::default()
         };
         self.record_filters(&mut meta, provenance);
@@ -280,7 +331,7 @@ impl JobRun<'_> {
             compare_with_file(self.store, fs, &block_object(ulid, name), &dir.join(name)).await?;
         }
         if self.job.kind == Kind::Rewrite {
-            let input = &self.inputs[0].candidate;
+            let input = &self.inputs()[0].candidate;
             let marks = [
                 (NO_COMPACT_MARK_FILE, input.no_compact && !input.quarantined),
                 (NO_DOWNSAMPLE_MARK_FILE, input.no_downsample),
@@ -292,15 +343,20 @@ impl JobRun<'_> {
                 }
             }
         }
-        self.list_inputs().await?;
+        self.list(&self.job.inputs).await?;
         Ok(meta)
     }
 
     async fn retire_inputs(&self, result: Option<&BlockMeta>) -> Result<(), BucketError> {
         let now = self.env.clock.now() / 1000;
-        let details = match (self.job.kind, result) {
-            (Kind::Downsample(_), Some(_)) => return Ok(()),
+        let (inputs, replaced) = (self.inputs(), self.blocks(&self.job.replaces));
+        match (self.job.kind, result) {
+            (Kind::Downsample(_), Some(result)) => {
+                self.mark(&replaced, &format!("{REPLACED_BY}{}", result.ulid), now)
+                    .await
+            }
             (Kind::Downsample(_), None) => {
+                self.mark(&replaced, EMPTIED, now).await?;
                 let mark = NoDownsampleMark {
                     id: self.job.inputs[0],
                     version: 1,
@@ -308,25 +364,54 @@ impl JobRun<'_> {
                     no_downsample_time: now,
                     reason: "empty".to_owned(),
                 };
-                return write_mark(self.store, mark.id, &mark).await;
+                write_mark(self.store, mark.id, &mark).await
             }
-            (_, Some(result)) => format!("replaced by {}", result.ulid),
+            (_, Some(result)) => self.mark(&inputs, &format!("{REPLACED_BY}{}", result.ulid), now).await,
             (_, None) => {
-                for input in self.inputs.iter().filter(|input| input.candidate.resolution == 0) {
+                // First, because nothing would show afterwards that they are outdated.
+                self.mark(&replaced, EMPTIED, now).await?;
+                for input in inputs.iter().filter(|input| input.candidate.resolution == 0) {
                     record_removal(self.store, input.meta.ulid, &input.candidate.sources).await?;
                 }
-                "no sample is left".to_owned()
+                self.mark(&inputs, EMPTIED, now).await
             }
-        };
-        // One deletion time for all, so that readers drop the copies of a sample together.
-        let marks = self
-            .job
-            .inputs
-            .iter()
-            .map(|id| mark_for_deletion(self.store, *id, &details, now));
-        let marks = stream::iter(marks.collect::<Vec<_>>()).buffer_unordered(REQUESTS_IN_FLIGHT);
-        marks.try_collect().await
+        }
     }
+
+    /// One deletion time for all, so that readers drop the copies of a sample together.
+    async fn mark(&self, blocks: &[&LiveBlock<'_>], text: &str, now: i64) -> Result<(), BucketError> {
+        let mark = |block: &&LiveBlock<'_>| {
+            // A downsampled block that was rebuilt is not what a lifted rule brings back.
+            let mut rules = block.pending_rules(self.settings, self.catalog.trusted_now());
+            rules.retain(|_| self.job.inputs.contains(&block.meta.ulid));
+            let rules: Vec<String> = rules.iter().map(|rule| rule.fingerprint()).collect();
+            let (ulid, details) = (
+                block.meta.ulid,
+                details(text, &rules, self.settings.scope == Scope::Retention),
+            );
+            async move { mark_for_deletion(self.store, ulid, &details, now).await }
+        };
+        let marks: Vec<_> = blocks.iter().map(mark).collect();
+        stream::iter(marks)
+            .buffer_unordered(REQUESTS_IN_FLIGHT)
+            .try_collect()
+            .await
+    }
+}
+
+/// What deletion requests and series retention have yet to remove from a block.
+pub(super) fn pending_filter(
+    block: &LiveBlock<'_>,
+    requests: &[Arc<DeletionRequest>],
+    settings: &CompactorSettings,
+    now: Timestamp,
+) -> Result<Filter, BucketError> {
+    let rules = block.pending_rules(settings, now).into_iter();
+    let selectors: Vec<_> = rules.map(|rule| rule.selector.clone()).collect();
+    Ok(Filter {
+        deletions: BlockDeletions::new(requests, block.meta)?,
+        expired: rewrite_selectors(&selectors, &block.visible),
+    })
 }
 
 /// Excludes a damaged block from compaction and downsampling. Readers keep serving what they can of it.

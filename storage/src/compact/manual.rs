@@ -2,29 +2,44 @@
 
 use super::{
     build::{Relabel, read_all},
-    catalog::Catalog,
+    catalog::{Catalog, LiveBlock, file_problems},
     error::CompactError,
-    input::LocalBlock,
+    impact::{Edit, Impact},
+    input::{Filter, Input, LocalBlock},
     job::{JobRun, Outcome, Scratch, in_background, quarantine},
-    plan::{Job, Kind},
+    plan::{Candidate, Job, Kind, Lineage},
+    reason::PARENTS_RESTORED,
+    recovery::unmark,
     series::check_chunk,
     settings::CompactorSettings,
 };
 use crate::{
-    block::{BlockMeta, META_FILE},
+    block::{BlockMeta, INDEX_FILE, META_FILE},
     bucket::{
-        BlockListing, BucketError, DELETION_MARK_FILE, DeletionRequest, NO_COMPACT_MARK_FILE, ObjectStore,
-        block_object, check_files, delete_object, download_block, list_block, mark_for_deletion,
+        BlockDeletions, BlockListing, BucketError, DeletionRequest, NO_COMPACT_MARK_FILE, ObjectStore, block_object,
+        delete_object, download_block, list_block, mark_for_deletion,
     },
     chunk::sample_count,
 };
 use model::{
     env::{Env, Fs},
+    label::Labels,
     matcher::Matcher,
     time::TimeRange,
 };
-use std::{path::Path, sync::Arc};
+use std::{collections::BTreeMap, path::Path, sync::Arc};
 use ulid::Ulid;
+
+/// How the selectors of a [`Rewrite`] are read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Semantics {
+    /// As in a query: they see external labels, and a missing label is empty. Relabelling comes afterwards.
+    #[default]
+    Query,
+    /// As in Thanos's `rewrite`: they see the series labels after relabelling, and a missing label matches nothing.
+    Thanos,
+}
 
 /// What to change in a block.
 #[derive(Clone, Default)]
@@ -32,20 +47,24 @@ use ulid::Ulid;
 pub struct Rewrite {
     /// Selectors, each with the interval that it deletes.
     pub deletions: Vec<(Vec<Matcher>, TimeRange)>,
-    /// Applied to the series labels after the deletions.
+    /// Applied to the series labels.
     pub relabel: Option<Relabel>,
     /// Compute the result, but change nothing in the bucket.
     pub dry_run: bool,
+    /// What the selectors match.
+    pub semantics: Semantics,
 }
 
 /// How a block was repaired.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum Repair {
-    /// The blocks that it was compacted from are still intact, and are in use again.
+    /// The blocks that it was compacted or rewritten from are still intact, and are in use again.
     Restored(usize),
     /// It was rewritten without its damaged series and chunks.
     Salvaged(Outcome),
+    /// It is downsampled from intact blocks, and was marked for deletion so that the compactor makes it anew.
+    Discarded,
 }
 
 /// Works on the blocks that a bucket had when it was opened.
@@ -75,6 +94,69 @@ impl BlockEditor {
         self.replace(ulid, rewrite, false).await
     }
 
+    /// What [`Self::rewrite`] would remove and relabel.
+    pub async fn impact(&self, ulid: Ulid, rewrite: &Rewrite) -> Result<Impact, CompactError> {
+        let live = self.catalog.live_blocks(&self.settings);
+        let (block, dir) = (find(&live, ulid)?, &self.settings.work_dir);
+        let edit = self.edit(block, rewrite, rewrite.semantics, rewrite.semantics == Semantics::Query)?;
+        measure(
+            &self.env,
+            &*self.store,
+            dir,
+            &self.catalog.blocks[&ulid].listing,
+            block.meta,
+            edit,
+        )
+        .await
+    }
+
+    /// A series whose fate depends on whether a missing label matches, or on whether relabelling comes first.
+    pub async fn ambiguous_series(&self, ulid: Ulid, rewrite: &Rewrite) -> Result<Option<Labels>, CompactError> {
+        let mut matchers = rewrite.deletions.iter().flat_map(|(selector, _)| selector);
+        if !matchers.any(|matcher| matcher.matches_empty() || rewrite.relabel.is_some()) {
+            return Ok(None);
+        }
+        let live = self.catalog.live_blocks(&self.settings);
+        let block = find(&live, ulid)?;
+        let query = self.edit(block, rewrite, Semantics::Query, true)?;
+        let thanos = self.edit(block, rewrite, Semantics::Thanos, true)?;
+        let (scratch, mut listing) = (
+            Scratch::new(&self.env, &self.settings),
+            self.catalog.blocks[&ulid].listing.clone(),
+        );
+        listing.files.retain(|name, _| name == INDEX_FILE);
+        download_block(&*self.store, &self.env, &listing, &scratch.dir).await?;
+        let (fs, local) = (
+            Arc::clone(&self.env.fs),
+            LocalBlock::unfiltered(scratch.dir.clone(), block.meta.clone()),
+        );
+        in_background(&self.env, move || query.difference(&thanos, &*fs, &local)).await
+    }
+
+    /// The downsampled blocks that hold samples of a block. With each, whether the compactor carries a rewrite of the
+    /// block over to it; `is_emptied` is whether that leaves no sample.
+    pub fn downsampled(&self, ulid: Ulid, is_emptied: bool) -> Vec<(Ulid, bool)> {
+        let live = self.catalog.live_blocks(&self.settings);
+        let Some(block) = live.get(&ulid).map(|block| &block.candidate) else {
+            return Vec::new();
+        };
+        let lineage = lineage(&live);
+        let follows = |coarse: &Candidate| match is_emptied {
+            true => coarse.is_within(block),
+            false if block.no_downsample || block.no_query => false,
+            false => coarse.is_within(block) || (!coarse.no_compact && lineage.can_replace_range(block, coarse)),
+        };
+        let coarser = lineage
+            .relatives(block)
+            .filter(|other| other.resolution > block.resolution);
+        coarser.map(|coarse| (coarse.ulid, follows(coarse))).collect()
+    }
+
+    /// Removes the deletion mark of a block.
+    pub async fn restore(&self, ulid: Ulid) -> Result<(), CompactError> {
+        Ok(unmark(&*self.store, ulid).await?)
+    }
+
     /// Downloads a block and decodes every sample. Fails with [`CompactError::Damaged`] if that is impossible.
     pub async fn verify(&self, listing: &BlockListing) -> Result<(), CompactError> {
         let scratch = Scratch::new(&self.env, &self.settings);
@@ -102,6 +184,28 @@ impl BlockEditor {
 
     /// Replaces a damaged block, without loss if its parents still exist.
     pub async fn repair(&self, ulid: Ulid) -> Result<Repair, CompactError> {
+        let live = self.catalog.live_blocks(&self.settings);
+        let (block, lineage) = (&find(&live, ulid)?.candidate, lineage(&live));
+        let now = self.env.clock.now();
+        for origin in [0, crate::chunk::aggregate::RESOLUTION_5M]
+            .into_iter()
+            .filter(|finer| *finer < block.resolution)
+        {
+            let origins: Vec<_> = lineage
+                .relatives(block)
+                .filter(|other| other.resolution == origin)
+                .collect();
+            let is_usable = origins.iter().all(|other| !other.no_downsample) && lineage.is_held_at(block, origin);
+            if is_usable
+                && self
+                    .are_intact(origins.iter().map(|other| other.ulid).collect())
+                    .await?
+            {
+                quarantine(&*self.store, ulid, "to be downsampled again", now).await?;
+                mark_for_deletion(&*self.store, ulid, "damaged; to be downsampled again", now / 1000).await?;
+                return Ok(Repair::Discarded);
+            }
+        }
         let Some(parents) = self.intact_parents(ulid).await? else {
             return self
                 .replace(ulid, &Rewrite::default(), true)
@@ -109,69 +213,167 @@ impl BlockEditor {
                 .map(Repair::Salvaged);
         };
         // A quarantined block supersedes nothing, so a running compactor does not mark the parents again.
-        let now = self.env.clock.now();
         quarantine(&*self.store, ulid, "being restored from its parents", now).await?;
         for parent in &parents {
-            delete_object(&*self.store, &block_object(*parent, DELETION_MARK_FILE)).await?;
+            unmark(&*self.store, *parent).await?;
         }
-        mark_for_deletion(&*self.store, ulid, "damaged; restored from its parents", now / 1000).await?;
+        mark_for_deletion(&*self.store, ulid, PARENTS_RESTORED, now / 1000).await?;
         Ok(Repair::Restored(parents.len()))
     }
 
-    /// The inputs of a merge, if all of them are still in the bucket and readable.
+    /// The blocks that it replaced, if all of them are still in the bucket and readable.
     async fn intact_parents(&self, ulid: Ulid) -> Result<Option<Vec<Ulid>>, CompactError> {
         let meta_of = |ulid| self.catalog.blocks.get(&ulid)?.valid_meta();
-        let parents = meta_of(ulid).map_or(&[][..], |meta| &meta.compaction.parents);
-        // A block with one parent is a rewrite, which must not be undone.
-        if parents.len() < 2 {
-            return Ok(None);
-        }
-        for parent in parents {
-            let listing = list_block(&*self.store, parent.ulid).await?;
-            let is_complete = |meta| listing.is_complete() && check_files(&listing.files, meta).is_empty();
-            if !meta_of(parent.ulid).is_some_and(is_complete) {
-                return Ok(None);
+        let Some(meta) = meta_of(ulid) else { return Ok(None) };
+        let parents: Vec<Ulid> = meta.compaction.parents.iter().map(|parent| parent.ulid).collect();
+        let is_input = |parent: &Ulid| meta_of(*parent).is_some_and(|parent| parent.resolution() == meta.resolution());
+        let is_restorable = !parents.is_empty() && parents.iter().all(is_input);
+        Ok((is_restorable && self.are_intact(parents.clone()).await?).then_some(parents))
+    }
+
+    async fn are_intact(&self, blocks: Vec<Ulid>) -> Result<bool, CompactError> {
+        for ulid in blocks {
+            let listing = list_block(&*self.store, ulid).await?;
+            let meta = self.catalog.blocks.get(&ulid).and_then(|stored| stored.valid_meta());
+            if !meta.is_some_and(|meta| listing.is_complete() && file_problems(&listing, meta).is_empty()) {
+                return Ok(false);
             }
             match self.verify(&listing).await {
-                Err(CompactError::Damaged { .. }) => return Ok(None),
+                Err(CompactError::Damaged { .. }) => return Ok(false),
                 verified => verified?,
             }
         }
-        Ok(Some(parents.iter().map(|parent| parent.ulid).collect()))
+        Ok(true)
+    }
+
+    /// The deletions of `rewrite` as requests that cover only `block`.
+    fn requests(
+        &self,
+        block: &LiveBlock<'_>,
+        rewrite: &Rewrite,
+        semantics: Semantics,
+        sees_external: bool,
+    ) -> Vec<Arc<DeletionRequest>> {
+        let request = |(selector, range): &(Vec<Matcher>, TimeRange)| {
+            let present = selector
+                .iter()
+                .filter(|matcher| semantics == Semantics::Thanos && matcher.matches_empty());
+            let present = present.map(|matcher| Matcher::not_equal(&matcher.name, ""));
+            let selector: Vec<Matcher> = selector.iter().cloned().chain(present).collect();
+            let id = Ulid::from_parts(self.env.clock.now().unsigned_abs(), self.env.rng.next_u64().into());
+            let mut request = DeletionRequest::new(id, &self.settings.default_tenant, &[selector], *range);
+            let visible = block.visible.iter().filter(|_| sees_external);
+            request.cover(block.meta, visible.map(|(name, _)| name.to_owned()).collect());
+            Arc::new(request)
+        };
+        rewrite.deletions.iter().map(request).collect()
+    }
+
+    fn edit(
+        &self,
+        block: &LiveBlock<'_>,
+        rewrite: &Rewrite,
+        semantics: Semantics,
+        sees_external: bool,
+    ) -> Result<Edit, BucketError> {
+        let requests = self.requests(block, rewrite, semantics, sees_external);
+        let mut edit = Edit {
+            relabel: rewrite.relabel.clone(),
+            ..Edit::default()
+        };
+        let filter = if semantics == Semantics::Thanos {
+            &mut edit.after
+        } else {
+            &mut edit.before
+        };
+        filter.deletions = BlockDeletions::new(&requests, block.meta)?;
+        Ok(edit)
     }
 
     async fn replace(&self, ulid: Ulid, rewrite: &Rewrite, salvage: bool) -> Result<Outcome, CompactError> {
         let invalid = |reason: &str| BucketError::invalid(&block_object(ulid, META_FILE), reason);
         let live = self.catalog.live_blocks(&self.settings);
-        let block = live.get(&ulid);
-        let block = block.ok_or_else(|| invalid("the block is missing, unreadable or marked for deletion"))?;
+        let (block, lineage) = (find(&live, ulid)?, lineage(&live));
         let deletions = self.catalog.deletions.clone();
         let mut deletions = deletions.ok_or_else(|| invalid("the bucket's deletion requests cannot be read"))?;
-        for (selector, range) in &rewrite.deletions {
-            let id = Ulid::from_parts(self.env.clock.now().unsigned_abs(), self.env.rng.next_u64().into());
-            let selectors = std::slice::from_ref(selector);
-            let mut request = DeletionRequest::new(id, &self.settings.default_tenant, selectors, *range);
-            request.cover(
-                block.meta,
-                block.visible.iter().map(|(name, _)| name.to_owned()).collect(),
-            );
-            deletions.push(Arc::new(request));
+        if let Some(id) = self
+            .catalog
+            .held
+            .pending_for(block.meta)
+            .filter(|_| rewrite.relabel.is_some())
+        {
+            let reason = format!("relabelling would undo deletion {id}; cancel it, or wait until it is final");
+            return Err(invalid(&reason).into());
         }
+        let (semantics, mut after_relabel) = (rewrite.semantics, Filter::default());
+        match semantics {
+            Semantics::Thanos if rewrite.relabel.is_some() => {
+                after_relabel = self.edit(block, rewrite, semantics, false)?.after
+            }
+            _ => deletions.extend(self.requests(block, rewrite, semantics, semantics == Semantics::Query)),
+        }
+        let own = &block.candidate;
+        let contained = || lineage.relatives(own).filter(|other| other.is_within(own));
+        // Parents that are in use again have what a damaged block has lost.
+        let spare =
+            contained().filter(|other| salvage && own.resolution == 0 && other.resolution == 0 && other.is_usable());
+        let mut job = Job::new(Kind::Rewrite, &[own].into_iter().chain(spare).collect::<Vec<_>>());
+        // If a repair finds nothing, the downsampled blocks are all that is left.
+        let derived = contained().filter(|other| !salvage && other.resolution > own.resolution);
+        job.replaces = derived.map(|other| other.ulid).collect();
         let run = JobRun {
             env: &self.env,
             store: &*self.store,
             settings: &self.settings,
             compactor: "",
-            job: &Job::new(Kind::Rewrite, &[&block.candidate]),
-            inputs: vec![block],
+            job: &job,
+            catalog: &self.catalog,
+            live: &live,
             deletions: &deletions,
-            now: self.catalog.scanned_at,
             relabel: rewrite.relabel.clone(),
+            after_relabel,
             salvage,
             dry_run: rewrite.dry_run,
         };
         Box::pin(run.run()).await
     }
+}
+
+fn find<'a>(live: &'a BTreeMap<Ulid, LiveBlock<'a>>, ulid: Ulid) -> Result<&'a LiveBlock<'a>, BucketError> {
+    let reason = "the block is missing, unreadable or marked for deletion";
+    live.get(&ulid)
+        .ok_or_else(|| BucketError::invalid(&block_object(ulid, META_FILE), reason))
+}
+
+fn lineage<'a>(live: &'a BTreeMap<Ulid, LiveBlock<'_>>) -> Lineage<'a> {
+    Lineage::new(&live.values().map(|block| &block.candidate).collect::<Vec<_>>())
+}
+
+/// Downloads a block below `dir` and counts what `edit` changes. If the index shows that to be nothing, it suffices.
+pub(super) async fn measure(
+    env: &Env,
+    store: &dyn ObjectStore,
+    dir: &Path,
+    listing: &BlockListing,
+    meta: &BlockMeta,
+    edit: Edit,
+) -> Result<Impact, CompactError> {
+    let scratch = Scratch::new(env, &CompactorSettings::new(dir));
+    let mut block = LocalBlock::unfiltered(scratch.dir.clone(), meta.clone());
+    let (mut index, mut rest) = (listing.clone(), listing.clone());
+    index.files.retain(|name, _| name == INDEX_FILE);
+    rest.files.remove(INDEX_FILE);
+    download_block(store, env, &index, &scratch.dir).await?;
+    if edit.relabel.is_none() && edit.after.is_empty() {
+        block.filter = edit.before.clone();
+        let (fs, block) = (Arc::clone(&env.fs), block.clone());
+        if !in_background(env, move || Input::open(&*fs, &block)?.is_affected()).await? {
+            return Ok(Impact::default());
+        }
+    }
+    download_block(store, env, &rest, &scratch.dir).await?;
+    let fs = Arc::clone(&env.fs);
+    in_background(env, move || edit.impact(&*fs, &block)).await
 }
 
 /// Decodes every sample of the local block in `dir`. Returns the number of series and of samples or windows.

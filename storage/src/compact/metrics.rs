@@ -14,6 +14,8 @@ pub(super) struct CompactorMetrics {
     pub(super) written_bytes: Counter,
     pub(super) marked: Family<[Label; 1], Counter>,
     pub(super) deleted: Counter,
+    pub(super) restored: Family<[Label; 1], Counter>,
+    pub(super) blocked: Gauge,
     pub(super) quarantined: Gauge,
     pub(super) failures: Counter,
     pub(super) last_success: Gauge,
@@ -34,6 +36,16 @@ impl CompactorMetrics {
         );
         registry.register("blocks_deleted", "Blocks deleted from the bucket", m.deleted.clone());
         registry.register(
+            "blocks_restored",
+            "Deletion marks taken back, by reason",
+            m.restored.clone(),
+        );
+        registry.register(
+            "blocks_blocked",
+            "Blocks whose work cannot be done because of damage or lack of disk space",
+            m.blocked.clone(),
+        );
+        registry.register(
             "blocks_quarantined",
             "Damaged blocks in the bucket",
             m.quarantined.clone(),
@@ -45,7 +57,7 @@ impl CompactorMetrics {
         );
         registry.register(
             "last_success_timestamp_seconds",
-            "End of the last pass without a failure",
+            "End of the last pass without a failure or a blocked block",
             m.last_success.clone(),
         );
         registry.register(

@@ -7,28 +7,36 @@ mod error;
 mod retention;
 mod settings;
 mod metrics;
-mod provenance;
+mod revision;
+mod reason;
 mod stream;
 mod deletions;
 mod plan;
+mod provenance;
 mod catalog;
 mod lease;
 mod input;
 mod series;
 mod build;
+mod impact;
 mod job;
+mod recovery;
 mod cleanup;
+mod clock;
+mod preview;
 mod pass;
 mod manual;
 mod overview;
 
 pub use build::Relabel;
-pub use catalog::QUARANTINE_REASON;
+pub use catalog::{QUARANTINE_REASON, file_problems};
 pub use error::CompactError;
+pub use impact::Impact;
 pub use job::Outcome;
-pub use manual::{BlockEditor, Repair, Rewrite, verify_local};
+pub use manual::{BlockEditor, Repair, Rewrite, Semantics, verify_local};
 pub use overview::{BlockOverview, Overview, Timeline};
 pub use pass::{Progress, Report};
+pub use recovery::missing_successors;
 pub use retention::{Periods, Retention, SeriesRule};
 pub use settings::{CompactorSettings, Deduplication, ReplicaMerge, Scope};
 
@@ -38,8 +46,9 @@ use lease::Leases;
 use metrics::CompactorMetrics;
 use model::env::Env;
 use pass::Pass;
+use preview::{Preview, resolution_name};
 use prometheus_client::registry::Registry;
-use std::{collections::HashSet, io, sync::Arc, time::Duration};
+use std::{io, path::Path, sync::Arc, time::Duration};
 
 const LOCK_RETRY: Duration = Duration::from_millis(200);
 
@@ -52,6 +61,8 @@ pub struct Compactor {
     catalog: Catalog,
     /// Opened by the first pass.
     leases: Option<Leases>,
+    /// The obstacles that the log has told of.
+    told: Vec<plan::Obstacle>,
 }
 
 impl Compactor {
@@ -64,6 +75,7 @@ impl Compactor {
             metrics: CompactorMetrics::new(registry),
             catalog: Catalog::default(),
             leases: None,
+            told: Vec::new(),
         }
     }
 
@@ -78,7 +90,8 @@ impl Compactor {
             Ok(report) => {
                 metrics.quarantined.set(report.quarantined as i64);
                 metrics.standing_down.set(report.stood_down.is_some().into());
-                if report.failed == 0 {
+                metrics.blocked.set(report.blocked as i64);
+                if report.is_success() {
                     metrics.last_success.set(self.env.clock.now() / 1000);
                 }
             }
@@ -92,9 +105,48 @@ impl Compactor {
         if let Some(error) = self.catalog.errors.pop() {
             return Err(error.into());
         }
-        let mut dirs = self.settings.work_dir.ancestors();
-        let free = dirs.find_map(|dir| self.env.fs.free_space(dir).ok());
-        Ok(pass::preview(&self.catalog, &self.settings, free.unwrap_or(u64::MAX)))
+        Ok(self.plan().lines())
+    }
+
+    /// Describes which samples the last [`Self::preview`] would remove: a total for each resolution that retention
+    /// shortens, and a line for each block that loses series. Those blocks are downloaded to `dir`, one at a time.
+    pub async fn preview_losses(&self, dir: &Path) -> Result<Vec<String>, CompactError> {
+        let mut lines = Vec::new();
+        for (resolution, impact) in self.plan().expiring {
+            let resolution = resolution_name(resolution);
+            lines.push(format!(
+                "expire in total at resolution {resolution}: {impact} (series: the most in one block)"
+            ));
+        }
+        if self.settings.scope == Scope::Cleanup {
+            return Ok(lines);
+        }
+        let catalog = self.catalog.foresee(&self.settings);
+        let requests = catalog.deletions.as_deref().unwrap_or_default();
+        let live = catalog.live_blocks(&self.settings);
+        for block in live
+            .values()
+            .filter(|block| block.candidate.needs_rewrite && !block.candidate.quarantined)
+        {
+            let edit = impact::Edit {
+                before: job::pending_filter(block, requests, &self.settings, catalog.scanned_at)?,
+                ..impact::Edit::default()
+            };
+            let listing = &catalog.blocks[&block.meta.ulid].listing;
+            let impact = manual::measure(&self.env, &*self.store, dir, listing, block.meta, edit).await?;
+            let (stream, resolution) = (block.stream(&[]), resolution_name(block.meta.resolution()));
+            lines.extend((impact.samples > 0).then(|| {
+                format!(
+                    "remove from block {} of {stream}: {impact}, resolution {resolution}",
+                    listing.ulid
+                )
+            }));
+        }
+        Ok(lines)
+    }
+
+    fn plan(&self) -> Preview {
+        Preview::new(&self.catalog, &self.settings, self.settings.free_space(&*self.env.fs))
     }
 
     async fn pass(&mut self, progress: Progress<'_>) -> Result<Report, CompactError> {
@@ -115,8 +167,8 @@ impl Compactor {
             leases: self.leases.insert(leases),
             progress,
             report: Report::default(),
-            tried_jobs: HashSet::new(),
-            tried_marks: HashSet::new(),
+            told: &mut self.told,
+            state: pass::State::default(),
         };
         Box::pin(pass.run(&mut self.catalog)).await
     }

@@ -2,7 +2,7 @@
 
 use super::{
     catalog::{Catalog, Stored},
-    pass,
+    preview::Preview,
     settings::CompactorSettings,
 };
 use crate::{
@@ -148,7 +148,7 @@ impl BlockOverview {
             max_time: request.range().max,
             pending_blocks: live().filter(|meta| request.is_pending_for(meta)).count(),
         };
-        let mut plan = pass::preview(&catalog, settings, u64::MAX);
+        let mut plan = Preview::new(&catalog, settings, u64::MAX).lines();
         if plan.len() > PLAN_STEPS_MAX {
             let more = plan.drain(PLAN_STEPS_MAX..).count();
             plan.push(format!("and {more} more steps"));
@@ -160,9 +160,25 @@ impl BlockOverview {
                 .filter_map(|stored| TimelineBlock::of(stored))
                 .collect(),
             plan,
-            deletions: catalog.deletions.iter().flatten().map(deletion).collect(),
+            deletions: catalog
+                .deletions
+                .iter()
+                .flatten()
+                .chain(catalog.held.undecided())
+                .map(deletion)
+                .collect(),
             error: catalog.errors.first().map(ToString::to_string),
         })
+    }
+
+    /// Why a compactor with `settings` and `free_bytes` of disk space leaves blocks unmerged, not downsampled or past
+    /// their retention. Each text completes "the block …".
+    pub async fn obstacles(
+        &self,
+        settings: &CompactorSettings,
+        free_bytes: u64,
+    ) -> Result<BTreeMap<Ulid, Vec<String>>, BucketError> {
+        Ok(Preview::new(&*self.refreshed().await?, settings, free_bytes).obstacles)
     }
 
     /// The current blocks.

@@ -1,21 +1,26 @@
 //! One pass over the bucket: scan, plan and execute in rounds until nothing more can be done.
 
 use super::{
-    catalog::{Catalog, LiveBlock, is_not_found},
+    catalog::{Catalog, LiveBlock, QUARANTINE_REASON, is_not_found},
     cleanup::{await_uploads, find_garbage},
+    clock,
     error::CompactError,
+    input::Filter,
     job::{JobRun, Outcome, quarantine},
     lease::Leases,
     metrics::CompactorMetrics,
-    plan::{Candidate, Job, Kind, Plan, Policy, RANGES, forecast, plan, range_start},
+    plan::{Job, Kind, Obstacle, RANGES, forecast, plan, range_start},
+    preview::{by_stream, describe, explain, policy, unreadable},
     provenance::Provenance,
+    reason::{EXPIRED, SUPERSEDED, details},
+    recovery::{Ground, restorations},
     retention::digest,
     settings::{CompactorSettings, Scope},
     stream::Stream,
 };
 use crate::bucket::{ObjectStore, list_block, mark_for_deletion, prune_removals, record_removal};
 use futures::future::{Either, select};
-use model::{env::Env, time::Timestamp};
+use model::env::Env;
 use std::{
     collections::{BTreeMap, HashSet},
     fmt,
@@ -25,10 +30,6 @@ use ulid::Ulid;
 
 /// A block of another compactor that is younger than this makes a default compactor stand down.
 const RECENT_WORK_MS: i64 = 24 * 3_600_000;
-
-/// The reasons for deletion marks.
-const SUPERSEDED: &str = "superseded";
-const EXPIRED: &str = "retention";
 
 /// What a pass did.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -52,20 +53,33 @@ pub struct Report {
     pub failed: usize,
     /// The block that shows that another compactor is at work, if this one stood down.
     pub stood_down: Option<Ulid>,
+    /// Deletion marks taken back, because a successor is lost or retention was extended.
+    pub restored: usize,
+    /// Blocks whose work cannot be done until an operator repairs them or frees disk space.
+    pub blocked: usize,
+}
+
+impl Report {
+    /// Whether nothing failed and nothing is blocked.
+    pub fn is_success(&self) -> bool {
+        self.failed == 0 && self.blocked == 0
+    }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} compacted, {} downsampled, {} rewritten, {} expired, {} deleted, {} quarantined, {} left to other compactors, {} failed",
+            "{} compacted, {} downsampled, {} rewritten, {} expired, {} deleted, {} restored, {} quarantined, {} left to other compactors, {} blocked, {} failed",
             self.compacted,
             self.downsampled,
             self.rewritten,
             self.expired,
             self.deleted,
+            self.restored,
             self.quarantined,
             self.leased,
+            self.blocked,
             self.failed
         )
     }
@@ -81,10 +95,26 @@ pub(super) struct Pass<'a> {
     pub(super) metrics: &'a CompactorMetrics,
     pub(super) leases: &'a Leases,
     pub(super) progress: Progress<'a>,
+    /// The obstacles that the log has told of.
+    pub(super) told: &'a mut Vec<Obstacle>,
     pub(super) report: Report,
+    pub(super) state: State,
+}
+
+/// What a pass remembers between its rounds.
+#[derive(Default)]
+pub(super) struct State {
     /// Nothing is tried twice in a pass, so it ends even if something keeps failing.
-    pub(super) tried_jobs: HashSet<Job>,
-    pub(super) tried_marks: HashSet<Ulid>,
+    tried_jobs: HashSet<Job>,
+    tried_marks: HashSet<(Ulid, &'static str)>,
+    tried_restorations: HashSet<Ulid>,
+    /// Blocks whose successor one scan has missed.
+    suspects: HashSet<Ulid>,
+    /// See [`Catalog::clock_lead`]; `None` until something depends on it.
+    clock_lead: Option<i64>,
+    has_reported_clock: bool,
+    /// Of the last round.
+    obstacles: Vec<Obstacle>,
 }
 
 impl Pass<'_> {
@@ -100,6 +130,20 @@ impl Pass<'_> {
                     return Ok(self.report);
                 }
             }
+            if self.restore(catalog).await {
+                continue;
+            }
+            self.check_clock(catalog).await;
+            if self.settings.scope != Scope::Cleanup {
+                let now = catalog.trusted_now();
+                for error in catalog
+                    .held
+                    .settle(self.store, self.settings, now, &mut catalog.deletions)
+                    .await
+                {
+                    self.fail("decide a deletion request", &error);
+                }
+            }
             // Deleting first frees space if the bucket shares a disk with the work directory.
             if matches!(self.settings.scope, Scope::All | Scope::Cleanup) {
                 self.clean_up(catalog).await;
@@ -108,14 +152,86 @@ impl Pass<'_> {
                 break;
             }
         }
-        if let Err(error) = prune_removals(self.store, catalog.scanned_at).await {
+        if let Err(error) = prune_removals(self.store, catalog.trusted_now()).await {
             self.fail("prune the records of removed blocks", &error);
         }
         let stored = catalog.blocks.values();
         self.report.quarantined = stored
             .filter(|block| block.quarantine.is_some() && block.marked_at.is_none())
             .count();
+        self.tell_obstacles(catalog);
         Ok(self.report)
+    }
+
+    /// Takes back the deletion marks that no longer hold. Returns whether the bucket has to be scanned again.
+    async fn restore(&mut self, catalog: &Catalog) -> bool {
+        let mut is_outdated = false;
+        for restoration in restorations(catalog, self.settings) {
+            let (ulid, ground) = (restoration.ulid, restoration.ground);
+            // A listing that overlaps a compaction can show the marks but not the result.
+            if ground == Ground::SuccessorLost && self.state.suspects.insert(ulid) {
+                is_outdated = true;
+            } else if self.state.tried_restorations.insert(ulid) {
+                is_outdated = true;
+                if let Err(error) = restoration.apply(self.store).await {
+                    self.fail("remove a deletion mark", &error);
+                    continue;
+                }
+                tracing::warn!(block = %ulid, "deletion mark removed: {ground}");
+                self.metrics.restored.get_or_create(&[("reason", ground.name())]).inc();
+                self.report.restored += 1;
+                self.state.tried_marks.retain(|(marked, _)| *marked != ulid);
+            }
+        }
+        is_outdated
+    }
+
+    /// Makes expiry and deletion follow the bucket's clock if the local one is far ahead of it.
+    async fn check_clock(&mut self, catalog: &mut Catalog) {
+        let (settings, now) = (self.settings, catalog.scanned_at);
+        let depends_on = |catalog: &Catalog, earlier| {
+            clock::due_at(catalog, settings, now) > clock::due_at(catalog, settings, earlier)
+        };
+        let known = clock::last_write(catalog).min(now);
+        if self.state.clock_lead.is_none()
+            && now.saturating_sub(known) > clock::TOLERANCE_MS
+            && depends_on(catalog, known)
+        {
+            let lead = match clock::lead(self.store, &*self.env.clock, &self.leases.owner).await {
+                Ok(lead) => lead,
+                // On a full disk, what was due at the last write must still be deleted.
+                Err(error) => {
+                    self.fail("read the bucket's clock", &error);
+                    self.state.has_reported_clock = true;
+                    now.saturating_sub(known)
+                }
+            };
+            self.state.clock_lead = Some(if lead > clock::TOLERANCE_MS { lead } else { 0 });
+        }
+        let lead = self.state.clock_lead.unwrap_or(0);
+        if lead > 0 && !self.state.has_reported_clock && depends_on(catalog, now.saturating_sub(lead)) {
+            self.state.has_reported_clock = true;
+            let error = format!("the local clock is {} s ahead of the bucket's; correct it", lead / 1000);
+            self.fail("expire or delete what is due only by the local clock", &error);
+        }
+        catalog.clock_lead = lead;
+    }
+
+    /// Counts the blocked blocks, and logs the obstacles that are new.
+    fn tell_obstacles(&mut self, catalog: &Catalog) {
+        let mut obstacles = std::mem::take(&mut self.state.obstacles);
+        obstacles.extend(unreadable(catalog).filter(|_| self.settings.scope != Scope::Cleanup));
+        let blocked = obstacles.iter().filter(|obstacle| obstacle.is_failure());
+        self.report.blocked = blocked.map(|obstacle| obstacle.block).collect::<HashSet<_>>().len();
+        let told: HashSet<&Obstacle> = self.told.iter().collect();
+        for obstacle in obstacles.iter().filter(|obstacle| !told.contains(obstacle)) {
+            let line = format!("block {} {}", obstacle.block, explain(catalog, obstacle));
+            match obstacle.is_failure() {
+                true => tracing::warn!("{line}"),
+                false => (self.progress)(&line),
+            }
+        }
+        *self.told = obstacles;
     }
 
     fn fail(&mut self, operation: &str, error: &dyn fmt::Display) {
@@ -125,12 +241,23 @@ impl Pass<'_> {
     }
 
     async fn clean_up(&mut self, catalog: &Catalog) {
-        let garbage = find_garbage(catalog, self.settings);
+        let mut garbage = find_garbage(catalog, self.settings);
+        // A mark that could not be removed must not be acted on.
+        let wanted: HashSet<Ulid> = restorations(catalog, self.settings)
+            .iter()
+            .map(|block| block.ulid)
+            .collect();
+        garbage.retain(|block| !wanted.contains(&block.stored.listing.ulid));
         await_uploads(&garbage, &*self.env.clock).await;
+        let mut deleted = HashSet::new();
         for block in garbage {
+            if !block.after.iter().all(|ulid| deleted.contains(ulid)) {
+                continue;
+            }
             match block.delete(self.store).await {
                 Ok(false) => {}
                 Ok(true) => {
+                    deleted.insert(block.stored.listing.ulid);
                     self.metrics.deleted.inc();
                     self.report.deleted += 1;
                 }
@@ -141,7 +268,7 @@ impl Pass<'_> {
 
     /// Executes one plan per stream. Returns whether anything was attempted.
     async fn round(&mut self, catalog: &Catalog) -> Result<bool, CompactError> {
-        let attempts = self.tried_jobs.len() + self.tried_marks.len();
+        let attempts = self.state.tried_jobs.len() + self.state.tried_marks.len();
         for stored in catalog.blocks.values() {
             if let Some(Err(reason)) = &stored.meta
                 && stored.quarantine.is_none()
@@ -152,53 +279,49 @@ impl Pass<'_> {
         }
         let live = catalog.live_blocks(self.settings);
         let free = self.env.fs.free_space(&self.settings.work_dir)?;
-        let (mut jobs, mut pending, mut oversized) = (Vec::new(), 0, 0);
+        let (mut jobs, mut pending) = (Vec::new(), 0);
+        self.state.obstacles.clear();
         for (stream, blocks) in by_stream(&live, self.settings) {
-            let policy = policy(self.settings, &stream, catalog.scanned_at, free);
-            let plan = in_scope(plan(&blocks, &policy), self.settings.scope);
+            let policy = policy(catalog, self.settings, &stream, free);
+            let mut plan = plan(&blocks, &policy);
             self.mark(&live, &plan.superseded, SUPERSEDED).await;
             self.report.expired += self.mark(&live, &plan.expired, EXPIRED).await;
-            oversized += plan.oversized;
-            pending += match self.settings.scope {
-                Scope::All | Scope::Downsample => {
-                    forecast(blocks, &policy).0.iter().map(|round| round.jobs.len()).sum()
-                }
-                _ => plan.jobs.len(),
-            };
+            self.state.obstacles.append(&mut plan.obstacles);
+            if !plan.jobs.is_empty() {
+                pending += forecast(blocks, &policy)
+                    .0
+                    .rounds
+                    .iter()
+                    .map(|round| round.jobs.len())
+                    .sum::<usize>();
+            }
             jobs.extend(plan.jobs.into_iter().map(|job| (stream.clone(), job)));
         }
         // Deleted data should leave the bucket before a backlog is worked off.
-        jobs.sort_by_key(|(_, job)| job.kind != Kind::Rewrite);
+        jobs.sort_by_key(|(_, job)| job.kind != Kind::Rewrite && !job.is_rebuild);
         self.metrics.pending_jobs.set(pending as i64);
         for (stream, job) in jobs {
-            if catalog.deletions.is_some() && self.tried_jobs.insert(job.clone()) {
+            if catalog.deletions.is_some() && self.state.tried_jobs.insert(job.clone()) {
                 self.execute(catalog, &live, &stream, &job).await;
             }
         }
-        let attempted = self.tried_jobs.len() + self.tried_marks.len() > attempts;
-        if oversized > 0 && !attempted {
-            tracing::warn!(
-                merges = oversized,
-                free_bytes = free,
-                "merges skipped: their inputs exceed 40% of the free disk space or the index size limit"
-            );
-        }
-        Ok(attempted)
+        Ok(self.state.tried_jobs.len() + self.state.tried_marks.len() > attempts)
     }
 
     /// Marks blocks for deletion and returns how many.
     async fn mark(&mut self, live: &BTreeMap<Ulid, LiveBlock<'_>>, blocks: &[Ulid], reason: &'static str) -> usize {
         let (mut marked, now) = (0, self.env.clock.now() / 1000);
         for &ulid in blocks {
-            if !self.tried_marks.insert(ulid) {
+            if !self.state.tried_marks.insert((ulid, reason)) {
                 continue;
             }
             let (store, block) = (self.store, &live[&ulid].candidate);
+            let details = details(reason, &[], self.settings.scope == Scope::Retention);
             let mark = async {
                 if reason == EXPIRED && block.resolution == 0 {
                     record_removal(store, ulid, &block.sources).await?;
                 }
-                mark_for_deletion(store, ulid, reason, now).await
+                mark_for_deletion(store, ulid, &details, now).await
             };
             match mark.await {
                 Ok(()) => marked += 1,
@@ -217,7 +340,7 @@ impl Pass<'_> {
     }
 
     async fn quarantine(&mut self, ulid: Ulid, reason: &str) {
-        if self.tried_marks.insert(ulid)
+        if self.state.tried_marks.insert((ulid, QUARANTINE_REASON))
             && let Err(error) = quarantine(self.store, ulid, reason, self.env.clock.now()).await
         {
             self.fail("quarantine a block", &error);
@@ -231,10 +354,11 @@ impl Pass<'_> {
             settings: self.settings,
             compactor: &self.leases.owner,
             job,
-            inputs: job.inputs.iter().map(|id| &live[id]).collect(),
+            catalog,
+            live,
             deletions: catalog.deletions.as_deref().unwrap_or_default(),
-            now: catalog.scanned_at,
             relabel: None,
+            after_relabel: Filter::default(),
             salvage: false,
             dry_run: false,
         };
@@ -270,7 +394,7 @@ impl Pass<'_> {
 
     /// Whether another compactor has deleted an input during the job.
     async fn lost_input(&self, job: &Job) -> bool {
-        for ulid in &job.inputs {
+        for ulid in job.inputs.iter().chain(&job.checks) {
             let listing = list_block(self.store, *ulid).await;
             if listing.is_ok_and(|listing| !listing.is_complete()) {
                 return true;
@@ -298,6 +422,7 @@ impl Pass<'_> {
         self.metrics.pending_jobs.dec();
         match job.kind {
             Kind::Merge => self.report.compacted += 1,
+            Kind::Downsample(_) if *outcome == Outcome::Unaffected => self.report.rewritten += 1,
             Kind::Downsample(_) => self.report.downsampled += 1,
             Kind::Rewrite => self.report.rewritten += 1,
         }
@@ -307,78 +432,10 @@ impl Pass<'_> {
                 .written_bytes
                 .inc_by(files.map(|file| file.size_bytes).sum());
         }
-        if !matches!(job.kind, Kind::Downsample(_)) && *outcome != Outcome::Unaffected {
-            self.count_marks(SUPERSEDED, job.inputs.len());
+        if *outcome != Outcome::Unaffected {
+            self.count_marks(SUPERSEDED, job.retired().len());
         }
     }
-}
-
-/// What a pass would do, one line per step.
-pub(super) fn preview(catalog: &Catalog, settings: &CompactorSettings, free: u64) -> Vec<String> {
-    let mut lines = Vec::new();
-    if matches!(settings.scope, Scope::All | Scope::Cleanup) {
-        let garbage = find_garbage(catalog, settings);
-        lines.extend(
-            garbage
-                .iter()
-                .map(|block| format!("delete block {}", block.stored.listing.ulid)),
-        );
-    }
-    for (stream, blocks) in by_stream(&catalog.live_blocks(settings), settings) {
-        let policy = policy(settings, &stream, catalog.scanned_at, free);
-        let rounds = match settings.scope {
-            Scope::All | Scope::Downsample => forecast(blocks, &policy).0,
-            Scope::Retention | Scope::Cleanup => vec![plan(&blocks, &policy)],
-        };
-        for round in rounds.into_iter().map(|round| in_scope(round, settings.scope)) {
-            let name = |ulid: &Ulid| match catalog.blocks.contains_key(ulid) {
-                true => format!("block {ulid}"),
-                false => "a new block".to_owned(),
-            };
-            for (reason, blocks) in [(SUPERSEDED, &round.superseded), (EXPIRED, &round.expired)] {
-                lines.extend(
-                    blocks
-                        .iter()
-                        .map(|id| format!("mark {} of {stream} for deletion ({reason})", name(id))),
-                );
-            }
-            lines.extend(round.jobs.iter().map(|job| describe(&stream, job)));
-        }
-    }
-    lines
-}
-
-fn by_stream(live: &BTreeMap<Ulid, LiveBlock<'_>>, settings: &CompactorSettings) -> BTreeMap<Stream, Vec<Candidate>> {
-    let mut streams: BTreeMap<Stream, Vec<Candidate>> = BTreeMap::new();
-    for block in live.values() {
-        let stream = streams.entry(block.stream(settings.replica_labels()));
-        stream.or_default().push(block.candidate.clone());
-    }
-    streams
-}
-
-fn policy(settings: &CompactorSettings, stream: &Stream, now: Timestamp, free: u64) -> Policy {
-    Policy {
-        now,
-        retention: settings.retention.periods(&stream.tenant),
-        merge: matches!(settings.scope, Scope::All | Scope::Downsample),
-        downsample: settings.downsample,
-        // Inputs and result together leave a fifth of the space to others, such as the WAL.
-        bytes_max: free / 5 * 2,
-    }
-}
-
-fn in_scope(mut plan: Plan, scope: Scope) -> Plan {
-    if !matches!(scope, Scope::All | Scope::Retention) {
-        plan.expired.clear();
-    }
-    plan.jobs.retain(|job| match scope {
-        // A block is downsampled only after it was merged and its pending deletions were applied.
-        Scope::All | Scope::Downsample => true,
-        Scope::Retention => job.kind == Kind::Rewrite,
-        Scope::Cleanup => false,
-    });
-    plan
 }
 
 /// A recent block that a compactor other than `own_id` has written.
@@ -393,15 +450,4 @@ fn foreign_work(catalog: &Catalog, own_id: &str) -> Option<Ulid> {
             }
     });
     foreign.map(|meta| meta.ulid)
-}
-
-fn describe(stream: &Stream, job: &Job) -> String {
-    let time = |at| jiff::Timestamp::from_millisecond(at).map_or_else(|_| at.to_string(), |at| at.to_string());
-    let action = match job.kind {
-        Kind::Merge => format!("compact {} blocks", job.inputs.len()),
-        Kind::Downsample(resolution) => format!("downsample to {}m a block", resolution / 60_000),
-        Kind::Rewrite => "apply deletions to a block".to_owned(),
-    };
-    let (from, to, megabytes) = (time(job.min_time), time(job.max_time), job.bytes as f64 / 1e6);
-    format!("{action} of {stream} ({from} to {to}, {megabytes:.1} MB)")
 }

@@ -1,12 +1,25 @@
 //! The planner: a pure function from the blocks of one stream to the work that can start now.
 //!
-//! A block's `sources` name the level-1 blocks whose samples it holds. They alone decide whether a block is redundant
-//! and whether it has been downsampled, so an interrupted job leaves no state that the next plan needs.
+//! A block's `sources` name the level-1 blocks whose samples it holds, and the revisions that changed them. They alone
+//! decide whether a block is redundant and whether its downsampled blocks are up to date, so an interrupted job leaves
+//! no state that the next plan needs.
 
-use super::retention::{Periods, has_expired, millis};
+mod candidate;
+mod job;
+mod obstacle;
+mod lineage;
+mod merge;
+
+pub(super) use candidate::{Candidate, Section};
+pub(super) use job::{Job, Kind};
+pub(super) use lineage::Lineage;
+pub(super) use obstacle::{Obstacle, Why};
+
+use super::retention::{Periods, has_expired};
 use crate::chunk::aggregate::{RESOLUTION_1H, RESOLUTION_5M};
+use lineage::Need;
 use model::time::Timestamp;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use ulid::Ulid;
 
 const HOUR: i64 = 3_600_000;
@@ -20,161 +33,74 @@ const DOWNSAMPLING_RANGE: i64 = RANGES[2];
 /// A range that no block fills to its end counts as complete this long after its end.
 const UPLOAD_GRACE: i64 = 4 * HOUR;
 
-/// Bounds the memory and open mappings of a job. Larger groups are merged through the smaller ranges first.
-const INPUTS_MAX: usize = 96;
-
-/// The index format ends at 64 GiB.
-const INDEX_BYTES_MAX: u64 = 48 << 30;
-
-/// What the planner knows about a block that is not marked for deletion.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Candidate {
-    pub(super) ulid: Ulid,
-    pub(super) resolution: i64,
-    pub(super) min_time: Timestamp,
-    /// Exclusive.
-    pub(super) max_time: Timestamp,
-    pub(super) level: u32,
-    /// Sorted, distinct and not empty.
-    pub(super) sources: Vec<Ulid>,
-    pub(super) bytes: u64,
-    pub(super) index_bytes: u64,
-    /// Younger than the consistency delay, so more copies may follow.
-    pub(super) fresh: bool,
-    pub(super) no_compact: bool,
-    pub(super) no_downsample: bool,
-    pub(super) no_query: bool,
-    pub(super) quarantined: bool,
-    /// Its objects differ from its `meta.json`.
-    pub(super) incomplete: bool,
-    /// A deletion request or a series retention rule has not been applied to it.
-    pub(super) needs_rewrite: bool,
-}
-
-impl Candidate {
-    fn is_mergeable(&self) -> bool {
-        !self.no_compact && !self.no_query
-    }
-
-    fn overlaps(&self, min_time: Timestamp, max_time: Timestamp) -> bool {
-        self.min_time < max_time && min_time < self.max_time
-    }
-
-    /// Whether it holds everything that `other` does. The order is strict, so two blocks never supersede each other.
-    fn supersedes(&self, other: &Self) -> bool {
-        let rank = |block: &Self| (block.sources.len(), block.level, block.ulid);
-        self.resolution == other.resolution
-            && rank(self) > rank(other)
-            && !self.quarantined
-            && !self.incomplete
-            && (!self.no_query || other.no_query)
-            && self.min_time <= other.min_time
-            && self.max_time >= other.max_time
-            && other.sources.iter().all(|id| self.sources.binary_search(id).is_ok())
-    }
-}
-
 /// The settings and circumstances of a plan.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Policy {
     pub(super) now: Timestamp,
+    /// The time for retention, which is never far ahead of the bucket's clock.
+    pub(super) trusted_now: Timestamp,
     pub(super) retention: Periods,
+    /// Whether blocks are marked as expired.
+    pub(super) expire: bool,
+    /// Whether there are any jobs.
+    pub(super) write: bool,
+    /// Without merges, only blocks that have been downsampled before are downsampled.
     pub(super) merge: bool,
     pub(super) downsample: bool,
     /// The largest total size of a merge's inputs.
     pub(super) bytes_max: u64,
 }
 
-/// What a job does.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Kind {
-    Merge,
-    /// To this resolution.
-    Downsample(i64),
-    /// Applies deletion requests and series retention.
-    Rewrite,
-}
-
-impl Kind {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Kind::Merge => "compact",
-            Kind::Downsample(_) => "downsample",
-            Kind::Rewrite => "rewrite",
-        }
-    }
-}
-
-/// Writes one block from others.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct Job {
-    pub(super) kind: Kind,
-    pub(super) inputs: Vec<Ulid>,
-    pub(super) min_time: Timestamp,
-    pub(super) max_time: Timestamp,
-    /// Of the inputs.
-    pub(super) bytes: u64,
-}
-
-impl Job {
-    pub(super) fn new(kind: Kind, inputs: &[&Candidate]) -> Self {
-        Self {
-            kind,
-            inputs: inputs.iter().map(|block| block.ulid).collect(),
-            min_time: inputs.iter().map(|block| block.min_time).min().unwrap_or(0),
-            max_time: inputs.iter().map(|block| block.max_time).max().unwrap_or(0),
-            bytes: inputs.iter().map(|block| block.bytes).sum(),
-        }
-    }
-}
-
-/// The work that can start now. No block occurs twice.
+/// The work that can start now. No block is the input of two jobs.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Plan {
-    /// Blocks whose samples are all in another block.
+    /// Blocks whose samples are all in other blocks.
     pub(super) superseded: Vec<Ulid>,
     /// Blocks that are past their retention.
     pub(super) expired: Vec<Ulid>,
     pub(super) jobs: Vec<Job>,
-    /// Merges that were left out because of their size.
-    pub(super) oversized: usize,
+    /// Complete only in a plan without work.
+    pub(super) obstacles: Vec<Obstacle>,
 }
 
 /// Plans one round for the blocks of one stream.
 pub(super) fn plan(blocks: &[Candidate], policy: &Policy) -> Plan {
     let mut plan = Plan::default();
-    let mut by_source: HashMap<Ulid, Vec<&Candidate>> = HashMap::new();
-    for block in blocks {
-        for source in &block.sources {
-            by_source.entry(*source).or_default().push(block);
-        }
-    }
-    let mut live = Vec::new();
-    for block in blocks {
-        let mut relatives = block.sources.first().into_iter().flat_map(|source| &by_source[source]);
-        match relatives.any(|other| other.supersedes(block)) {
-            true => plan.superseded.push(block.ulid),
-            false => live.push(block),
-        }
-    }
+    let mut live: Vec<&Candidate> = blocks.iter().collect();
     live.sort_by_key(|block| (block.min_time, block.ulid));
-    let planner = Planner::new(&live, policy);
-    live.retain(|block| {
-        let expired = planner.may_remove(block);
-        plan.expired.extend(expired.then_some(block.ulid));
-        !expired
+    let mut planner = Planner::new(&live, policy);
+    let mut remove = |live: &mut Vec<_>, gone: &mut Vec<Ulid>, is_gone: fn(&Planner<'_>, &Candidate) -> bool| {
+        gone.extend(
+            live.extract_if(.., |block: &mut &Candidate| is_gone(&planner, block))
+                .map(|block| block.ulid),
+        );
+        if !gone.is_empty() {
+            planner = Planner::new(live, policy);
+        }
+    };
+    remove(&mut live, &mut plan.superseded, |planner, block| {
+        planner.is_superseded(block)
     });
-    for resolution in [0, RESOLUTION_5M, RESOLUTION_1H] {
-        let level = live.iter().copied().filter(|block| block.resolution == resolution);
-        planner.plan_resolution(level.collect(), &mut plan);
+    remove(&mut live, &mut plan.expired, |planner, block| planner.may_expire(block));
+    if !policy.expire {
+        plan.expired.clear();
+    }
+    for resolution in [0, RESOLUTION_5M, RESOLUTION_1H].into_iter().filter(|_| policy.write) {
+        let level: Vec<_> = live
+            .iter()
+            .copied()
+            .filter(|block| block.resolution == resolution)
+            .collect();
+        planner.plan_resolution(&level, &mut plan);
     }
     plan
 }
 
 struct Planner<'a> {
     policy: &'a Policy,
-    /// The resolution and source of everything in a usable downsampled block.
-    downsampled: HashSet<(i64, Ulid)>,
+    lineage: Lineage<'a>,
+    /// The blocks whose coarser resolutions are wanted but missing or outdated.
+    underived: HashMap<Ulid, (i64, Need)>,
     fresh: Vec<&'a Candidate>,
     /// The end of the newest block.
     newest: Timestamp,
@@ -182,36 +108,85 @@ struct Planner<'a> {
 
 impl<'a> Planner<'a> {
     fn new(live: &[&'a Candidate], policy: &'a Policy) -> Self {
-        let is_usable = |block: &&&Candidate| !(block.quarantined || block.incomplete || block.no_query);
-        let coarse = live.iter().filter(is_usable).filter(|block| block.resolution > 0);
-        let downsampled = coarse.flat_map(|block| block.sources.iter().map(|source| (block.resolution, *source)));
-        Self {
+        let mut planner = Self {
             policy,
-            downsampled: downsampled.collect(),
+            lineage: Lineage::new(live),
+            underived: HashMap::new(),
             fresh: live.iter().copied().filter(|block| block.fresh).collect(),
             newest: live.iter().map(|block| block.max_time).max().unwrap_or(i64::MIN),
-        }
+        };
+        let underived = live
+            .iter()
+            .filter_map(|block| Some((block.ulid, planner.next_resolution(block)?)));
+        planner.underived = underived.collect();
+        planner
+    }
+
+    fn is_superseded(&self, block: &Candidate) -> bool {
+        self.lineage.relatives(block).any(|other| other.supersedes(block))
+            || (block.quarantined && self.lineage.is_held_at(block, block.resolution))
     }
 
     fn is_expired_at(&self, resolution: i64, block: &Candidate) -> bool {
-        has_expired(self.policy.retention.of(resolution), block.max_time, self.policy.now)
+        has_expired(
+            self.policy.retention.of(resolution),
+            block.max_time,
+            self.policy.trusted_now,
+        )
     }
 
-    /// Retention waits until the coarser resolutions that are still wanted exist.
-    fn may_remove(&self, block: &Candidate) -> bool {
-        self.is_expired_at(block.resolution, block) && self.missing_resolution(block).is_none()
+    /// Whether the samples of a block are to be kept at a resolution, if only as part of a longer block.
+    fn is_kept_at(&self, resolution: i64, block: &Candidate) -> bool {
+        let is_kept = |other: &Candidate| other.is_mergeable() && !self.is_expired_at(resolution, other);
+        !self.is_expired_at(resolution, block) || self.lineage.at(block, resolution).any(is_kept)
     }
 
-    /// The resolution that the block still has to be downsampled to.
-    fn missing_resolution(&self, block: &Candidate) -> Option<i64> {
-        let lacks = |resolution| (block.sources.iter()).any(|id| !self.downsampled.contains(&(resolution, *id)));
-        let wants = |resolution| lacks(resolution) && !self.is_expired_at(resolution, block);
+    /// Retention waits until the coarser resolutions that are still wanted are up to date.
+    fn may_expire(&self, block: &Candidate) -> bool {
+        let is_expired = match block.resolution {
+            0 => self.is_expired_at(0, block),
+            resolution => !self.is_kept_at(resolution, block),
+        };
+        is_expired && self.downsampling_due(block).is_none() && !self.awaits_decision(block)
+    }
+
+    /// Whether a deletion that can still be cancelled would have to be applied to coarser blocks through this one.
+    fn awaits_decision(&self, block: &Candidate) -> bool {
+        let is_kept =
+            |other: &Candidate| other.resolution > block.resolution && !self.is_expired_at(other.resolution, other);
+        block.has_undecided_deletion
+            && self.may_downsample(block)
+            && !block.quarantined
+            && self.lineage.relatives(block).any(is_kept)
+    }
+
+    fn may_downsample(&self, block: &Candidate) -> bool {
+        self.policy.downsample && !block.no_downsample && !block.no_query
+    }
+
+    /// The resolution that the block has to be downsampled to, whether or not it may be.
+    fn next_resolution(&self, block: &Candidate) -> Option<(i64, Need)> {
+        let need = |resolution| self.lineage.need(block, resolution);
+        let is_kept = |resolution| self.is_kept_at(resolution, block);
         match block.resolution {
-            _ if !self.policy.downsample || block.no_downsample || block.no_query => None,
-            0 if wants(RESOLUTION_5M) || (lacks(RESOLUTION_5M) && wants(RESOLUTION_1H)) => Some(RESOLUTION_5M),
-            RESOLUTION_5M if wants(RESOLUTION_1H) => Some(RESOLUTION_1H),
+            0 if is_kept(RESOLUTION_5M) => Some((RESOLUTION_5M, need(RESOLUTION_5M)?)),
+            // The 5m block is only a step on the way.
+            0 if is_kept(RESOLUTION_1H) => match (need(RESOLUTION_5M)?, need(RESOLUTION_1H)?) {
+                (Need::Missing, need) | (need, _) => Some((RESOLUTION_5M, need)),
+            },
+            RESOLUTION_5M if is_kept(RESOLUTION_1H) => Some((RESOLUTION_1H, need(RESOLUTION_1H)?)),
             _ => None,
         }
+    }
+
+    fn downsampling_due(&self, block: &Candidate) -> Option<&(i64, Need)> {
+        self.underived.get(&block.ulid).filter(|_| self.may_downsample(block))
+    }
+
+    /// Whether a downsampled block is about to be made anew from a finer one, so that no work on it is worthwhile.
+    fn awaits_rebuild(&self, block: &Candidate) -> bool {
+        let mut origins = self.lineage.origins(block);
+        origins.any(|origin| !origin.quarantined && self.downsampling_due(origin).is_some())
     }
 
     /// Whether no more blocks are expected before `end`.
@@ -220,135 +195,174 @@ impl<'a> Planner<'a> {
         end <= now && (end <= self.newest || end.saturating_add(UPLOAD_GRACE) <= now)
     }
 
-    /// Whether a time range may still change: it has a fresh block, or one of the `finer` jobs.
-    fn is_changing(&self, min_time: Timestamp, max_time: Timestamp, finer: &[Job]) -> bool {
+    /// Whether the range is complete in which a block with this end is downsampled.
+    fn is_final(&self, max_time: Timestamp) -> bool {
+        let start = range_start(max_time.saturating_sub(1), DOWNSAMPLING_RANGE);
+        self.is_complete(start.saturating_add(DOWNSAMPLING_RANGE))
+    }
+
+    /// Whether a time range may still change: it has a fresh block, or one of the `jobs`.
+    fn is_changing(&self, min_time: Timestamp, max_time: Timestamp, jobs: &[Job]) -> bool {
         self.fresh.iter().any(|block| block.overlaps(min_time, max_time))
-            || finer
+            || jobs
                 .iter()
                 .any(|job| job.min_time < max_time && min_time < job.max_time)
     }
 
-    fn plan_resolution(&self, mut blocks: Vec<&Candidate>, plan: &mut Plan) {
-        blocks.retain(|block| !block.quarantined);
-        let mut jobs = self.merges(&blocks, plan);
+    fn obstacle(&self, block: &Candidate, why: Why) -> Obstacle {
+        Obstacle {
+            block: block.ulid,
+            why,
+            delays_expiry: self.is_expired_at(block.resolution, block),
+        }
+    }
+
+    fn plan_resolution(&self, blocks: &[&'a Candidate], plan: &mut Plan) {
+        let mut jobs = self.merges(blocks, plan);
         let merged: HashSet<Ulid> = jobs.iter().flat_map(|job| job.inputs.clone()).collect();
         for block in blocks.iter().filter(|block| !merged.contains(&block.ulid)) {
-            let end = range_start(block.max_time.saturating_sub(1), DOWNSAMPLING_RANGE);
-            let is_final = self.is_complete(end.saturating_add(DOWNSAMPLING_RANGE));
-            if block.needs_rewrite && !block.fresh {
-                jobs.push(Job::new(Kind::Rewrite, &[block]));
-            } else if let Some(resolution) = self.missing_resolution(block)
-                && ((is_final && !awaits_merge(block, &blocks)) || self.is_expired_at(block.resolution, block))
-                && !self.is_changing(block.min_time, block.max_time, &plan.jobs)
-            {
-                jobs.push(Job::new(Kind::Downsample(resolution), &[block]));
+            match self.next_job(block, blocks, &plan.jobs) {
+                Ok(job) => jobs.extend(job),
+                Err(why) => plan.obstacles.push(self.obstacle(block, why)),
+            }
+            let is_long = block.max_time.saturating_sub(block.min_time) > RANGES[3];
+            let is_too_long = |other: &&Candidate| !self.has_mergeable_span(&[block, other]);
+            if is_long && let Some(other) = partners(block, blocks).find(is_too_long) {
+                plan.obstacles
+                    .push(self.obstacle(block, Why::OverlapTooLong(other.ulid)));
             }
         }
         plan.jobs.append(&mut jobs);
     }
 
-    /// Merges each block into the largest complete range around it.
-    fn merges(&self, blocks: &[&Candidate], plan: &mut Plan) -> Vec<Job> {
-        let is_mergeable = |block: &&Candidate| self.policy.merge && block.is_mergeable();
-        let mut left: Vec<&Candidate> = blocks.iter().copied().filter(is_mergeable).collect();
-        let retention = left.first().map(|block| self.policy.retention.of(block.resolution));
-        let retention = retention.filter(|period| !period.is_zero()).map_or(i64::MAX, millis);
-        let mut jobs = Vec::new();
-        for length in RANGES.into_iter().rev() {
-            let is_smallest = length == RANGES[0];
-            // A block expires as a whole, so its length is how much longer than the retention it keeps samples.
-            if !is_smallest && length > retention / 2 {
-                continue;
-            }
-            let mut groups: BTreeMap<Timestamp, Vec<&Candidate>> = BTreeMap::new();
-            for block in left.drain(..) {
-                let start = range_start(block.min_time, length);
-                if block.max_time <= start.saturating_add(length) {
-                    groups.entry(start).or_default().push(block);
-                }
-            }
-            for (start, mut group) in groups.into_iter().filter(|(_, group)| group.len() > 1) {
-                let end = start.saturating_add(length);
-                if is_smallest {
-                    group.truncate(INPUTS_MAX);
-                }
-                let job = Job::new(Kind::Merge, &group);
-                let index_bytes: u64 = group.iter().map(|block| block.index_bytes).sum();
-                let is_due = (is_smallest || self.is_complete(end)) && !self.is_changing(start, end, &plan.jobs);
-                let fits = job.bytes <= self.policy.bytes_max && index_bytes <= INDEX_BYTES_MAX;
-                plan.oversized += usize::from(is_due && !fits);
-                match is_due && fits && group.len() <= INPUTS_MAX {
-                    true => jobs.push(job),
-                    false => left.append(&mut group),
-                }
-            }
+    /// The job for a block that is not merged in this round. `finer` are the jobs of the finer resolutions.
+    fn next_job(&self, block: &Candidate, blocks: &[&Candidate], finer: &[Job]) -> Result<Option<Job>, Why> {
+        if block.quarantined {
+            return Err(Why::Quarantined);
         }
-        jobs
+        if self.awaits_rebuild(block) {
+            return Ok(None);
+        }
+        if block.needs_rewrite && !block.fresh {
+            return Ok(Some(Job::new(Kind::Rewrite, &[block])));
+        }
+        let is_expired = self.is_expired_at(block.resolution, block);
+        let Some((resolution, need)) = self.underived.get(&block.ulid) else {
+            return if is_expired && self.awaits_decision(block) {
+                Err(Why::UndecidedDeletion)
+            } else {
+                Ok(None)
+            };
+        };
+        let job = self.lineage.downsampling(block, *resolution, need);
+        if !(job.is_rebuild || is_expired || (self.policy.merge && self.is_final(block.max_time))) {
+            return Ok(None);
+        }
+        if !self.policy.downsample {
+            return if job.is_rebuild {
+                Err(Why::DownsamplingDisabled)
+            } else {
+                Ok(None)
+            };
+        }
+        // Deleted samples leave the downsampled blocks at once, even if that has to be done twice.
+        let is_urgent = !block.needs_rewrite
+            && self
+                .lineage
+                .relatives(block)
+                .any(|other| other.resolution > block.resolution && other.needs_rewrite)
+            && !finer.iter().any(|job| block.overlaps(job.min_time, job.max_time));
+        if block.no_downsample {
+            Err(Why::NoDownsampleMark)
+        } else if block.no_query {
+            Err(Why::NoQueryMark)
+        } else if is_urgent {
+            Ok(Some(job))
+        } else if !self.policy.merge && !job.is_rebuild {
+            Err(Why::NotDownsampled)
+        } else if self.is_changing(block.min_time, block.max_time, finer) {
+            Err(Why::Fresh)
+        } else if let Some(other) = self.awaited_partner(block, blocks) {
+            Err(Why::AwaitsMerge(other.ulid))
+        } else {
+            Ok(Some(job))
+        }
+    }
+
+    /// An overlapping block that a raw block has yet to be merged with. Downsampling them separately would lose the
+    /// samples that only one of them has in a shared window, so that is done only if no merge is ever possible.
+    fn awaited_partner<'b>(&self, block: &'b Candidate, blocks: &'b [&'b Candidate]) -> Option<&'b Candidate> {
+        let index_bytes: u64 = partners(block, blocks)
+            .chain([block])
+            .map(|block| block.index_bytes)
+            .sum();
+        let partner = partners(block, blocks).find(|other| self.has_mergeable_span(&[block, other]));
+        partner.filter(|_| index_bytes <= merge::INDEX_BYTES_MAX)
     }
 }
 
-/// Whether a raw block overlaps another that it has yet to be merged with, for example for lack of disk space.
-/// Downsampling them separately would lose the samples that only one of them has in a shared window.
-fn awaits_merge(block: &Candidate, blocks: &[&Candidate]) -> bool {
+/// The raw blocks that overlap a raw block and may be merged with it.
+fn partners<'b>(block: &'b Candidate, blocks: &'b [&'b Candidate]) -> impl Iterator<Item = &'b Candidate> {
+    let blocks = if block.resolution == 0 && block.is_mergeable() {
+        blocks
+    } else {
+        &[]
+    };
     let is_partner = |other: &&Candidate| {
         other.ulid != block.ulid && other.is_mergeable() && other.overlaps(block.min_time, block.max_time)
     };
-    block.resolution == 0 && block.is_mergeable() && blocks.iter().any(is_partner)
+    blocks.iter().copied().filter(is_partner)
 }
 
 pub(super) fn range_start(at: Timestamp, length: i64) -> Timestamp {
     at.saturating_sub(at.rem_euclid(length))
 }
 
-/// The plans of all rounds until nothing is left to do, assuming that every job succeeds. Results get placeholder ids
-/// and the size of their inputs.
-pub(super) fn forecast(mut blocks: Vec<Candidate>, policy: &Policy) -> (Vec<Plan>, Vec<Candidate>) {
-    let (mut rounds, mut results) = (Vec::new(), 0);
-    loop {
-        let round = plan(&blocks, policy);
-        let mut gone: HashSet<Ulid> = round.superseded.iter().chain(&round.expired).copied().collect();
-        if gone.is_empty() && round.jobs.is_empty() {
-            return (rounds, blocks);
-        }
-        let by_id: HashMap<Ulid, &Candidate> = blocks.iter().map(|block| (block.ulid, block)).collect();
-        let mut written = Vec::new();
-        for job in &round.jobs {
-            let inputs: Vec<&Candidate> = job.inputs.iter().map(|id| by_id[id]).collect();
-            results += 1;
-            written.push(result_of(job, &inputs, Ulid::from_parts(0, results)));
-            if !matches!(job.kind, Kind::Downsample(_)) {
-                gone.extend(&job.inputs);
-            }
-        }
-        blocks.retain(|block| !gone.contains(&block.ulid));
-        blocks.append(&mut written);
-        rounds.push(round);
-    }
+/// The outcome of planning until nothing is left to do.
+pub(super) struct Forecast {
+    pub(super) rounds: Vec<Plan>,
+    /// What remains undone.
+    pub(super) obstacles: Vec<Obstacle>,
+    /// Every block that exists at some point.
+    pub(super) blocks: HashMap<Ulid, Candidate>,
+    /// What each new block is made from.
+    pub(super) inputs: HashMap<Ulid, Vec<Ulid>>,
 }
 
-/// The block that a job writes.
-pub(super) fn result_of(job: &Job, inputs: &[&Candidate], ulid: Ulid) -> Candidate {
-    let mut sources: Vec<Ulid> = inputs.iter().flat_map(|block| block.sources.clone()).collect();
-    sources.sort_unstable();
-    sources.dedup();
-    let level = inputs.iter().map(|block| block.level).max().unwrap_or(0);
-    let (resolution, level) = match job.kind {
-        Kind::Downsample(resolution) => (resolution, level),
-        Kind::Merge | Kind::Rewrite => (inputs[0].resolution, level.saturating_add(1)),
+/// No stream needs as many rounds. The limit keeps a fault in the planner from hanging an HTTP request.
+const ROUNDS_MAX: usize = 1000;
+
+/// Whether it is the id of a block that a forecast expects.
+pub(super) fn is_placeholder(ulid: Ulid) -> bool {
+    ulid.timestamp_ms() == Ulid(u128::MAX).timestamp_ms()
+}
+
+/// Plans all rounds, assuming that every job succeeds and changes something. Results get placeholder ids and the size
+/// of their inputs. Also returns the blocks that are left in the end.
+pub(super) fn forecast(mut live: Vec<Candidate>, policy: &Policy) -> (Forecast, Vec<Candidate>) {
+    let mut forecast = Forecast {
+        rounds: Vec::new(),
+        obstacles: Vec::new(),
+        inputs: HashMap::new(),
+        blocks: live.iter().map(|block| (block.ulid, block.clone())).collect(),
     };
-    let keeps_marks = job.kind == Kind::Rewrite;
-    Candidate {
-        ulid,
-        resolution,
-        min_time: job.min_time,
-        max_time: job.max_time,
-        level,
-        sources,
-        bytes: job.bytes,
-        no_compact: keeps_marks && inputs[0].no_compact && !inputs[0].quarantined,
-        no_downsample: keeps_marks && inputs[0].no_downsample,
-        no_query: keeps_marks && inputs[0].no_query,
-        ..Candidate::default()
+    loop {
+        let round = plan(&live, policy);
+        let mut gone: HashSet<Ulid> = round.superseded.iter().chain(&round.expired).copied().collect();
+        if (gone.is_empty() && round.jobs.is_empty()) || forecast.rounds.len() == ROUNDS_MAX {
+            forecast.obstacles = round.obstacles;
+            return (forecast, live);
+        }
+        for job in &round.jobs {
+            let ulid = Ulid(u128::MAX << 80 | forecast.blocks.len() as u128);
+            let result = job.result(|id| &forecast.blocks[id], ulid, false);
+            forecast.blocks.insert(ulid, result.clone());
+            forecast.inputs.insert(ulid, job.inputs.clone());
+            live.push(result);
+            gone.extend(job.retired());
+        }
+        live.retain(|block| !gone.contains(&block.ulid));
+        forecast.rounds.push(round);
     }
 }
 

@@ -1,9 +1,11 @@
 //! The compactor's own section of `meta.json`. Thanos drops the key when it derives a block, so the section is never
 //! inherited by another compactor's work.
 
+use super::plan::Section;
 use crate::block::BlockMeta;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use ulid::Ulid;
 
 const KEY: &str = "narthex";
 
@@ -16,6 +18,12 @@ pub(super) struct Provenance {
     /// Fingerprints of the series retention rules that no series of the block matches.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) retention_applied: BTreeSet<String>,
+    /// Revisions among the sources that the samples do not reflect.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) nominal: Vec<Ulid>,
+    /// The time ranges that a downsampled block was merged from.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) sections: Vec<Section>,
 }
 
 impl Provenance {

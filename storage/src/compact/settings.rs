@@ -24,7 +24,7 @@ pub enum Scope {
     All,
     /// Downsampling, and the merges and rewrites that must precede it.
     Downsample,
-    /// Only retention and deletion requests.
+    /// Only retention and deletion requests, with the downsampled blocks that they change.
     Retention,
     /// Only the deletion of marked blocks and abandoned uploads.
     Cleanup,
@@ -71,6 +71,12 @@ impl CompactorSettings {
             stand_down: false,
             scope: Scope::All,
         }
+    }
+
+    /// The free space where the work directory is or will be.
+    pub fn free_space(&self, fs: &dyn model::env::Fs) -> u64 {
+        let mut dirs = self.work_dir.ancestors();
+        dirs.find_map(|dir| fs.free_space(dir).ok()).unwrap_or(u64::MAX)
     }
 
     pub(super) fn replica_labels(&self) -> &[String] {

@@ -3,6 +3,8 @@
 mod bucket;
 mod world;
 mod faults;
+mod derived;
+mod recovery;
 
 use super::*;
 use crate::{
@@ -130,9 +132,10 @@ fn a_deletion_is_applied_to_every_resolution_and_spares_other_blocks() {
     world.delete("b", TimeRange::ALL);
     world.delete("a", TimeRange::new(0, 10 * 60_000));
     let before = world.query("t");
-    assert_eq!(world.compact().rewritten, 6);
+    let report = world.compact();
+    assert_eq!((report.rewritten, report.downsampled), (4, 2));
     assert_eq!(world.query("t"), before);
-    assert_eq!(world.sizes(), [(0, 1), (0, 10), (5, 1), (5, 10), (60, 1), (60, 1)]);
+    assert_eq!(world.sizes(), [(0, 1), (0, 10), (5, 1), (5, 10), (60, 1), (60, 2)]);
     assert!(world.blocks().iter().any(|meta| meta.ulid == untouched));
     for meta in world.blocks() {
         let index = crate::index::Index::open(model::env::Mapped::new(world.object(meta.ulid, "index"))).unwrap();
@@ -203,10 +206,12 @@ fn the_inputs_of_a_damaged_result_are_kept_and_restored() {
     let result = world.blocks()[0].ulid;
     world.damage(result);
     world.settings.downsample = true;
-    assert_eq!(world.compact().quarantined, 1);
+    let repaired = world.fork();
+    assert_eq!(block_on(editor(&repaired).repair(result)).unwrap(), Repair::Restored(2));
+    assert_eq!(repaired.query("t"), before);
+    let report = world.compact();
+    assert_eq!((report.restored, report.quarantined, report.deleted), (2, 0, 0));
     world.clock.set(30 * DAY);
-    assert_eq!(world.compact().deleted, 0);
-    assert_eq!(block_on(editor(&world).repair(result)).unwrap(), Repair::Restored(2));
     world.compact();
     assert_eq!((world.query("t"), world.sizes().len()), (before, 3));
 }

@@ -8,7 +8,7 @@ use crate::{
         ui::{self, Serves},
     },
     server::{Front, auth::Web, tenancy},
-    settings::{ServerSettings, is_compactor_flag},
+    settings::{CompactSettings, ServerSettings, is_compactor_flag},
 };
 use anyhow::ensure;
 use axum::{Router, http::StatusCode, routing::get};
@@ -60,6 +60,7 @@ impl Build<'_> {
     pub(super) fn start_compactor(&mut self, local: &Local) -> anyhow::Result<()> {
         if let Some(ingester) = &local.ingester {
             let retention = self.settings.compact.retention(&self.env)?;
+            CompactSettings::warn_if_minutes(&retention);
             ingester.set_retention(move |tenant| retention.periods(tenant.as_str()).longest());
         }
         let (Some(settings), Some(store)) = (embedded(self.role, self.settings, &self.env)?, &local.bucket) else {
@@ -94,7 +95,9 @@ pub fn assemble_compactor(
     warn_if_exposed("HTTP", address, authenticates, "add credentials to --web.config.file");
     web.register_metrics(&mut registry);
     let store: Arc<dyn ObjectStore> = MeteredBucket::wrap(store, env.clock.clone(), &mut registry);
-    let compactor = Compactor::new(env.clone(), Arc::clone(&store), settings.compactor(env)?, &mut registry);
+    let compactor = settings.compactor(env)?;
+    CompactSettings::warn_if_minutes(&compactor.retention);
+    let compactor = Compactor::new(env.clone(), Arc::clone(&store), compactor, &mut registry);
     let about = "Narthex compacts a bucket.\n\nSee: /metrics, /api/v1/blocks\n";
     let router = blocks::routes(Some(store), settings.compactor(env)?, env).merge(process_routes(about, registry));
     let serves = Serves {

@@ -109,6 +109,7 @@ pub(super) fn translate(root: &Command, arguments: Vec<OsString>) -> Result<Tran
     }
     sections.finish(&mut line)?;
     if line.is_thanos {
+        keep_meaning(name, &mut line);
         add_defaults(name, &mut line)?;
     }
     let words = native_path
@@ -241,6 +242,19 @@ fn service(name: &str, line: &mut Line) -> Result<Option<Service>> {
     line.given
         .retain(|flag| !["wait-interval", "http-address"].contains(&&*flag.name));
     Ok((line.is_thanos && line.value("single-run") != Some("true")).then_some(service))
+}
+
+/// Selects Thanos's meaning of the flags that both programs have.
+fn keep_meaning(name: &str, line: &mut Line) {
+    if name == "rewrite" {
+        if !line.is_set("rewrite.semantics") {
+            line.set("rewrite.semantics", "thanos");
+        }
+        if line.value("delete-blocks").is_none() && line.value("dry-run") == Some("false") {
+            let note = "unlike in Thanos, the original blocks are marked for deletion even without --delete-blocks";
+            line.notes.push(note.to_owned());
+        }
+    }
 }
 
 /// Applies those defaults of Thanos that other machines rely on, unless the line sets addresses or

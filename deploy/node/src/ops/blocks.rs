@@ -8,17 +8,19 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use model::env::Env;
+use model::env::{Env, Fs};
 use object_store::ObjectStore;
 use serde_json::json;
 use std::sync::Arc;
 use storage::compact::{BlockOverview, CompactorSettings};
 use tower_http::compression::CompressionLayer;
 
-/// The routes; the timeline has the plan of `compactor`. Without a bucket they respond with 404.
+/// The routes; they show the plan of `compactor`. Without a bucket they respond with 404.
 pub(crate) fn routes(bucket: Option<Arc<dyn ObjectStore>>, compactor: CompactorSettings, env: &Env) -> Router {
     let overview = bucket.map(|store| Arc::new(BlockOverview::new(store, Arc::clone(&env.clock))));
     let compactor = Arc::new(compactor);
+    let (settings, fs) = (Arc::clone(&compactor), Arc::clone(&env.fs));
+    let blocks = move |State(overview), RawQuery(query)| blocks(overview, query, settings.clone(), fs.clone());
     let timeline = move |State(overview)| timeline(overview, compactor.clone());
     Router::new()
         .route("/api/v1/blocks", get(blocks))
@@ -36,7 +38,12 @@ async fn timeline(overview: Option<Arc<BlockOverview>>, compactor: Arc<Compactor
     }
 }
 
-async fn blocks(State(overview): State<Option<Arc<BlockOverview>>>, RawQuery(query): RawQuery) -> Response {
+async fn blocks(
+    overview: Option<Arc<BlockOverview>>,
+    query: Option<String>,
+    compactor: Arc<CompactorSettings>,
+    fs: Arc<dyn Fs>,
+) -> Response {
     let query = query.unwrap_or_default();
     if form_urlencoded::parse(query.as_bytes()).any(|(name, value)| name == "view" && value != "global") {
         return error(StatusCode::BAD_REQUEST, "bad_data", "only view=global is supported");
@@ -44,8 +51,9 @@ async fn blocks(State(overview): State<Option<Arc<BlockOverview>>>, RawQuery(que
     let Some(overview) = overview else {
         return error(StatusCode::NOT_FOUND, "not_found", "this process has no bucket");
     };
-    let overview = match overview.get().await {
-        Ok(overview) => overview,
+    let obstacles = overview.obstacles(&compactor, compactor.free_space(&*fs));
+    let (overview, obstacles) = match futures::future::try_join(overview.get(), obstacles).await {
+        Ok(both) => both,
         Err(failure) => return error(StatusCode::SERVICE_UNAVAILABLE, "unavailable", &failure.to_string()),
     };
     let refreshed_at = jiff::Timestamp::from_millisecond(overview.refreshed_at).unwrap_or_default();
@@ -53,6 +61,7 @@ async fn blocks(State(overview): State<Option<Arc<BlockOverview>>>, RawQuery(que
         "label": "",
         "blocks": overview.blocks,
         "quarantined": overview.quarantined,
+        "obstacles": obstacles,
         "refreshedAt": refreshed_at.to_string(),
         "err": overview.error,
     });

@@ -7,7 +7,7 @@ use super::{
 use anyhow::Context;
 use clap::Args;
 use config::{Error, Node, reload};
-use model::{env::Env, tenant::Tenant};
+use model::{env::Env, external::is_hidden, tenant::Tenant};
 use querier::replica::ReplicaSamples;
 use std::{path::PathBuf, time::Duration};
 use storage::compact::{CompactorSettings, Deduplication, Periods, Retention, SeriesRule};
@@ -94,6 +94,28 @@ fn period(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// The shortest period of each part of the policy, if it is at most ten years' worth of months.
+fn short_periods(retention: &Retention) -> Vec<(String, Duration)> {
+    let shortest = |periods: &Periods| {
+        let all = [periods.raw, periods.five_minutes, periods.one_hour].into_iter();
+        all.filter(|period| !period.is_zero()).min().unwrap_or(Duration::MAX)
+    };
+    let mut all = vec![("this bucket".to_owned(), shortest(&retention.default))];
+    all.extend(
+        retention
+            .tenants
+            .iter()
+            .map(|(id, periods)| (format!("tenant {id}"), shortest(periods))),
+    );
+    all.extend(
+        (1..)
+            .zip(&retention.series)
+            .map(|(number, rule)| (format!("series rule {number}"), rule.period)),
+    );
+    all.retain(|(_, period)| *period <= Duration::from_secs(120 * 60));
+    all
+}
+
 fn replica_label(name: &str) -> Result<String, String> {
     match name {
         "" | "__name__" | model::external::TENANT_LABEL => Err(format!("{name:?} cannot be a replica label")),
@@ -102,6 +124,18 @@ fn replica_label(name: &str) -> Result<String, String> {
 }
 
 impl CompactSettings {
+    /// Warns about retention periods of minutes, which were probably meant to be months.
+    pub(crate) fn warn_if_minutes(retention: &Retention) {
+        for (subject, period) in short_periods(retention) {
+            let minutes = period.as_secs().div_ceil(60);
+            tracing::warn!(
+                "RETENTION IS ONLY {minutes} MINUTES for {subject}: all older samples are deleted. The unit m means minutes; \
+             for {minutes} months write {}d. Correcting it within --delete-delay brings the blocks back",
+                minutes * 30
+            );
+        }
+    }
+
     /// The retention policy of the flags and the rules.
     pub(crate) fn retention(&self, env: &Env) -> anyhow::Result<Retention> {
         let mut retention = Retention::default();
@@ -187,6 +221,13 @@ fn series_rule(rule: &Node) -> Result<SeriesRule, Error> {
     if matchers.is_empty() {
         return Err(selector.error("the selector matches every series; set the tenant's retention instead"));
     }
+    if let Some(hidden) = matchers.iter().find(|matcher| is_hidden(&matcher.name)) {
+        return Err(selector.error(format_args!(
+            "selectors do not see the block label {}, so this rule would not match the intended series; \
+             name a tenant with the key `tenant`, or under `tenants`",
+            hidden.name
+        )));
+    }
     Ok(SeriesRule {
         tenant: (!id.is_blank()).then(|| tenant(&id)).transpose()?,
         selector: matchers,
@@ -236,6 +277,16 @@ mod tests {
     }
 
     #[test]
+    fn periods_of_minutes_are_noticed() {
+        let retention = parse("tenants: {a: {1h: 6m}, b: {raw: 0, 5m: 3h}}\nseries: [{selector: up, retention: 18m}]");
+        let minutes = |subject: &str, minutes: u64| (subject.to_owned(), Duration::from_secs(minutes * 60));
+        assert_eq!(
+            short_periods(&retention.unwrap()),
+            [minutes("tenant a", 6), minutes("series rule 1", 18)]
+        );
+    }
+
+    #[test]
     fn dangerous_or_ineffective_rules_are_errors() {
         for (text, message) in [
             ("tenants: {a: {raw: 90}}", "needs a unit"),
@@ -244,6 +295,14 @@ mod tests {
             ("series: [{selector: up}]", "needs a selector"),
             ("series: [{selector: '{}', retention: 7d}]", "every series"),
             ("series: [{selector: up, retention: 1y}]", "can only shorten"),
+            (
+                "series: [{selector: '{tenant_id!=\"gold\"}', retention: 7d}]",
+                "block label tenant_id",
+            ),
+            (
+                "series: [{selector: 'up{replica=\"\"}', retention: 7d}]",
+                "block label replica",
+            ),
         ] {
             let error = parse(text).unwrap_err();
             assert!(error.contains(message), "{text}: {error}");

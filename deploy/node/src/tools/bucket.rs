@@ -5,7 +5,7 @@ use crate::{env, ops::banner::say, settings::bucket};
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use config::{Secret, reload};
-use futures::StreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 use model::env::{Env, Fs};
 use object_store::{ObjectStore, ObjectStoreExt as _};
 use serde_json::{Value, json};
@@ -18,11 +18,11 @@ use std::{
 use storage::{
     block::{Block, BlockMeta, META_FILE},
     bucket::{
-        BlockListing, DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE,
-        NoCompactMark, NoDownsampleMark, NoQueryMark, block_object, check_files, list_blocks, mark_for_deletion,
+        BlockListing, BucketError, DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE,
+        NO_QUERY_MARK_FILE, NoCompactMark, NoDownsampleMark, NoQueryMark, block_object, list_blocks, mark_for_deletion,
         read_meta, write_mark,
     },
-    compact::{BlockEditor, CompactError, Outcome, Repair, verify_local},
+    compact::{BlockEditor, CompactError, Outcome, Repair, file_problems, missing_successors, verify_local},
 };
 use ulid::Ulid;
 
@@ -36,7 +36,7 @@ pub enum BucketTool {
     Ls(Options),
     /// Sum up a bucket by stream of blocks (external labels and resolution)
     Inspect(Options),
-    /// Check that every block is complete and has the sizes that its description names; with --deep read every sample
+    /// Check that every block is complete, and that every replaced block has its successor; with --deep read every sample
     Verify(Verify),
     /// Put a mark beside blocks: to be deleted, not to be compacted, downsampled or read
     Mark(Mark),
@@ -98,7 +98,7 @@ pub struct Verify {
     /// Fetch each block, check its checksums and read every sample
     #[arg(long)]
     deep: bool,
-    /// Replace damaged blocks: with their intact parents, or else with a copy without the damaged chunks. Implies --deep
+    /// Restore blocks without a successor, and replace damaged ones: with their intact parents, or else with a copy without the damaged chunks. Implies --deep
     #[arg(long)]
     repair: bool,
     /// Check only this block (repeatable)
@@ -311,17 +311,20 @@ async fn find(options: &Options, env: &Env) -> anyhow::Result<(Arc<dyn ObjectSto
     let listed = list_blocks(&*store).await?;
     let reads = listed.into_values().map(|listing| async {
         let meta = match listing.is_complete() {
-            true => read_meta(&*store, listing.ulid)
-                .await
-                .map_err(|error| error.to_string()),
+            true => match read_meta(&*store, listing.ulid).await {
+                Err(BucketError::Store { what, error }) if !matches!(error, object_store::Error::NotFound { .. }) => {
+                    return Err(BucketError::Store { what, error });
+                }
+                read => read.map_err(|error| error.to_string()),
+            },
             false => Err(format!("{META_FILE} is missing: the upload is not complete")),
         };
-        Found { listing, meta }
+        Ok(Found { listing, meta })
     });
     let mut blocks: Vec<Found> = futures::stream::iter(reads)
         .buffer_unordered(READS_IN_FLIGHT)
-        .collect()
-        .await;
+        .try_collect()
+        .await?;
     blocks.sort_by_key(|block| block.listing.ulid);
     Ok((store, blocks))
 }
@@ -434,6 +437,7 @@ impl Verify {
             );
         }
         blocks.retain(|block| self.id.is_empty() || self.id.contains(&block.listing.ulid));
+        let orphans = missing_successors(&*store).await?;
         let dir = TempDir::new(env);
         let editor = match self.deep || self.repair {
             true => Some(BlockEditor::open(env.clone(), store, &dir.path).await?),
@@ -442,7 +446,10 @@ impl Verify {
         let (mut rows, mut code) = (Vec::new(), ExitCode::SUCCESS);
         for block in &blocks {
             let result = self.check(block, editor.as_ref()).await;
-            let result = result.with_context(|| format!("verify block {}", block.listing.ulid))?;
+            let mut result = result.with_context(|| format!("verify block {}", block.listing.ulid))?;
+            if orphans.contains(&block.listing.ulid) {
+                result = self.restore(block.listing.ulid, result, editor.as_ref()).await;
+            }
             let result = result.unwrap_or_else(|problem| {
                 code = ExitCode::FAILURE;
                 problem
@@ -453,11 +460,36 @@ impl Verify {
         Ok(code)
     }
 
+    /// Adds to the `result` of a replaced block that its successor is lost, and restores the block on request.
+    async fn restore(
+        &self,
+        ulid: Ulid,
+        result: Result<String, String>,
+        editor: Option<&BlockEditor>,
+    ) -> Result<String, String> {
+        let (Ok(own) | Err(own)) = result;
+        let is_whole = own.starts_with("ok");
+        let lost = "marked as replaced, but its successor is missing or damaged";
+        let problem = if is_whole {
+            lost.to_owned()
+        } else {
+            format!("{own}; {lost}")
+        };
+        let Some(editor) = editor.filter(|_| self.repair) else {
+            return Err(format!("{problem}; --repair or the compactor restores it"));
+        };
+        match editor.restore(ulid).await {
+            Ok(()) if is_whole => Ok(format!("{problem}; restored")),
+            Ok(()) => Err(format!("{problem}; restored, so repeat the repair")),
+            Err(error) => Err(format!("{problem}; repair failed: {error}")),
+        }
+    }
+
     /// The inner error is a problem that remains.
     async fn check(&self, block: &Found, editor: Option<&BlockEditor>) -> anyhow::Result<Result<String, String>> {
         let ulid = block.listing.ulid;
         let mut problems = match &block.meta {
-            Ok(meta) => check_files(&block.listing.files, meta),
+            Ok(meta) => file_problems(&block.listing, meta),
             Err(reason) => return Ok(Err(reason.clone())),
         };
         if let Some(editor) = editor.filter(|_| problems.is_empty()) {
@@ -482,6 +514,12 @@ impl Verify {
             return Ok(Ok(format!("{problem}; already marked for deletion")));
         }
         Ok(match editor.repair(ulid).await {
+            Ok(Repair::Discarded) => Ok(format!(
+                "{problem}; marked for deletion, the compactor downsamples it again"
+            )),
+            Ok(Repair::Restored(1)) => Ok(format!(
+                "{problem}; restored from its parent, so repeat any `rewrite` of that"
+            )),
             Ok(Repair::Restored(parents)) => Ok(format!("{problem}; restored from its {parents} parents")),
             Ok(Repair::Salvaged(Outcome::Written(meta))) => {
                 let (before, after) = (

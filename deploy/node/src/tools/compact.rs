@@ -1,8 +1,9 @@
 //! `narthex compact`, and the bucket tools that run a part of it.
 
+use super::bucket::TempDir;
 use crate::{
     ops::banner::say,
-    settings::{ServerSettings, bucket, is_compactor_flag},
+    settings::{CompactSettings, ServerSettings, bucket, is_compactor_flag},
 };
 use clap::Args;
 use model::env::Env;
@@ -57,8 +58,8 @@ pub(crate) fn uses(tool: &str, flag: &str) -> bool {
                 ])
         }
         "cleanup" => flag == "delete-delay",
-        "retention" => among(&["retention", "downsampling.", "consistency-delay"]),
-        _ => among(&["retention", "consistency-delay"]),
+        "retention" => among(&["retention", "delete-delay", "downsampling.", "consistency-delay"]),
+        _ => among(&["retention", "delete-delay", "consistency-delay"]),
     }
 }
 
@@ -83,10 +84,11 @@ impl Pass {
         }
     }
 
-    /// Works until nothing is left. The exit code is 1 if something failed.
+    /// Works until nothing is left. The exit code is 1 if something failed or is blocked.
     pub(crate) async fn run(self, scope: Scope, env: &Env) -> anyhow::Result<ExitCode> {
         let mut settings = self.settings.compactor(env)?;
         settings.scope = scope;
+        CompactSettings::warn_if_minutes(&settings.retention);
         let mut compactor = Compactor::new(
             env.clone(),
             self.open_bucket(env)?.store,
@@ -96,12 +98,14 @@ impl Pass {
         if self.dry_run {
             let steps = compactor.preview().await?;
             steps.iter().for_each(|step| say(format_args!("would {step}")));
+            let losses = compactor.preview_losses(&TempDir::new(env).path).await?;
+            losses.iter().for_each(|loss| say(format_args!("would {loss}")));
             say(format_args!("dry run: {} steps, nothing changed", steps.len()));
             return Ok(ExitCode::SUCCESS);
         }
         let report = compactor.run_once(&|line| say(line)).await?;
         say(&report);
-        Ok(if report.failed == 0 {
+        Ok(if report.is_success() {
             ExitCode::SUCCESS
         } else {
             ExitCode::FAILURE

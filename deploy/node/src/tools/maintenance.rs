@@ -43,7 +43,7 @@ impl Maintenance {
 
     pub(crate) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
         match self {
-            Self::Rewrite(tool) => tool.run(env).await.map(|()| ExitCode::SUCCESS),
+            Self::Rewrite(tool) => tool.run(env).await,
             Self::Retention(pass) => pass.run(Scope::Retention, env).await,
             Self::Cleanup(pass) => pass.run(Scope::Cleanup, env).await,
             Self::Downsample(pass) => pass.run(Scope::Downsample, env).await,

@@ -2,14 +2,14 @@
 
 use super::bucket::{Location, TempDir};
 use crate::{ops::banner::say, settings::relabel::relabel_rules};
-use anyhow::{Context, ensure};
-use clap::Args;
+use anyhow::{Context, bail, ensure};
+use clap::{Args, ValueEnum};
 use config::{Error, Node, reload};
 use model::{env::Env, matcher::Matcher, time::TimeRange};
-use std::{path::PathBuf, sync::Arc};
+use std::{path::PathBuf, process::ExitCode, sync::Arc};
 use storage::{
     bucket::read_meta,
-    compact::{self, BlockEditor, Outcome},
+    compact::{self, BlockEditor, Outcome, Semantics},
 };
 use ulid::Ulid;
 
@@ -18,7 +18,7 @@ use ulid::Ulid;
 pub(crate) struct Rewrite {
     #[command(flatten)]
     bucket: Location,
-    /// Block to rewrite (repeatable). Name the downsampled blocks too
+    /// Block to rewrite (repeatable). The compactor then rebuilds its downsampled blocks
     #[arg(long, required = true, value_name = "ULID")]
     id: Vec<Ulid>,
     /// YAML list of deletions: `matchers` (a selector) and optional `intervals` of `mint` and `maxt` in milliseconds
@@ -41,19 +41,95 @@ pub(crate) struct Rewrite {
     /// The same YAML inline
     #[arg(long = "rewrite.to-relabel-config", value_name = "YAML", allow_hyphen_values = true)]
     relabel: Option<String>,
+    /// How the deletions are read. Needed only for a block on which the two differ; `thanos` on a Thanos command line
+    #[arg(long = "rewrite.semantics", value_enum, value_name = "NAME")]
+    semantics: Option<Reading>,
     /// Replace the blocks. Without this flag, only print what would change
     #[arg(long)]
     no_dry_run: bool,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Reading {
+    /// As in a query: a missing label is empty, and external labels match. Deletions come before relabelling
+    Query,
+    /// As in Thanos: a series without the label never matches, nor do external labels. Relabelling comes first
+    Thanos,
+}
+
 impl Rewrite {
-    pub(super) async fn run(self, env: &Env) -> anyhow::Result<()> {
-        let read = |text: &Option<String>, file: &Option<PathBuf>| match file {
-            Some(path) => reload::read(env, path).map(Some),
-            None => Ok(text.clone()),
+    /// The exit code is 1 if a downsampled block keeps samples that were to be changed.
+    pub(super) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
+        let rewrite = self.parse(env)?;
+        let (store, dir) = (self.bucket.open(env)?, TempDir::new(env));
+        let editor = BlockEditor::open(env.clone(), Arc::clone(&store), &dir.path).await?;
+        // For all blocks first, so that a refusal changes none.
+        for id in self.id.iter().filter(|_| self.semantics.is_none()) {
+            if let Some(series) = editor.ambiguous_series(*id, &rewrite).await? {
+                bail!(
+                    "Thanos and a query differ on whether the deletions match the series {series} of block {id}: Thanos \
+                     spares a series that lacks a label of the selector, and relabels first. Choose with \
+                     --rewrite.semantics=thanos or --rewrite.semantics=query"
+                );
+            }
+        }
+        let mut code = ExitCode::SUCCESS;
+        for id in &self.id {
+            let (before, context) = (read_meta(&*store, *id).await?.stats, || format!("rewrite block {id}"));
+            if rewrite.dry_run {
+                let impact = editor.impact(*id, &rewrite).await.with_context(context)?;
+                say(format_args!(
+                    "{id}: would delete {impact}, and relabel {} series",
+                    impact.relabelled
+                ));
+            }
+            let outcome = editor.rewrite(*id, &rewrite).await.with_context(context)?;
+            match &outcome {
+                Outcome::Written(meta) => say(format_args!(
+                    "{id} -> {}: {} of {} series and {} of {} samples remain",
+                    meta.ulid, meta.stats.num_series, before.num_series, meta.stats.num_samples, before.num_samples
+                )),
+                Outcome::Empty => say(format_args!("{id}: no sample remains")),
+                _ => {
+                    say(format_args!("{id}: no series matches"));
+                    continue;
+                }
+            }
+            for (coarse, follows) in editor.downsampled(*id, outcome == Outcome::Empty) {
+                match (follows, &outcome) {
+                    _ if self.id.contains(&coarse) => {}
+                    (true, Outcome::Empty) => say(format_args!("{id}: its downsampled block {coarse} goes with it")),
+                    (true, _) => say(format_args!(
+                        "{id}: the compactor rebuilds its downsampled block {coarse}"
+                    )),
+                    (false, _) => {
+                        eprintln!(
+                            "{id}: its downsampled block {coarse} cannot be rebuilt from it; rewrite that too with --id={coarse}"
+                        );
+                        code = ExitCode::FAILURE;
+                    }
+                }
+            }
+        }
+        if rewrite.dry_run {
+            say("dry run: nothing changed; add --no-dry-run to apply");
+        }
+        Ok(code)
+    }
+
+    fn parse(&self, env: &Env) -> anyhow::Result<compact::Rewrite> {
+        let is_thanos = self.semantics == Some(Reading::Thanos);
+        let read = |text: &Option<String>, file: &Option<PathBuf>| {
+            let text = match file {
+                Some(path) => Some(reload::read(env, path)?),
+                None => text.clone(),
+            };
+            let expand = |text: String| if is_thanos { with_variables(&text) } else { Ok(text) };
+            text.map(expand).transpose()
         };
         let mut rewrite = compact::Rewrite::default();
         rewrite.dry_run = !self.no_dry_run;
+        rewrite.semantics = if is_thanos { Semantics::Thanos } else { Semantics::Query };
         if let Some(text) = read(&self.delete, &self.delete_file)? {
             rewrite.deletions = deletions(&text).context("--rewrite.to-delete-config")?;
         }
@@ -65,31 +141,31 @@ impl Rewrite {
             !rewrite.deletions.is_empty() || rewrite.relabel.is_some(),
             "nothing to do: give --rewrite.to-delete-config or --rewrite.to-relabel-config"
         );
-        let (store, dir) = (self.bucket.open(env)?, TempDir::new(env));
-        let editor = BlockEditor::open(env.clone(), Arc::clone(&store), &dir.path).await?;
-        for id in self.id {
-            let before = read_meta(&*store, id).await?.stats;
-            let outcome = editor.rewrite(id, &rewrite).await;
-            match outcome.with_context(|| format!("rewrite block {id}"))? {
-                Outcome::Written(meta) => say(format_args!(
-                    "{id} -> {}: {} of {} series and {} of {} samples remain",
-                    meta.ulid, meta.stats.num_series, before.num_series, meta.stats.num_samples, before.num_samples
-                )),
-                Outcome::Empty => say(format_args!("{id}: no sample remains")),
-                _ => say(format_args!("{id}: no series matches")),
-            }
-        }
-        if rewrite.dry_run {
-            say("dry run: nothing changed; add --no-dry-run to apply");
-        }
-        Ok(())
+        Ok(rewrite)
     }
+}
+
+/// Replaces each `$(NAME)` by that environment variable, as Thanos does.
+fn with_variables(text: &str) -> anyhow::Result<String> {
+    let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    let mut pieces = text.split("$(");
+    let mut expanded = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        match piece.split_once(')').filter(|(name, _)| is_name(name)) {
+            Some((name, rest)) => {
+                let value = std::env::var(name).with_context(|| format!("the rewrite configuration uses $({name})"))?;
+                expanded.extend([&value, rest]);
+            }
+            None => expanded.extend(["$(", piece]),
+        }
+    }
+    Ok(expanded)
 }
 
 fn deletions(text: &str) -> Result<Vec<(Vec<Matcher>, TimeRange)>, Error> {
     let mut deletions = Vec::new();
     for item in Node::parse(text)?.items()? {
-        item.check_keys(&["matchers", "intervals"])?;
+        item.check_keys(&["matchers", "intervals", "request_id"])?;
         let selector = promql::parse::parse_selector(item.get("matchers").text()?);
         let selector = selector.map_err(|error| item.error(error))?;
         if selector.is_empty() {

@@ -27,6 +27,9 @@ fn policy(now: Timestamp, [raw, five_minutes, one_hour]: [u64; 3]) -> Policy {
     let days = |days: u64| Duration::from_secs(days * 86_400);
     Policy {
         now,
+        trusted_now: now,
+        expire: true,
+        write: true,
         retention: Periods {
             raw: days(raw),
             five_minutes: days(five_minutes),
@@ -36,6 +39,14 @@ fn policy(now: Timestamp, [raw, five_minutes, one_hour]: [u64; 3]) -> Policy {
         downsample: true,
         bytes_max: u64::MAX,
     }
+}
+
+/// Gives the results of a forecast real ids.
+fn renamed(mut blocks: Vec<Candidate>, time: u64) -> Vec<Candidate> {
+    for block in blocks.iter_mut().filter(|block| is_placeholder(block.ulid)) {
+        block.ulid = Ulid::from_parts(time, block.ulid.random());
+    }
+    blocks
 }
 
 /// Start and length in hours of the blocks of one resolution.
@@ -73,14 +84,25 @@ fn a_fresh_copy_defers_only_the_ranges_around_it() {
 #[test]
 fn raw_data_expires_only_after_it_was_downsampled() {
     let policy = policy(400 * DAY, [1, 30, 0]);
-    let (rounds, blocks) = forecast(vec![block(0, 0)], &policy);
-    assert!(rounds[0].expired.is_empty());
+    let (all, blocks) = forecast(vec![block(0, 0)], &policy);
+    assert!(all.rounds[0].expired.is_empty());
     assert_eq!((blocks.len(), spans(&blocks, RESOLUTION_1H)), (1, vec![(0, 2)]));
     let damaged = [Candidate {
         quarantined: true,
         ..block(0, 0)
     }];
-    assert_eq!(plan(&damaged, &policy), Plan::default());
+    let obstacles = vec![Obstacle {
+        block: damaged[0].ulid,
+        why: Why::Quarantined,
+        delays_expiry: true,
+    }];
+    assert_eq!(
+        plan(&damaged, &policy),
+        Plan {
+            obstacles,
+            ..Plan::default()
+        }
+    );
     assert_eq!(plan(&damaged, &self::policy(400 * DAY, [1, 30, 90])).expired.len(), 1);
 }
 
@@ -88,13 +110,19 @@ fn raw_data_expires_only_after_it_was_downsampled() {
 fn short_retention_and_a_small_disk_keep_blocks_small() {
     let (_, blocks) = forecast(history(14, 1), &policy(14 * DAY, [7, 0, 0]));
     assert_eq!(spans(&blocks, 0), [(144, 48), (192, 48), (240, 48), (288, 48)]);
+    assert_eq!(
+        spans(&blocks, RESOLUTION_5M).len(),
+        7,
+        "each can be rebuilt while its raw block exists"
+    );
+    let (_, blocks) = forecast(renamed(blocks, 2), &policy(21 * DAY, [7, 0, 0]));
     assert_eq!(spans(&blocks, RESOLUTION_5M), [(0, 336)]);
     let small = Policy {
         bytes_max: 10,
         ..policy(2 * DAY, [0; 3])
     };
     let plan = plan(&history(2, 1), &small);
-    assert_eq!((plan.jobs.len(), plan.oversized), (6, 1));
+    assert_eq!((plan.jobs.len(), plan.obstacles[0].why), (6, Why::DiskSpace(24)));
     let full = Policy { bytes_max: 1, ..small };
     assert_eq!(
         super::plan(&history(2, 2), &full).jobs,
@@ -107,12 +135,73 @@ fn short_retention_and_a_small_disk_keep_blocks_small() {
 fn of_two_results_of_one_job_exactly_one_stays() {
     let mut blocks = history(1, 2)[..2].to_vec();
     let job = plan(&blocks, &policy(HOUR, [0; 3])).jobs.remove(0);
-    let results = [7, 8].map(|number| result_of(&job, &[&blocks[0], &blocks[1]], Ulid::from_parts(2, number)));
+    let results =
+        [8, 7].map(|number| job.result(|id| &blocks[id.random() as usize], Ulid::from_parts(2, number), false));
     blocks.extend(results);
     let ids = |blocks: &[Candidate]| blocks.iter().map(|block| block.ulid).collect::<Vec<_>>();
-    assert_eq!(plan(&blocks, &policy(HOUR, [0; 3])).superseded, ids(&blocks[..3]));
+    assert_eq!(
+        plan(&blocks, &policy(HOUR, [0; 3])).superseded,
+        ids(&blocks[..3]),
+        "the older stays, as in Thanos"
+    );
     blocks[3].quarantined = true;
-    assert_eq!(plan(&blocks, &policy(HOUR, [0; 3])).superseded, ids(&blocks[..2]));
+    assert_eq!(
+        plan(&blocks, &policy(HOUR, [0; 3])).superseded,
+        [0, 1, 3].map(|index| blocks[index].ulid)
+    );
+}
+
+#[test]
+fn a_long_imported_block_takes_in_what_overlaps_it() {
+    let long = |number, start: i64| Candidate {
+        min_time: start * HOUR,
+        max_time: (start + 486) * HOUR,
+        ..block(number, 0)
+    };
+    for retention in [[0; 3], [3, 0, 0]] {
+        let (all, blocks) = forecast(
+            vec![long(0, 486), block(1, 250), block(2, 400)],
+            &policy(90 * DAY, retention),
+        );
+        assert_eq!(
+            (spans(&blocks, RESOLUTION_1H), all.obstacles),
+            (vec![(486, 486)], vec![])
+        );
+    }
+    // A chain of overlapping blocks does not become one.
+    let chain = (0..20).map(|number| long(number, number as i64 * 400)).collect();
+    let (all, blocks) = forecast(chain, &policy(900 * DAY, [0; 3]));
+    assert!(spans(&blocks, 0).iter().all(|(_, length)| *length <= 62 * 24));
+    assert_eq!(spans(&blocks, RESOLUTION_1H), spans(&blocks, 0));
+    assert!(matches!(all.obstacles[0].why, Why::OverlapTooLong(_)));
+}
+
+#[test]
+fn backfill_is_never_taken_for_all_the_data_of_its_time() {
+    let coarse = |number, sources: &[u128]| Candidate {
+        resolution: RESOLUTION_5M,
+        sources: sources.iter().map(|number| Ulid::from_parts(1, *number)).collect(),
+        ..block(number, 0)
+    };
+    // Upload 1 is in both blocks. Upload 0 is of the same time, but its raw data is gone.
+    let jobs = plan(&[coarse(8, &[0, 1]), coarse(9, &[1, 2])], &policy(90 * DAY, [0; 3])).jobs;
+    assert_eq!(
+        (jobs[0].kind, jobs[0].inputs.len(), jobs[0].cuts.len()),
+        (Kind::Merge, 2, 0)
+    );
+}
+
+#[test]
+fn raw_data_waits_for_a_deletion_that_can_still_be_cancelled() {
+    let covered = Candidate {
+        has_undecided_deletion: true,
+        ..block(0, 0)
+    };
+    let (all, blocks) = forecast(vec![covered], &policy(90 * DAY, [1, 0, 0]));
+    assert_eq!(
+        (spans(&blocks, 0).len(), all.obstacles[0].why),
+        (1, Why::UndecidedDeletion)
+    );
 }
 
 proptest! {
@@ -133,10 +222,9 @@ proptest! {
         let mut blocks = Vec::new();
         for (batch, late) in uploaded.chunks(uploaded.len().div_ceil(2)).enumerate() {
             blocks.extend_from_slice(late);
-            blocks = forecast(blocks, &policy).1;
-            for block in blocks.iter_mut().filter(|block| block.ulid.timestamp_ms() == 0) {
-                block.ulid = Ulid::from_parts(2 + batch as u64, block.ulid.random());
-            }
+            let (all, left) = forecast(blocks, &policy);
+            prop_assert!(all.rounds.len() < 30);
+            blocks = renamed(left, 2 + batch as u64);
         }
         for upload in &uploaded {
             for resolution in [0, RESOLUTION_5M, RESOLUTION_1H] {

@@ -213,7 +213,6 @@ pub(super) const ROWS: &[Row] = &[
     Row("rewrite", "delete-blocks?", Refuse(&["true"], "the original blocks are always marked for deletion; copy them first with `tools bucket replicate --id`")),
     Row("rewrite", "prom-blocks?", Refuse(OFF, "upload the blocks with `tools bucket upload-blocks --label` first")),
     Row("rewrite", "rewrite.add-change-log?", Unnecessary("a dry run prints the changes")),
-    Row("retention", "delete-delay", Unnecessary("this tool only marks blocks; `tools bucket cleanup` deletes them")),
     Row("cleanup", "consistency-delay", Unnecessary("an incomplete upload is deleted after 48 hours")),
     Row("downsample", "wait-interval", Custom("The same: the tool repeats at this interval", values::read_elsewhere)),
     Row("replicate", "single-run?", Custom("The same: without it, the tool repeats every minute", values::read_elsewhere)),

@@ -65,6 +65,7 @@ fn flags_are_translated() {
         ("rule --tsdb.retention=2d --objstore.config-file=b", format!("rule --objstore.config-file=b {ANY}")),
         ("compact -w --no-downsampling.disable --web.external-prefix=c", "compact --wait --downsampling.disable=false --web.external-url=/c --web.route-prefix=/ --http.address=0.0.0.0:10902".into()),
         ("tools bucket --objstore.config-file b ls -o wide", "tools bucket ls --objstore.config-file=b --output=table".into()),
+        ("tools bucket rewrite --no-dry-run --delete-blocks", "tools bucket rewrite --no-dry-run --rewrite.semantics=thanos".into()),
         ("tools bucket replicate --objstore-to.config=b --single-run --compaction-min=3", "tools bucket replicate --objstore-to.config=b --compaction=3 --compaction=4".into()),
     ] {
         assert_eq!(native(thanos), expected);

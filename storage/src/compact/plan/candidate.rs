@@ -1,0 +1,129 @@
+//! What the planner knows about a block.
+
+use crate::compact::{deletions::Coverage, revision::is_revision};
+use model::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use ulid::Ulid;
+
+/// A block that is not marked for deletion.
+#[derive(Debug, Clone, Default)]
+pub(in crate::compact) struct Candidate {
+    pub(in crate::compact) ulid: Ulid,
+    pub(in crate::compact) resolution: i64,
+    pub(in crate::compact) min_time: Timestamp,
+    /// Exclusive.
+    pub(in crate::compact) max_time: Timestamp,
+    pub(in crate::compact) level: u32,
+    /// Uploads and revisions: sorted, distinct and not empty.
+    pub(in crate::compact) sources: Vec<Ulid>,
+    /// Revisions that it lists only to replace the blocks that had them. Its samples do not reflect them.
+    pub(in crate::compact) nominal: Vec<Ulid>,
+    /// What a downsampled block was merged from; empty if that is unknown.
+    pub(in crate::compact) sections: Vec<Section>,
+    pub(in crate::compact) bytes: u64,
+    pub(in crate::compact) index_bytes: u64,
+    /// Younger than the consistency delay, so more copies may follow.
+    pub(in crate::compact) fresh: bool,
+    pub(in crate::compact) no_compact: bool,
+    pub(in crate::compact) no_downsample: bool,
+    pub(in crate::compact) no_query: bool,
+    pub(in crate::compact) quarantined: bool,
+    /// Its objects differ from its `meta.json`.
+    pub(in crate::compact) incomplete: bool,
+    /// A deletion request or a series retention rule has not been applied to it.
+    pub(in crate::compact) needs_rewrite: bool,
+    /// A deletion request that can still be cancelled is pending for a part of its time range. One for all of it
+    /// removes whole series, which needs no raw data.
+    pub(in crate::compact) has_undecided_deletion: bool,
+    pub(in crate::compact) coverage: Coverage,
+}
+
+/// The time range of some of a block's uploads. Each upload counts in one section.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::compact) struct Section {
+    pub(super) min_time: Timestamp,
+    pub(super) max_time: Timestamp,
+    pub(super) uploads: usize,
+}
+
+impl Section {
+    pub(super) fn overlaps(&self, min_time: Timestamp, max_time: Timestamp) -> bool {
+        self.min_time < max_time && min_time < self.max_time
+    }
+}
+
+impl Candidate {
+    pub(super) fn is_mergeable(&self) -> bool {
+        !self.no_compact && !self.no_query && !self.quarantined
+    }
+
+    /// Whether queries get all of its samples.
+    pub(in crate::compact) fn is_usable(&self) -> bool {
+        !(self.quarantined || self.incomplete || self.no_query)
+    }
+
+    pub(super) fn overlaps(&self, min_time: Timestamp, max_time: Timestamp) -> bool {
+        self.min_time < max_time && min_time < self.max_time
+    }
+
+    /// The level-1 blocks whose samples it holds.
+    pub(in crate::compact) fn uploads(&self) -> impl Iterator<Item = &Ulid> {
+        self.sources.iter().filter(|id| !is_revision(id))
+    }
+
+    pub(in crate::compact) fn lists(&self, source: &Ulid) -> bool {
+        self.sources.binary_search(source).is_ok()
+    }
+
+    /// Whether its samples reflect this upload or revision.
+    pub(super) fn reflects(&self, source: &Ulid) -> bool {
+        self.lists(source) && !self.nominal.contains(source)
+    }
+
+    pub(super) fn reflected(&self) -> impl Iterator<Item = &Ulid> {
+        self.sources.iter().filter(|id| !self.nominal.contains(id))
+    }
+
+    /// Whether all of its uploads and its time range are also those of `other`.
+    pub(in crate::compact) fn is_within(&self, other: &Self) -> bool {
+        other.min_time <= self.min_time && self.max_time <= other.max_time && self.uploads().all(|id| other.lists(id))
+    }
+
+    pub(super) fn section(&self, uploads: usize) -> Section {
+        Section {
+            min_time: self.min_time,
+            max_time: self.max_time,
+            uploads,
+        }
+    }
+
+    /// The recorded sections, or else the whole block as one.
+    pub(super) fn known_sections(&self) -> Vec<Section> {
+        let uploads = self.uploads().count();
+        match self
+            .sections
+            .iter()
+            .map(|section| section.uploads as u128)
+            .sum::<u128>()
+            == uploads as u128
+        {
+            true => self.sections.clone(),
+            false => vec![self.section(uploads)],
+        }
+    }
+
+    /// Whether it holds everything that `other` does. The order is strict, so two blocks never supersede each other.
+    /// Of two equal blocks the older stays, as in Thanos.
+    pub(super) fn supersedes(&self, other: &Self) -> bool {
+        let rank = |block: &Self| (block.sources.len(), block.level, Reverse(block.ulid));
+        self.resolution == other.resolution
+            && rank(self) > rank(other)
+            && !self.quarantined
+            && !self.incomplete
+            && (!self.no_query || other.no_query)
+            && self.min_time <= other.min_time
+            && self.max_time >= other.max_time
+            && other.sources.iter().all(|id| self.lists(id))
+    }
+}

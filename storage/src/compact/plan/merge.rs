@@ -1,0 +1,185 @@
+//! Chooses the blocks of one resolution that are merged.
+
+use super::{
+    Plan, Planner, RANGES,
+    candidate::Candidate,
+    job::{Job, Kind},
+    obstacle::Why,
+    range_start,
+};
+use crate::compact::{deletions::Coverage, retention::millis};
+use model::time::Timestamp;
+use std::collections::{BTreeMap, HashSet};
+use ulid::Ulid;
+
+/// Bounds the memory and open mappings of a job. Larger groups are merged through the smaller ranges first.
+const INPUTS_MAX: usize = 96;
+
+/// The index format ends at 64 GiB.
+pub(super) const INDEX_BYTES_MAX: u64 = 48 << 30;
+
+/// Overlapping blocks are merged across the aligned ranges up to this span: two of Prometheus's longest blocks. Without
+/// a limit, an import beside a year of live data would become one block.
+const SPAN_MAX: i64 = 62 * 86_400_000;
+
+impl<'a> Planner<'a> {
+    /// The merges of `blocks`, which have one resolution and are sorted by time.
+    pub(super) fn merges(&self, blocks: &[&'a Candidate], plan: &mut Plan) -> Vec<Job> {
+        let mut left: Vec<&Candidate> = blocks.iter().copied().filter(|block| block.is_mergeable()).collect();
+        let mut jobs = self.splices(&left, plan);
+        if self.policy.merge {
+            let remove = |left: &mut Vec<&Candidate>, jobs: &[Job]| {
+                let taken: HashSet<&Ulid> = jobs.iter().flat_map(|job| &job.inputs).collect();
+                left.retain(|block| !taken.contains(&block.ulid));
+            };
+            remove(&mut left, &jobs);
+            jobs.extend(self.range_merges(left.clone(), plan));
+            remove(&mut left, &jobs);
+            let overlaps = self.overlap_merges(&left, &jobs, plan);
+            jobs.extend(overlaps);
+        }
+        jobs
+    }
+
+    /// Puts rebuilt windows into a downsampled block that spans more than the raw block that they come from.
+    fn splices(&self, blocks: &[&'a Candidate], plan: &mut Plan) -> Vec<Job> {
+        let mut widest: Vec<&Candidate> = blocks.iter().copied().filter(|block| block.resolution > 0).collect();
+        widest.retain(|block| self.lineage.at(block, block.resolution).next().is_some());
+        widest.sort_by_cached_key(|block| (std::cmp::Reverse(block.uploads().count()), block.ulid));
+        let (mut jobs, mut taken) = (Vec::new(), HashSet::new());
+        for old in widest {
+            let mut group = vec![old];
+            for new in self.lineage.at(old, old.resolution) {
+                let is_apart = |other: &&Candidate| !other.overlaps(new.min_time, new.max_time);
+                if new.is_mergeable() && !taken.contains(&new.ulid) && group[1..].iter().all(is_apart) {
+                    group.push(new);
+                }
+            }
+            group.truncate(INPUTS_MAX);
+            let is_waiting = group.iter().any(|block| self.awaits_rebuild(block));
+            if group.len() < 2 || taken.contains(&old.ulid) || is_waiting || !self.is_feasible(&group, plan) {
+                continue;
+            }
+            taken.extend(group.iter().map(|block| block.ulid));
+            let proven = group[1..].iter().filter(|new| self.lineage.can_replace_range(new, old));
+            jobs.push(Job {
+                is_rebuild: true,
+                cuts: proven.map(|new| (new.min_time, new.max_time)).collect(),
+                ..Job::new(Kind::Merge, &group)
+            });
+        }
+        jobs
+    }
+
+    /// Merges each block into the largest complete range around it.
+    fn range_merges(&self, mut left: Vec<&'a Candidate>, plan: &mut Plan) -> Vec<Job> {
+        let longest = left.first().map_or(0, |block| self.longest_range(block.resolution));
+        let mut jobs = Vec::new();
+        for length in RANGES.into_iter().rev().filter(|length| *length <= longest) {
+            let is_smallest = length == RANGES[0];
+            let mut groups: BTreeMap<Timestamp, Vec<&Candidate>> = BTreeMap::new();
+            for block in left.drain(..).filter(|block| is_aligned(block, length)) {
+                groups
+                    .entry(range_start(block.min_time, length))
+                    .or_default()
+                    .push(block);
+            }
+            for (start, mut group) in groups.into_iter().filter(|(_, group)| group.len() > 1) {
+                let end = start.saturating_add(length);
+                if is_smallest {
+                    group.truncate(INPUTS_MAX);
+                }
+                let is_due = (is_smallest || self.is_complete(end))
+                    && !self.is_changing(start, end, &plan.jobs)
+                    && self.keeps_origins_apart(&group);
+                match is_due && group.len() <= INPUTS_MAX && self.is_feasible(&group, plan) {
+                    true => jobs.push(Job::new(Kind::Merge, &group)),
+                    false => left.append(&mut group),
+                }
+            }
+        }
+        jobs
+    }
+
+    /// Merges a block that no range holds, such as an imported one, with those that overlap it.
+    fn overlap_merges(&self, blocks: &[&'a Candidate], planned: &[Job], plan: &mut Plan) -> Vec<Job> {
+        let (mut jobs, mut taken) = (Vec::new(), HashSet::new());
+        let is_long = |block: &&Candidate| !is_aligned(block, self.longest_range(block.resolution));
+        for long in blocks.iter().copied().filter(is_long) {
+            let mut group = vec![long];
+            for other in blocks
+                .iter()
+                .filter(|other| other.overlaps(long.min_time, long.max_time))
+            {
+                if other.ulid != long.ulid && !taken.contains(&other.ulid) && group.len() < INPUTS_MAX {
+                    group.push(other);
+                    if !self.has_mergeable_span(&group) || !self.keeps_origins_apart(&group) {
+                        group.pop();
+                    }
+                }
+            }
+            let job = Job::new(Kind::Merge, &group);
+            let is_due = self.is_final(job.max_time)
+                && !self.is_changing(job.min_time, job.max_time, &plan.jobs)
+                && !self.is_changing(long.min_time, long.max_time, planned);
+            if group.len() > 1 && !taken.contains(&long.ulid) && is_due && self.is_feasible(&group, plan) {
+                taken.extend(job.inputs.iter().copied());
+                jobs.push(job);
+            }
+        }
+        jobs
+    }
+
+    /// A block expires as a whole, so its length is how much longer than the retention it keeps samples.
+    fn half_retention(&self, resolution: i64) -> i64 {
+        let period = self.policy.retention.of(resolution);
+        if period.is_zero() { i64::MAX } else { millis(period) / 2 }
+    }
+
+    fn longest_range(&self, resolution: i64) -> i64 {
+        let mut allowed = RANGES
+            .into_iter()
+            .filter(|length| *length <= self.half_retention(resolution));
+        allowed.next_back().unwrap_or(RANGES[0])
+    }
+
+    /// Whether overlapping blocks may become one: it is not much longer than the longest of them.
+    pub(super) fn has_mergeable_span(&self, group: &[&Candidate]) -> bool {
+        let length = |block: &&Candidate| block.max_time.saturating_sub(block.min_time);
+        let longest = group.iter().map(length).max().unwrap_or(0);
+        let job = Job::new(Kind::Merge, group);
+        let allowed = self
+            .half_retention(group[0].resolution)
+            .max(longest.saturating_add(RANGES[2]));
+        job.max_time.saturating_sub(job.min_time) <= allowed.min(SPAN_MAX).max(longest)
+    }
+
+    /// Downsampled blocks are merged only if they come from the same finer block, or from none that still exists. Each
+    /// can then be replaced as a whole when its origin changes.
+    fn keeps_origins_apart(&self, group: &[&Candidate]) -> bool {
+        let origins = |block| self.lineage.origins(block).map(|origin| origin.ulid);
+        group
+            .iter()
+            .all(|block| origins(block).eq(origins(group[0])) && !self.awaits_rebuild(block))
+    }
+
+    /// Whether a merge that is due can be done now. If not, the plan says so.
+    fn is_feasible(&self, group: &[&Candidate], plan: &mut Plan) -> bool {
+        let bytes = group.iter().map(|block| block.bytes).sum();
+        let why = if group.iter().map(|block| block.index_bytes).sum::<u64>() > INDEX_BYTES_MAX {
+            Why::IndexSize
+        } else if bytes > self.policy.bytes_max {
+            Why::DiskSpace(bytes)
+        } else if !Coverage::allows_merge(group.iter().map(|block| &block.coverage)) {
+            Why::MergeAfterDeletion
+        } else {
+            return true;
+        };
+        plan.obstacles.push(self.obstacle(group[0], why));
+        false
+    }
+}
+
+fn is_aligned(block: &Candidate, length: i64) -> bool {
+    block.max_time <= range_start(block.min_time, length).saturating_add(length)
+}

@@ -1,0 +1,92 @@
+//! Why work on a block is due but does not start.
+
+use std::fmt;
+use ulid::Ulid;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(in crate::compact) enum Why {
+    Quarantined,
+    /// The merge that starts with this block needs more disk space. Its inputs have this many bytes.
+    DiskSpace(u64),
+    IndexSize,
+    /// It overlaps this block.
+    AwaitsMerge(Ulid),
+    /// It overlaps this block, and together they span too long a time.
+    OverlapTooLong(Ulid),
+    /// A block in its time range is younger than the consistency delay.
+    Fresh,
+    NoDownsampleMark,
+    NoQueryMark,
+    /// Its downsampled blocks are outdated, and downsampling is turned off.
+    DownsamplingDisabled,
+    NotDownsampled,
+    /// A deletion that can still be cancelled covers it.
+    UndecidedDeletion,
+    /// Such a deletion covers only some inputs of the merge that starts with this block.
+    MergeAfterDeletion,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(in crate::compact) struct Obstacle {
+    pub(in crate::compact) block: Ulid,
+    pub(in crate::compact) why: Why,
+    /// The block is past its retention, and kept because of this.
+    pub(in crate::compact) delays_expiry: bool,
+}
+
+impl Obstacle {
+    /// Whether it stays until an operator removes a fault. The others pass, or were asked for.
+    pub(in crate::compact) fn is_failure(&self) -> bool {
+        matches!(self.why, Why::Quarantined | Why::DiskSpace(_))
+    }
+}
+
+/// Completes "block ID …".
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = |other: Ulid| match super::is_placeholder(other) {
+            true => "a new block".to_owned(),
+            false => format!("block {other}"),
+        };
+        match self.why {
+            Why::Quarantined => f.write_str(
+                "is damaged, so it is not merged, downsampled or rewritten; run `narthex tools bucket verify --repair`",
+            ),
+            Why::DiskSpace(bytes) => write!(
+                f,
+                "is not merged with its neighbours: that needs {} bytes of free disk space",
+                bytes.saturating_mul(5).div_ceil(2)
+            ),
+            Why::IndexSize => f.write_str("is not merged with its neighbours: their indexes exceed 48 GiB"),
+            Why::AwaitsMerge(other) => write!(
+                f,
+                "is not downsampled until it is merged with {}, which it overlaps",
+                name(other)
+            ),
+            Why::OverlapTooLong(other) => write!(
+                f,
+                "overlaps {}, but is downsampled separately: a merge would span too long a time",
+                name(other)
+            ),
+            Why::Fresh => f.write_str(
+                "is not downsampled until the blocks in its time range are older than the consistency delay",
+            ),
+            Why::NoDownsampleMark => f.write_str("is not downsampled: it has a no-downsample mark"),
+            Why::NoQueryMark => f.write_str("is not downsampled: it has a no-query mark"),
+            Why::DownsamplingDisabled => {
+                f.write_str("has changed, but its downsampled blocks are not rebuilt: downsampling is disabled")
+            }
+            Why::UndecidedDeletion => {
+                f.write_str("is needed to rebuild its downsampled blocks when a deletion becomes final")
+            }
+            Why::MergeAfterDeletion => {
+                f.write_str("is not merged with its neighbours while a deletion can still be cancelled")
+            }
+            Why::NotDownsampled => f.write_str("has yet to be downsampled"),
+        }?;
+        match self.delays_expiry {
+            true => f.write_str("; it is past its retention, and is kept until then"),
+            false => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! Why a block is marked for deletion, as the `details` of its mark tell.
+
+/// The block's samples are all in other blocks.
+pub(super) const SUPERSEDED: &str = "superseded";
+/// The block is past its retention.
+pub(super) const EXPIRED: &str = "retention";
+/// Followed by the id of the successor.
+pub(super) const REPLACED_BY: &str = "replaced by ";
+pub(super) const EMPTIED: &str = "no sample is left";
+pub(super) const PARENTS_RESTORED: &str = "damaged; restored from its parents";
+
+/// Precedes the fingerprints of the series retention rules that were applied to the block.
+const RULES: &str = "; series retention ";
+const BY_TOOL: &str = " (tools bucket retention)";
+
+const THANOS_EXPIRED: &str = "block exceeding retention of";
+const THANOS_REPLACED: [&str; 5] = [
+    "outdated block",
+    "source of compacted block",
+    "source of repaired block",
+    "block rewritten",
+    "manual verify-repair",
+];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cause {
+    /// Its samples are meant to live on in another block.
+    Replaced,
+    Expired,
+    /// Every sample was to be removed.
+    Emptied,
+    /// Anything else, such as an operator's decision.
+    Manual,
+}
+
+/// The parsed `details` of a deletion mark.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Reason {
+    pub(super) cause: Cause,
+    /// Fingerprints of the series retention rules that the block still has samples of.
+    pub(super) rules: Vec<String>,
+    /// The retention may be that of a separate tool, so a compactor without one is no sign that it was lifted.
+    pub(super) by_tool: bool,
+}
+
+impl Reason {
+    pub(super) fn parse(details: &str) -> Self {
+        let by_tool = details.ends_with(BY_TOOL) || details.starts_with(THANOS_EXPIRED);
+        let details = details.strip_suffix(BY_TOOL).unwrap_or(details);
+        let (text, rules) = details.split_once(RULES).unwrap_or((details, ""));
+        let names_successor = text
+            .strip_prefix(REPLACED_BY)
+            .is_some_and(|id| ulid::Ulid::from_string(id).is_ok());
+        let cause = match text {
+            SUPERSEDED | PARENTS_RESTORED => Cause::Replaced,
+            _ if names_successor || THANOS_REPLACED.contains(&text) => Cause::Replaced,
+            _ if text == EXPIRED || text.starts_with(THANOS_EXPIRED) => Cause::Expired,
+            EMPTIED => Cause::Emptied,
+            _ => Cause::Manual,
+        };
+        let rules = rules.split_whitespace().map(str::to_owned).collect();
+        Self { cause, rules, by_tool }
+    }
+}
+
+/// The `details` of a mark, from one of the texts above.
+pub(super) fn details(text: &str, rules: &[String], by_tool: bool) -> String {
+    let is_retention = text == EXPIRED || !rules.is_empty();
+    let separator = if rules.is_empty() { "" } else { RULES };
+    let tool = if by_tool && is_retention { BY_TOOL } else { "" };
+    format!("{text}{separator}{}{tool}", rules.join(" "))
+}

@@ -1,0 +1,251 @@
+//! Judges the deletion marks of a bucket: which may be acted on, and which must be taken back.
+
+use super::{
+    catalog::{Catalog, Stored, own_sources, sources_of},
+    error::CompactError,
+    reason::{Cause, Reason},
+    retention::{SeriesRule, has_expired},
+    revision::{add_revision, is_manual_revision, is_revision},
+    settings::{CompactorSettings, Scope},
+};
+use crate::{
+    block::BlockMeta,
+    bucket::{BucketError, DELETION_MARK_FILE, ObjectStore, block_object, delete_object, forget_removal, publish_meta},
+};
+use std::{cmp::Reverse, collections::HashSet, fmt};
+use ulid::Ulid;
+
+/// Sources by resolution.
+#[derive(Default)]
+pub(super) struct Holdings(HashSet<(i64, Ulid)>);
+
+impl Holdings {
+    /// Of the undamaged blocks without a deletion mark.
+    pub(super) fn live(catalog: &Catalog) -> Self {
+        let mut holdings = Self::default();
+        let live = catalog
+            .described()
+            .filter(|(stored, _)| stored.marked_at.is_none() && !stored.is_damaged());
+        live.for_each(|(_, meta)| holdings.add(meta));
+        holdings
+    }
+
+    fn add(&mut self, meta: &BlockMeta) {
+        self.0
+            .extend(sources_of(meta).into_iter().map(|id| (meta.resolution(), id)));
+    }
+
+    pub(super) fn has(&self, meta: &BlockMeta, source: Ulid) -> bool {
+        self.0.contains(&(meta.resolution(), source))
+    }
+
+    /// Whether they make the block unnecessary. The revisions of a damaged block are not worth keeping it for.
+    pub(super) fn cover(&self, stored: &Stored, meta: &BlockMeta) -> bool {
+        if !stored.is_damaged() {
+            return own_sources(meta).into_iter().all(|id| self.has(meta, id));
+        }
+        let sources = sources_of(meta);
+        // Thanos's `rewrite` uses the id of the new block as its revision.
+        let is_upload = |id: &&Ulid| !is_revision(id) && (**id != meta.ulid || sources.len() == 1);
+        sources.iter().filter(is_upload).all(|id| self.has(meta, *id))
+    }
+}
+
+/// Whether the samples of a marked block are meant to be gone. Marking a damaged block gives up only that copy.
+pub(super) fn is_given_up(stored: &Stored) -> bool {
+    match stored.cause() {
+        None | Some(Cause::Replaced) => false,
+        Some(Cause::Expired) => true,
+        Some(Cause::Emptied | Cause::Manual) => !stored.is_damaged(),
+    }
+}
+
+/// The blocks that are marked as replaced, but whose successor is missing or damaged.
+pub(super) struct Orphans {
+    /// The fewest of them that together have all the samples.
+    pub(super) needed: Vec<Ulid>,
+    /// The others, whose samples are in those.
+    pub(super) spare: HashSet<Ulid>,
+}
+
+impl Orphans {
+    pub(super) fn find(catalog: &Catalog) -> Self {
+        let mut orphans = Self {
+            needed: Vec::new(),
+            spare: HashSet::new(),
+        };
+        let is_replaced = |(stored, meta): &(&Stored, &BlockMeta)| {
+            // Thanos drops empty inputs without a successor.
+            let is_empty = meta.stats.num_samples == 0 && meta.stats.num_series == 0;
+            stored.cause() == Some(Cause::Replaced) && !is_empty
+        };
+        let mut replaced: Vec<_> = catalog.described().filter(is_replaced).collect();
+        if replaced.is_empty() {
+            return orphans;
+        }
+        // Successors first, so that only the last state of a chain is restored.
+        replaced.sort_by_key(|(stored, meta)| {
+            let compaction = &meta.compaction;
+            let age = (meta.ulid.timestamp_ms(), compaction.level, compaction.sources.len());
+            (stored.is_damaged(), Reverse(age))
+        });
+        let (mut safe, mut restored) = (Holdings::live(catalog), Holdings::default());
+        let given_up = catalog.described().filter(|(stored, _)| is_given_up(stored));
+        given_up.for_each(|(_, meta)| safe.add(meta));
+        for (stored, meta) in replaced {
+            if !safe.cover(stored, meta) {
+                orphans.needed.push(meta.ulid);
+                restored.add(meta);
+            } else if own_sources(meta).into_iter().any(|id| restored.has(meta, id)) {
+                orphans.spare.insert(meta.ulid);
+            }
+            // Also if it is covered: a block that Thanos rewrote is the only link to the original.
+            safe.add(meta);
+        }
+        orphans
+    }
+
+    pub(super) fn contains(&self, ulid: &Ulid) -> bool {
+        self.spare.contains(ulid) || self.needed.contains(ulid)
+    }
+}
+
+/// The blocks that are marked as replaced although their successor is missing or damaged. Their samples are lost if
+/// they are deleted, or left out of a copy of the bucket.
+pub async fn missing_successors(store: &dyn ObjectStore) -> Result<Vec<Ulid>, BucketError> {
+    let mut catalog = Catalog::default();
+    let mut orphans: Option<Vec<Ulid>> = None;
+    // A listing that overlaps a compaction can show the marks but not the result.
+    for _ in 0..2 {
+        catalog.scan(store, 0).await?;
+        if let Some(error) = catalog.errors.pop().filter(|_| catalog.unread > 0) {
+            return Err(error);
+        }
+        let mut found = Orphans::find(&catalog).needed;
+        found.retain(|ulid| orphans.as_ref().is_none_or(|earlier| earlier.contains(ulid)));
+        if orphans.insert(found).is_empty() {
+            break;
+        }
+    }
+    Ok(orphans.unwrap_or_default())
+}
+
+/// Why a deletion mark is taken back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ground {
+    SuccessorLost,
+    RetentionExtended,
+    RuleLifted,
+}
+
+impl Ground {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::SuccessorLost => "successor",
+            Self::RetentionExtended | Self::RuleLifted => "retention",
+        }
+    }
+}
+
+impl fmt::Display for Ground {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::SuccessorLost => "its successor is missing or damaged; repeat any `rewrite` that made the successor",
+            Self::RetentionExtended => "it is no longer past its retention",
+            Self::RuleLifted => "a series retention rule no longer applies to it",
+        })
+    }
+}
+
+/// A block that is to be used again.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Restoration {
+    pub(super) ulid: Ulid,
+    pub(super) ground: Ground,
+    /// A new `meta.json`, which keeps its successor from superseding it.
+    pub(super) meta: Option<BlockMeta>,
+}
+
+impl Restoration {
+    pub(super) async fn apply(&self, store: &dyn ObjectStore) -> Result<(), CompactError> {
+        if let Some(meta) = &self.meta {
+            publish_meta(store, meta).await?;
+        }
+        Ok(unmark(store, self.ulid).await?)
+    }
+}
+
+/// Takes back a deletion mark, and the record that tells ingesters that the block is gone.
+pub(super) async fn unmark(store: &dyn ObjectStore, ulid: Ulid) -> Result<(), BucketError> {
+    forget_removal(store, ulid).await?;
+    delete_object(store, &block_object(ulid, DELETION_MARK_FILE)).await
+}
+
+/// The marks that a compactor with these settings takes back.
+pub(super) fn restorations(catalog: &Catalog, settings: &CompactorSettings) -> Vec<Restoration> {
+    // A block that could not be read may be the successor.
+    let orphans = if catalog.unread == 0 {
+        Orphans::find(catalog).needed
+    } else {
+        Vec::new()
+    };
+    let knows_retention = matches!(settings.scope, Scope::All | Scope::Retention);
+    let mut restorations = Vec::new();
+    for (stored, meta, tenant, _) in catalog.owned(settings) {
+        let Some(reason) = &stored.reason else { continue };
+        let is_authority =
+            |is_set: bool| knows_retention && (is_set || !reason.by_tool || settings.scope == Scope::Retention);
+        let period = settings.retention.periods(&tenant).of(meta.resolution());
+        let is_lifted = |rule: &String| {
+            let has_it = |other: &SeriesRule| other.fingerprint() == *rule;
+            let due = settings.retention.due_rules(&tenant, meta.max_time, catalog.scanned_at);
+            is_authority(settings.retention.series.iter().any(has_it)) && !due.into_iter().any(has_it)
+        };
+        let (ground, meta) = if orphans.contains(&meta.ulid) {
+            (Ground::SuccessorLost, None)
+        } else if reason.cause == Cause::Expired
+            && is_authority(!period.is_zero())
+            && !has_expired(period, meta.max_time, catalog.scanned_at)
+        {
+            (Ground::RetentionExtended, None)
+        } else if reason.rules.iter().any(is_lifted)
+            && let Some(revised) = revised(catalog, stored, meta, reason)
+        {
+            (Ground::RuleLifted, Some(revised))
+        } else {
+            continue;
+        };
+        let ulid = stored.listing.ulid;
+        restorations.push(Restoration { ulid, ground, meta });
+    }
+    restorations
+}
+
+/// The `meta.json` with which a block that lost series to a retention rule comes back. It replaces a successor of the
+/// same uploads, and is merged with any other. `None` if that would undo what an operator did to a successor.
+fn revised(catalog: &Catalog, stored: &Stored, meta: &BlockMeta, reason: &Reason) -> Option<BlockMeta> {
+    if catalog.unread > 0 || stored.is_damaged() || reason.cause == Cause::Manual {
+        return None;
+    }
+    let own = sources_of(meta);
+    let mut sources = own.clone();
+    for (other, other_meta) in catalog.described() {
+        let listed = &other_meta.compaction.sources;
+        if other_meta.resolution() != meta.resolution() || !listed.contains(&own[0]) {
+            continue;
+        }
+        let added = || listed.iter().filter(|id| own.binary_search(id).is_err());
+        if added().any(is_manual_revision) || (other.cause() == Some(Cause::Manual) && is_given_up(other)) {
+            return None;
+        }
+        if added().all(is_revision) {
+            sources.extend(added());
+        }
+    }
+    sources.sort_unstable();
+    sources.dedup();
+    add_revision(&mut sources, meta.resolution(), false, &[meta.ulid]);
+    let mut meta = meta.clone();
+    meta.compaction.sources = sources;
+    Some(meta)
+}

@@ -1,0 +1,52 @@
+//! Revisions: entries of `compaction.sources` that stand for a change instead of an upload.
+//!
+//! Thanos and Narthex both tell from the sources alone which block replaces which, and which has been downsampled. A
+//! block whose samples changed therefore keeps its sources and gains one. A revision is recognisable by its id, because
+//! Thanos's compactor keeps nothing else of `meta.json`.
+
+use crate::chunk::aggregate::RESOLUTION_5M;
+use ulid::Ulid;
+use xxhash_rust::xxh3::Xxh3;
+
+/// The 80 random bits of a revision are this tag, the manual bit, two bits of level, and a hash.
+const TAG: u128 = 0xff_4e58_5256;
+const HASH_BITS: u32 = 37;
+const MANUAL: u128 = 1 << (HASH_BITS + 2);
+
+/// Adds a revision to the sorted `sources` of a block. The same `seed` gives the same revision, so that two compactors
+/// that run the same job write interchangeable blocks.
+pub(super) fn add_revision(sources: &mut Vec<Ulid>, resolution: i64, is_manual: bool, seed: &[Ulid]) {
+    let mut hasher = Xxh3::new();
+    seed.iter()
+        .chain(&*sources)
+        .for_each(|id| hasher.update(&id.to_bytes()));
+    let hash = u128::from(hasher.digest() >> (64 - HASH_BITS));
+    let random = TAG << (HASH_BITS + 3) | if is_manual { MANUAL } else { 0 } | level(resolution) << HASH_BITS | hash;
+    // The newest source tells when the last upload was made, and deletion requests name the oldest.
+    let time = sources.last().map_or(0, Ulid::timestamp_ms);
+    sources.push(Ulid::from_parts(time, random));
+    sources.sort_unstable();
+    sources.dedup();
+}
+
+pub(super) fn is_revision(id: &Ulid) -> bool {
+    id.random() >> (HASH_BITS + 3) == TAG
+}
+
+/// Whether it is a revision by `rewrite` or a repair, which no compactor could repeat.
+pub(super) fn is_manual_revision(id: &Ulid) -> bool {
+    is_revision(id) && id.random() & MANUAL != 0
+}
+
+/// Whether it is a revision of a block of this or a finer resolution.
+pub(super) fn is_revision_up_to(id: &Ulid, resolution: i64) -> bool {
+    is_revision(id) && (id.random() >> HASH_BITS) & 3 <= level(resolution)
+}
+
+fn level(resolution: i64) -> u128 {
+    match resolution {
+        0 => 0,
+        RESOLUTION_5M => 1,
+        _ => 2,
+    }
+}

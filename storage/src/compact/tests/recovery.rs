@@ -1,0 +1,267 @@
+//! Nothing is deleted on trust, and mistakes can be undone.
+
+use super::{
+    days, editor,
+    world::{DAY, HOUR, World},
+};
+use crate::{
+    bucket::{
+        DELETION_MARK_FILE, block_object, delete_block, delete_object, list_blocks, mark_for_deletion, removed_blocks,
+    },
+    compact::{BlockOverview, Outcome, Report, Rewrite, Scope, Semantics, SeriesRule, missing_successors},
+};
+use futures::executor::block_on;
+use model::{env::memory::MemoryFs, label::Labels, matcher::Matcher, time::TimeRange};
+use std::{sync::Arc, time::Duration};
+use ulid::Ulid;
+
+/// Two copies that were merged into one block, and are still in the bucket.
+fn merged() -> (World, [Ulid; 2], Ulid) {
+    let mut world = World::new();
+    (world.settings.delete_delay, world.settings.downsample) = (days(2), false);
+    let mut inputs = [world.upload_copy(0, 0), world.upload_copy(0, 1)];
+    inputs.sort_unstable();
+    world.compact();
+    let result = world.ids(0)[0];
+    (world, inputs, result)
+}
+
+fn remark(world: &World, ulid: Ulid, details: &str) {
+    block_on(delete_object(&*world.bucket, &block_object(ulid, DELETION_MARK_FILE))).unwrap();
+    block_on(mark_for_deletion(&*world.bucket, ulid, details, 20 * DAY / 1000)).unwrap();
+}
+
+fn pass(world: &World) -> Report {
+    block_on(
+        world
+            .compactor(world.bucket.clone(), &MemoryFs::new())
+            .run_once(&|_| {}),
+    )
+    .unwrap()
+}
+
+fn dry_run(world: &World) -> String {
+    let mut compactor = world.compactor(world.bucket.clone(), &MemoryFs::new());
+    let steps = block_on(compactor.preview()).unwrap();
+    [steps, block_on(compactor.preview_losses("/tmp".as_ref())).unwrap()]
+        .concat()
+        .join("\n")
+}
+
+#[test]
+fn inputs_return_if_their_successor_is_missing_or_damaged() {
+    let faults: [fn(&World, Ulid); 4] = [
+        |world, ulid| block_on(delete_block(&*world.bucket, ulid)).unwrap(),
+        |world, ulid| world.put(ulid, "chunks/000001", vec![0]),
+        |world, ulid| block_on(delete_object(&*world.bucket, &block_object(ulid, "index"))).unwrap(),
+        |world, ulid| world.put(ulid, "meta.json", b"{".to_vec()),
+    ];
+    for (number, fault) in faults.into_iter().enumerate() {
+        for details in ["superseded", "source of compacted block", "outdated block"] {
+            let (world, inputs, result) = merged();
+            let before = world.query("t");
+            remark(&world, inputs[0], details);
+            assert_eq!(block_on(missing_successors(&*world.bucket)).unwrap(), []);
+            fault(&world, result);
+            assert_eq!(block_on(missing_successors(&*world.bucket)).unwrap().len(), 2);
+            assert!(dry_run(&world).contains(&format!("restore block {}", inputs[0])));
+            world.clock.set(30 * DAY);
+            let report = world.compact();
+            assert_eq!(
+                (report.restored, report.deleted, report.compacted),
+                (2, 0, 1),
+                "fault {number}"
+            );
+            // Without a readable meta.json nothing tells which samples the block had.
+            assert_eq!(report.is_success(), number != 3);
+            block_on(delete_block(&*world.bucket, result)).unwrap();
+            assert_eq!(world.query("t"), before);
+        }
+    }
+}
+
+#[test]
+fn inputs_do_not_return_if_their_successor_was_given_up() {
+    for details in ["", "retention", "block exceeding retention of 24h0m0s"] {
+        let (mut world, inputs, result) = merged();
+        world.settings.scope = Scope::Cleanup;
+        // The successor is due first, but has to wait for them.
+        block_on(mark_for_deletion(&*world.bucket, result, details, 0)).unwrap();
+        assert_eq!(world.compact(), Report::default());
+        world.clock.set(30 * DAY);
+        let report = world.compact();
+        assert_eq!((report.restored, report.deleted), (0, 1 + inputs.len()));
+    }
+}
+
+#[test]
+fn a_block_that_thanos_rewrote_is_a_successor() {
+    let world = World::new();
+    let original = world.upload_copy(0, 0);
+    world.compact();
+    let new = world.upload(0, "receive tenant_id=t replica=0", &["m=a"], 0..1, |_| 1.0);
+    let mut meta: serde_json::Value = serde_json::from_slice(&world.object(new, "meta.json")).unwrap();
+    meta["thanos"]["rewrites"] = serde_json::json!([{ "sources": [original] }]);
+    world.put(new, "meta.json", meta.to_string().into());
+    remark(&world, original, "block rewritten");
+    assert_eq!(world.compact().restored, 0);
+    assert_eq!(world.sizes(), [(0, 1), (5, 1), (60, 1)]);
+}
+
+#[test]
+fn a_longer_retention_brings_expired_blocks_back() {
+    let (mut world, ..) = merged();
+    let before = world.query("t");
+    world.settings.retention.default.raw = Duration::from_secs(360);
+    let losses = "24 samples of 2 series from 1970-01-01T00:00:00Z to 1970-01-01T01:59:59.999Z";
+    assert_eq!(dry_run(&world).matches(losses).count(), 2, "{}", dry_run(&world));
+    assert_eq!(world.compact().expired, 1);
+    assert_eq!(world.compact(), Report::default());
+    for (retention, scope, restored) in [
+        (19, Scope::All, 0),
+        (0, Scope::Cleanup, 0),
+        (0, Scope::All, 1),
+        (180, Scope::Retention, 1),
+    ] {
+        let mut world = world.fork();
+        (world.settings.retention.default.raw, world.settings.scope) = (days(retention), scope);
+        assert_eq!(world.compact().restored, restored);
+        assert_eq!(world.query("t") == before, restored == 1);
+        assert_eq!(
+            block_on(removed_blocks(&*world.bucket)).unwrap().is_empty(),
+            restored == 1
+        );
+    }
+}
+
+#[test]
+fn a_compactor_without_retention_respects_the_marks_of_the_retention_tool() {
+    let (mut world, ..) = merged();
+    (world.settings.retention.default.raw, world.settings.scope) = (days(1), Scope::Retention);
+    assert_eq!(world.compact().expired, 1);
+    (world.settings.retention.default.raw, world.settings.scope) = (days(0), Scope::All);
+    assert_eq!(world.compact().restored, 0);
+    world.settings.retention.default.raw = days(90);
+    assert_eq!(world.compact().restored, 1);
+}
+
+#[test]
+fn lifting_a_series_rule_brings_the_series_back() {
+    for (series, is_merged_since) in [("a", false), ("a", true), ("", false)] {
+        let mut world = World::new();
+        world.settings.delete_delay = days(2);
+        world.upload_copy(0, 12);
+        world.compact();
+        let mut expected = world.fork();
+        world.settings.retention.series.push(SeriesRule {
+            tenant: None,
+            selector: vec![Matcher::not_equal("m", if series == "a" { "b" } else { "" })],
+            period: Duration::from_secs(360),
+        });
+        let losses = if series == "a" {
+            "12 samples of 1 series"
+        } else {
+            "24 samples of 2 series"
+        };
+        assert!(dry_run(&world).contains(losses), "{}", dry_run(&world));
+        world.compact();
+        assert!(!world.query("t").contains_key(r#"{m="a"}"#));
+        for world in [&mut world, &mut expected].into_iter().filter(|_| is_merged_since) {
+            world.upload(2, "receive tenant_id=t replica=0", &["m=b"], 0..1, |_| 1.0);
+            world.compact();
+        }
+        world.settings.retention.series[0].period = days(180);
+        assert!(world.compact().restored > 0);
+        assert_eq!(world.query("t"), expected.query("t"));
+        world.assert_derived_from(&expected.query("t"));
+    }
+}
+
+#[test]
+fn a_clock_that_is_ahead_of_the_bucket_expires_and_deletes_nothing() {
+    let (mut world, ..) = merged();
+    // The bucket in memory has the real time.
+    let listed = block_on(list_blocks(&*world.bucket)).unwrap();
+    let now = listed.values().map(|block| block.modified).max().unwrap();
+    world.clock.set(now + 1000 * DAY);
+    world.compact();
+    let recent = world.upload(
+        now / (2 * HOUR) * 2,
+        "receive tenant_id=t replica=0",
+        &["m=a"],
+        0..1,
+        |_| 1.0,
+    );
+    let marked = world.upload_copy(4, 0);
+    block_on(mark_for_deletion(&*world.bucket, marked, "", now / 1000)).unwrap();
+    world.settings.retention.default.raw = days(90);
+    let report = pass(&world);
+    assert_eq!((report.expired, report.deleted, report.failed), (1, 0, 1));
+    assert_eq!(world.ids(0), [recent]);
+    world.clock.set(now);
+    assert!(pass(&world).is_success());
+}
+
+#[test]
+fn blocked_work_is_a_failure_and_says_why() {
+    let mut world = World::new();
+    world.settings.retention.default.raw = days(1);
+    let block = world.upload_copy(0, 0);
+    world.damage(block);
+    let report = world.compact();
+    assert_eq!((report.blocked, report.expired, report.is_success()), (1, 0, false));
+    let overview = BlockOverview::new(world.bucket.clone(), world.clock.clone());
+    let why = &block_on(overview.obstacles(&world.settings, u64::MAX)).unwrap()[&block][0];
+    assert!(why.contains("past its retention") && why.contains("checksum"), "{why}");
+    assert_eq!(dry_run(&world), format!("leave block {block}, which {why}"));
+}
+
+#[test]
+fn thanos_semantics_spare_series_without_the_label_and_relabel_first() {
+    let left = |selector: Matcher, relabels: bool, semantics| {
+        let world = World::new();
+        let block = world.upload(0, "receive tenant_id=t", &["env=prod", "env=test", "m=a"], 0..1, |_| {
+            1.0
+        });
+        let rename =
+            |labels: &Labels| Labels::new(labels.iter().map(|(name, value)| (name, value.replace("test", "dev")))).ok();
+        let rewrite = Rewrite {
+            deletions: vec![(vec![selector], TimeRange::ALL)],
+            relabel: relabels.then(|| Arc::new(rename) as _),
+            semantics,
+            dry_run: false,
+        };
+        let is_ambiguous = block_on(editor(&world).ambiguous_series(block, &rewrite))
+            .unwrap()
+            .is_some();
+        let lost = block_on(editor(&world).impact(block, &rewrite)).unwrap().series;
+        assert!(matches!(
+            block_on(editor(&world).rewrite(block, &rewrite)),
+            Ok(Outcome::Written(_))
+        ));
+        let left: Vec<String> = world.query("t").into_keys().collect();
+        assert_eq!(lost, 3 - left.len() as u64);
+        (left.concat().replace('"', ""), is_ambiguous)
+    };
+    for (selector, relabels, query, thanos) in [
+        (
+            Matcher::not_equal("env", "prod"),
+            false,
+            "{env=prod}",
+            "{env=prod}{m=a}",
+        ),
+        (
+            Matcher::equal("env", "dev"),
+            true,
+            "{env=dev}{env=prod}{m=a}",
+            "{env=prod}{m=a}",
+        ),
+        (Matcher::equal("env", "prod"), true, "{env=dev}{m=a}", "{env=dev}{m=a}"),
+    ] {
+        assert_eq!(
+            left(selector.clone(), relabels, Semantics::Query),
+            (query.to_owned(), query != thanos)
+        );
+        assert_eq!(left(selector, relabels, Semantics::Thanos).0, thanos);
+    }
+}
