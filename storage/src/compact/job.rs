@@ -5,13 +5,13 @@
 
 use super::{
     build::{Build, Relabel},
-    catalog::{Catalog, LiveBlock, QUARANTINE_REASON, file_problems},
+    catalog::{Catalog, LiveBlock, QUARANTINE_REASON, Stored, file_problems},
     error::CompactError,
     input::{Filter, Input, LocalBlock},
-    plan::{Job, Kind},
+    plan::{Candidate, Job, Kind},
     provenance::Provenance,
-    reason::{EMPTIED, REPLACED_BY, details},
-    revision::add_revision,
+    reason::{Cause, EMPTIED, REPLACED_BY, details},
+    revision::{add_revision, is_revision},
     settings::{CompactorSettings, Scope},
 };
 use crate::{
@@ -261,16 +261,7 @@ impl JobRun<'_> {
         let random = u128::from(self.env.rng.next_u64()) << 64 | u128::from(self.env.rng.next_u64());
         let (ulid, is_manual) = (Ulid::from_parts(time, random), self.compactor.is_empty());
         let mut result = self.job.result(|id| &self.live[id].candidate, ulid, is_manual);
-        // Of blocks with the same sources Thanos keeps the older, even if that is marked for deletion.
-        let rivals = self.catalog.described().filter(|(stored, meta)| {
-            let sources = &meta.compaction.sources;
-            (stored.marked_at.is_some() || stored.is_damaged())
-                && (meta.resolution(), sources.len()) == (result.resolution, result.sources.len())
-                && sources.iter().all(|id| result.lists(id))
-        });
-        if let Some(rival) = rivals.map(|(_, meta)| meta.ulid).max() {
-            add_revision(&mut result.sources, result.resolution, false, &[rival]);
-        }
+        self.outrank_discarded(&mut result);
         let inputs = self.inputs();
         let replica_labels = match self.job.kind {
             Kind::Merge => self.settings.replica_labels(),
@@ -304,6 +295,34 @@ impl JobRun<'_> {
         };
         self.record_filters(&mut meta, provenance);
         meta
+    }
+
+    /// Makes the result list more sources than the marked or damaged blocks of the same uploads. Readers and Thanos's
+    /// compactor still see those, and keep the block with more sources, or else the older.
+    fn outrank_discarded(&self, result: &mut Candidate) {
+        let is_rival = |(stored, meta): &(&Stored, &BlockMeta)| {
+            let sources = &meta.compaction.sources;
+            meta.resolution() == result.resolution
+                && sources.iter().all(|id| result.lists(id) || is_revision(id))
+                && (stored.marked_at.is_some() || stored.is_damaged())
+        };
+        let rivals: Vec<_> = self.catalog.described().filter(is_rival).collect();
+        // The revisions of a replaced block are in its successor.
+        for (_, meta) in rivals
+            .iter()
+            .filter(|(stored, _)| stored.cause() != Some(Cause::Replaced) || stored.is_damaged())
+        {
+            for id in &meta.compaction.sources {
+                if let Err(index) = result.sources.binary_search(id) {
+                    result.sources.insert(index, *id);
+                    result.nominal.push(*id);
+                }
+            }
+        }
+        let is_equal = |meta: &&BlockMeta| meta.compaction.sources == result.sources;
+        if let Some(rival) = rivals.iter().map(|(_, meta)| *meta).rfind(is_equal) {
+            add_revision(&mut result.sources, result.resolution, false, &[rival.ulid]);
+        }
     }
 
     async fn upload(&self, ulid: Ulid, dir: PathBuf) -> Result<(), CompactError> {

@@ -98,6 +98,13 @@ impl Candidate {
         }
     }
 
+    /// Whether some of its windows were combined from others, which is less exact than downsampling their samples.
+    pub(super) fn has_combined_windows(&self) -> bool {
+        let mut sections = self.sections.clone();
+        sections.sort_by_key(|section| section.min_time);
+        !sections.is_sorted_by(|a, b| a.max_time <= b.min_time)
+    }
+
     /// The recorded sections, or else the whole block as one.
     pub(super) fn known_sections(&self) -> Vec<Section> {
         let uploads = self.uploads().count();

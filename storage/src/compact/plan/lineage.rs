@@ -66,7 +66,12 @@ impl<'a> Lineage<'a> {
 
     /// What keeps the blocks of a coarser resolution from being those that downsampling `block` would give.
     pub(super) fn need(&self, block: &Candidate, resolution: i64) -> Option<Need> {
-        let is_valid = |coarse: &&Candidate| coarse.is_usable() && !self.has_undone_revision(coarse, block);
+        let is_improvable = |coarse: &Candidate| {
+            coarse.has_combined_windows() && !block.has_combined_windows() && coarse.is_within(block)
+        };
+        let is_valid = |coarse: &&Candidate| {
+            coarse.is_usable() && !self.has_undone_revision(coarse, block) && !is_improvable(coarse)
+        };
         let mut coarse: Vec<&Candidate> = self.at(block, resolution).filter(is_valid).collect();
         let is_whole = |coarse: &&Candidate| block.reflected().all(|id| coarse.reflects(id));
         match coarse

@@ -5,7 +5,7 @@ use super::{
     world::{DAY, Data, HOUR, World},
 };
 use crate::{
-    bucket::{delete_block, download_block, list_block},
+    bucket::{delete_block, download_block, list_block, read_meta},
     chunk::{
         aggregate::{self, Aggregate, RESOLUTION_1H, RESOLUTION_5M},
         decode,
@@ -200,13 +200,34 @@ fn a_restored_raw_block_replaces_its_part_of_a_longer_downsampled_block() {
 
 #[test]
 fn a_damaged_downsampled_block_is_made_anew_instead_of_salvaged() {
-    let world = World::new();
+    let mut world = World::new();
+    world.settings.delete_delay = days(2);
     world.upload_minutes(0);
     world.compact();
-    let coarse = world.ids(RESOLUTION_5M)[0];
-    world.damage(coarse);
-    assert_eq!(block_on(editor(&world).repair(coarse)).unwrap(), Repair::Discarded);
+    let sources = |ulid| block_on(read_meta(&*world.bucket, ulid)).unwrap().compaction.sources;
+    for _ in 0..2 {
+        let coarse = world.ids(RESOLUTION_5M)[0];
+        world.damage(coarse);
+        assert_eq!(block_on(editor(&world).repair(coarse)).unwrap(), Repair::Discarded);
+        world.compact();
+        world.assert_derived_from(&world.query("t"));
+        // Readers that still see the damaged block prefer the new one.
+        let (old, new) = (sources(coarse), sources(world.ids(RESOLUTION_5M)[0]));
+        assert!(new.len() > old.len() && old.iter().all(|id| new.contains(id)));
+    }
+}
+
+#[test]
+fn windows_with_backfill_are_rebuilt_when_their_raw_data_returns() {
+    let mut world = World::new();
+    (world.settings.delete_delay, world.settings.retention.default.raw) = (days(2), days(1));
+    world.upload_minutes(0);
     world.compact();
+    // It repeats some samples and adds others, which windows cannot tell apart.
+    world.upload(0, RING, &["m=a"], 11..14, |minute| minute as f64);
+    world.compact();
+    world.settings.retention.default.raw = days(0);
+    assert_eq!(world.compact().restored, 2);
     world.assert_derived_from(&world.query("t"));
 }
 
