@@ -14,7 +14,7 @@ use model::{
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        Deduplication, ExemplarSeries, Hints, JoinReplicas, LabelList, Listed, PushDown, Regroup, Select, SelectError,
+        Deduplication, ExemplarSeries, JoinReplicas, LabelList, Listed, PushDown, Regroup, Select, SelectError,
         SelectRequest, Series, SeriesSet,
     },
     time::TimeRange,
@@ -68,7 +68,7 @@ struct Read {
 impl Read {
     async fn series(&self, request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
         let set = match self.replica_labels.is_empty() {
-            true => self.projected(self.inner.select(request.clone()).await?, &request.hints),
+            true => self.projected(self.inner.select(request.clone()).await?, &request),
             false => self.deduplicated(request).await?,
         };
         Ok(self.whole(set))
@@ -83,10 +83,11 @@ impl Read {
     }
 
     /// Picks the aggregates of downsampled series that are not deduplicated.
-    fn projected(&self, set: Box<dyn SeriesSet>, hints: &Hints) -> Box<dyn SeriesSet> {
+    fn projected(&self, set: Box<dyn SeriesSet>, request: &SelectRequest) -> Box<dyn SeriesSet> {
         match self.downsampling.clone() {
             Some(downsampling) => Box::new(ProjectedSet {
-                hints: hints.clone(),
+                hints: request.hints.clone(),
+                range: request.range,
                 set,
                 downsampling,
             }),
@@ -109,10 +110,11 @@ impl Read {
         replicas
     }
 
-    fn join(&self, hints: &Hints) -> JoinReplicas {
-        let (dedup, hints, downsampling) = (self.dedup, hints.clone(), self.downsampling.clone());
+    fn join(&self, request: &SelectRequest) -> JoinReplicas {
+        let (dedup, hints, downsampling) = (self.dedup, request.hints.clone(), self.downsampling.clone());
+        let range = request.range;
         Arc::new(move |parts| match &downsampling {
-            Some(downsampling) => downsampling.join(parts, dedup, &hints),
+            Some(downsampling) => downsampling.join(parts, dedup, (&hints, range)),
             None => join_replicas(parts, dedup, &hints),
         })
     }
@@ -123,7 +125,7 @@ impl Read {
             sorted: true,
             ..self.replicas_of(&request)
         };
-        let (set, join) = (self.inner.select(replicas).await?, self.join(&request.hints));
+        let (set, join) = (self.inner.select(replicas).await?, self.join(&request));
         let change = Regroup::without(&self.replica_labels, request.sorted);
         Ok(change.joining(move |parts| join(parts)).apply(set, &request))
     }
@@ -138,7 +140,7 @@ impl Read {
         }
         if self.replica_labels.is_empty() {
             let set = self.inner.select_distributed(request, work).await?;
-            return Ok(set.map(|set| self.whole(self.projected(set, &request.hints))));
+            return Ok(set.map(|set| self.whole(self.projected(set, request))));
         }
         let (mut replicas, mut work) = (self.replicas_of(request), work.clone());
         if let Some(names) = &mut replicas.hints.labels {
@@ -147,7 +149,7 @@ impl Read {
         work.deduplication = Some(Deduplication {
             labels: self.replica_labels.clone(),
             algorithm: self.dedup.name(),
-            join: self.join(&request.hints),
+            join: self.join(request),
         });
         let set = self.inner.select_distributed(&replicas, &work).await?;
         Ok(set.map(|set| self.whole(set)))

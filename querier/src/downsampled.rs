@@ -1,24 +1,25 @@
 //! Turns a series with aggregate chunks into the samples that one PromQL selector needs.
 //!
-//! A series can mix raw samples with windows of several resolutions, ring copies and HA replicas. [`overlap`] picks
+//! A series can mix raw samples with windows of several resolutions, ring copies and HA replicas. [`Overlapping`] picks
 //! the parts to use, so that no raw sample counts twice. Each window then yields the aggregate that suits the function
-//! around the selector. [`narrow`] serves selectors that are shorter than a window.
+//! around the selector. [`narrow`] serves selectors whose value depends on where they fall in a window.
 
-mod part;
-mod overlap;
-mod counter;
 mod narrow;
 
-use counter::Spacing;
 use model::{
     sample::SampleBuffer,
     select::{Chunk, Hints, Resolution, Samples, SelectError, WindowReader, WindowedSamples},
     time::TimeRange,
 };
-use narrow::NarrowReader;
-use part::{AggregateChunk, Projection};
-use std::sync::Arc;
-use storage::chunk::{ChunkError, ChunkSamples, encode_samples, windows::with_neighbours};
+use narrow::{NarrowReader, Selector};
+use std::sync::{Arc, OnceLock};
+use storage::{
+    chunk::{
+        ChunkError, ChunkSamples, encode_samples,
+        windows::{resolution_of, with_neighbours},
+    },
+    downsample::{Overlapping, Projection, Resolved, Spacing},
+};
 
 /// Reads one aggregate of chunks that do not overlap.
 pub(crate) type ReadChunks = Box<dyn Fn(Vec<Chunk>) -> Box<dyn Samples> + Send + Sync>;
@@ -34,68 +35,115 @@ pub(crate) enum Replicas<'a> {
 /// Is told the resolution of each aggregate chunk that contributes to a result.
 pub(crate) type OnUse = Arc<dyn Fn(i64) + Send + Sync>;
 
-/// The samples for a selector with these `hints`, from the replicas of one series.
+/// The samples for a selector with these `hints` that reads `range`, from the replicas of one series.
 pub(crate) fn project(
     replicas: Vec<Box<dyn Samples>>,
     join: &Replicas<'_>,
-    hints: &Hints,
+    (hints, range): (&Hints, TimeRange),
     lookback_ms: i64,
     on_use: &OnUse,
 ) -> Result<Box<dyn Samples>, SelectError> {
     let held_bytes = replicas.iter().map(|replica| replica.held_bytes()).sum();
-    let (mut stored, mut chunks) = (Vec::new(), Vec::new());
-    for (number, replica) in replicas.iter().enumerate() {
-        let own = replica.chunks()?;
-        chunks.extend(AggregateChunk::all(&own, number));
-        stored.extend(own);
-    }
-    let mut spans: Vec<_> = chunks.iter().map(|chunk| (chunk.span, chunk.resolution)).collect();
-    let view: Box<dyn Fn(Projection) -> Arc<dyn Samples>> = match *join {
-        Replicas::ByWindow(join) => {
-            let source = Source::new(join(replicas), chunks, on_use);
-            Box::new(move |projection| Arc::new(View(Arc::clone(&source), projection, Spacing::Even)))
-        }
-        Replicas::ByChunk(join) => Box::new(move |projection| {
-            let on_use = Arc::clone(on_use);
-            let read = move |chunks: Vec<Chunk>| {
-                let aggregates = AggregateChunk::all(&chunks, 0);
-                let raw = Box::new(ChunkSamples::new(chunks, "replica".into()));
-                Box::new(View(Source::new(raw, aggregates, &on_use), projection, Spacing::Stored)) as Box<dyn Samples>
-            };
-            join(stored.clone(), Box::new(read)).into()
-        }),
-    };
-    spans.sort_by_key(|(span, _)| span.min);
-    let resolution = spans.iter().map(|(_, resolution)| *resolution).max().unwrap_or(0);
+    let resolution = replicas.iter().map(|replica| replica.resolution()).max().unwrap_or(0);
+    let stored = replicas.iter().map(|replica| replica.chunks());
+    let stored = stored.collect::<Result<Vec<_>, _>>()?;
     let projection = Projection::of(&hints.function);
-    let is_weighted = matches!(hints.function.as_str(), "avg_over_time" | "count_over_time");
+    let (source, by_chunk) = match *join {
+        Replicas::ByWindow(join) => (Source::new(join(replicas), stored, range, on_use), None),
+        Replicas::ByChunk(join) => {
+            let all = stored.concat();
+            let view = |projection| {
+                let on_use = Arc::clone(on_use);
+                let read = move |chunks: Vec<Chunk>| {
+                    let raw = Box::new(ChunkSamples::new(chunks.clone(), "replica".into()));
+                    let source = Source::new(raw, vec![chunks], TimeRange::ALL, &on_use);
+                    Box::new(View(source, projection, Spacing::Stored)) as Box<dyn Samples>
+                };
+                Arc::from(join(all.clone(), Box::new(read)))
+            };
+            let views = [view(projection), view(Projection::Count)];
+            let raw = Vec::from_iter(all.into_iter().filter(|chunk| resolution_of(chunk) == 0));
+            let raw = join(
+                raw,
+                Box::new(|chunks| Box::new(ChunkSamples::new(chunks, "replica".into()))),
+            );
+            (Source::new(raw, stored, range, on_use), Some(views))
+        }
+    };
+    let view = |projection| Arc::new(View(Arc::clone(&source), projection, Spacing::Even)) as Arc<dyn Samples>;
+    let [values, counts] = by_chunk.unwrap_or_else(|| [view(projection), view(Projection::Count)]);
     Ok(Box::new(Downsampled {
-        values: view(projection),
-        counts: is_weighted.then(|| view(Projection::Count)),
-        projection,
-        spans: spans.into(),
+        source,
+        values,
+        counts,
+        is_weighted: matches!(hints.function.as_str(), "avg_over_time" | "count_over_time"),
         resolution,
-        is_narrow: Resolution::coarsest_for(hints).unwrap_or(lookback_ms) < resolution,
-        range_ms: hints.range_ms,
+        selector: Selector {
+            projection,
+            range_ms: hints.range_ms,
+            lookback_ms,
+            coarsest: Resolution::coarsest_for(hints).unwrap_or(lookback_ms),
+        },
         held_bytes,
     }))
 }
 
 /// The stored data of a series.
 struct Source {
-    /// Yields the raw samples.
+    /// Yields the raw samples, deduplicated.
     raw: Box<dyn Samples>,
-    /// Ascending by start.
-    chunks: Vec<AggregateChunk>,
+    /// The chunks of each replica.
+    stored: Vec<Vec<Chunk>>,
+    /// What the query reads.
+    range: TimeRange,
+    /// Set by the thread that first evaluates the series, since it may take decoding.
+    resolved: OnceLock<Result<Resolved, SelectError>>,
     on_use: OnUse,
 }
 
+fn corrupt(error: ChunkError) -> SelectError {
+    SelectError::Corrupt(format!("downsampled chunk: {error}"))
+}
+
 impl Source {
-    fn new(raw: Box<dyn Samples>, mut chunks: Vec<AggregateChunk>, on_use: &OnUse) -> Arc<Self> {
-        chunks.sort_by_key(|chunk| chunk.span.min);
-        let on_use = Arc::clone(on_use);
-        Arc::new(Self { raw, chunks, on_use })
+    fn new(raw: Box<dyn Samples>, stored: Vec<Vec<Chunk>>, range: TimeRange, on_use: &OnUse) -> Arc<Self> {
+        Arc::new(Self {
+            raw,
+            stored,
+            range,
+            resolved: OnceLock::new(),
+            on_use: Arc::clone(on_use),
+        })
     }
+
+    fn resolved(&self) -> Result<&Resolved, SelectError> {
+        let resolved = self.resolved.get_or_init(|| resolve(&self.stored, self.range));
+        resolved.as_ref().map_err(Clone::clone)
+    }
+
+    /// Whether raw samples stand for all that the query reads, so that the windows around it are of no use.
+    fn is_raw(&self) -> bool {
+        self.resolved().is_ok_and(|resolved| !has_windows(resolved, self.range))
+    }
+}
+
+/// Resolves the overlaps among the chunks of each replica, for a query that reads `range`.
+pub(crate) fn resolve(replicas: &[Vec<Chunk>], range: TimeRange) -> Result<Resolved, SelectError> {
+    let mut all = Overlapping::default();
+    for (replica, chunks) in replicas.iter().enumerate() {
+        all.add_chunks(replica, chunks);
+    }
+    for (replica, chunks) in replicas.iter().enumerate() {
+        let mut raw = SampleBuffer::default();
+        ChunkSamples::new(chunks.clone(), "replica".into()).read(all.span(), &mut raw)?;
+        all.set_raw(replica, &raw);
+    }
+    all.resolve(range).map_err(corrupt)
+}
+
+/// Whether any window stands for samples in `range`.
+pub(crate) fn has_windows(resolved: &Resolved, range: TimeRange) -> bool {
+    resolved.spans().any(|(span, _)| span.overlaps(range))
 }
 
 /// One aggregate of a series as ordinary samples.
@@ -104,33 +152,12 @@ struct View(Arc<Source>, Projection, Spacing);
 impl Samples for View {
     fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
         let Self(source, projection, spacing) = self;
-        let mut raw = SampleBuffer::default();
+        let (resolved, mut raw) = (source.resolved()?, SampleBuffer::default());
         source.raw.read(range, &mut raw)?;
-        let chunks: Vec<_> = source
-            .chunks
-            .iter()
-            .filter(|chunk| chunk.span.overlaps(range))
-            .collect();
-        let mut read = || -> Result<(), ChunkError> {
-            let pieces = overlap::choose(&chunks, &raw, range)?;
-            let used = pieces
-                .iter()
-                .filter(|piece| piece.span.overlaps(range))
-                .filter_map(|piece| piece.chunk);
-            (source.on_use)(used.map(|chunk| chunks[chunk].resolution).max().unwrap_or(0));
-            if *projection == Projection::Counter {
-                return counter::read(&chunks, &raw, &pieces, (range, *spacing), buffer);
-            }
-            for piece in pieces {
-                let span = piece.span.intersect(range);
-                match piece.chunk {
-                    Some(chunk) => chunks[chunk].read(*projection, span, buffer)?,
-                    None => part::read_raw(&raw, *projection, span, buffer),
-                }
-            }
-            Ok(())
-        };
-        read().map_err(|error| SelectError::Corrupt(format!("downsampled chunk: {error}")))
+        let used = resolved.spans().filter(|(span, _)| span.overlaps(range));
+        (source.on_use)(used.map(|(_, resolution)| resolution).max().unwrap_or(0));
+        let read = resolved.read((*projection, *spacing), &raw, range, buffer);
+        read.map_err(corrupt)
     }
 
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
@@ -140,34 +167,50 @@ impl Samples for View {
     }
 }
 
-/// A series with downsampled parts, as the engine sees it.
+/// A series with downsampled parts, as the engine sees it. If none of them is needed, it is exactly the raw series.
 #[derive(Clone)]
 struct Downsampled {
+    source: Arc<Source>,
     values: Arc<dyn Samples>,
-    counts: Option<Arc<dyn Samples>>,
-    projection: Projection,
-    /// The time span and resolution of each aggregate chunk, ascending by start.
-    spans: Arc<[(TimeRange, i64)]>,
-    /// The coarsest of those resolutions.
+    counts: Arc<dyn Samples>,
+    /// Whether the engine needs the counts beside the values.
+    is_weighted: bool,
+    /// The coarsest resolution of its chunks.
     resolution: i64,
-    /// Whether the selector can fall between two windows.
-    is_narrow: bool,
-    /// The width of the range selector; 0 for an instant selector.
-    range_ms: i64,
+    selector: Selector,
     held_bytes: usize,
+}
+
+impl Downsampled {
+    fn current(&self) -> &dyn Samples {
+        match self.source.is_raw() {
+            true => &*self.source.raw,
+            false => &*self.values,
+        }
+    }
 }
 
 impl Samples for Downsampled {
     fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
-        self.values.read(range, buffer)
+        self.current().read(range, buffer)
     }
 
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
-        self.values.chunks()
+        self.current().chunks()
     }
 
     fn windowed(&self) -> Option<&dyn WindowedSamples> {
-        self.is_narrow.then_some(self)
+        if self.source.is_raw() {
+            return self.source.raw.windowed();
+        }
+        let is_mixed = || {
+            let mut chunks = self.source.stored.iter().flatten();
+            chunks.any(|chunk| resolution_of(chunk) != self.resolution)
+        };
+        let selector = &self.selector;
+        let follows_values = matches!(selector.projection, Projection::Counter | Projection::Average);
+        let is_needed = selector.range_ms == 0 || selector.coarsest < self.resolution || (follows_values && is_mixed());
+        is_needed.then_some(self)
     }
 
     fn resolution(&self) -> i64 {
@@ -175,12 +218,13 @@ impl Samples for Downsampled {
     }
 
     fn counts(&self) -> Option<Box<dyn Samples>> {
-        Some(Box::new(Self {
-            values: self.counts.clone()?,
-            counts: None,
-            projection: Projection::Count,
-            ..self.clone()
-        }))
+        if !self.is_weighted || self.source.is_raw() {
+            return None;
+        }
+        let mut counts = self.clone();
+        (counts.values, counts.is_weighted) = (Arc::clone(&self.counts), false);
+        counts.selector.projection = Projection::Count;
+        Some(Box::new(counts))
     }
 
     fn held_bytes(&self) -> usize {
@@ -190,15 +234,14 @@ impl Samples for Downsampled {
 
 impl WindowedSamples for Downsampled {
     fn open(&self, range: TimeRange) -> Result<Box<dyn WindowReader>, SelectError> {
-        let mut samples = SampleBuffer::default();
-        self.values
-            .read(with_neighbours(range, self.resolution), &mut samples)?;
-        Ok(Box::new(NarrowReader::new(
-            samples,
-            &self.spans,
-            self.projection,
-            self.range_ms,
-        )))
+        let range = with_neighbours(range, self.resolution);
+        let (mut samples, mut counts) = (SampleBuffer::default(), SampleBuffer::default());
+        self.values.read(range, &mut samples)?;
+        if self.selector.range_ms == 0 {
+            self.counts.read(range, &mut counts)?;
+        }
+        let spans = Vec::from_iter(self.source.resolved()?.spans());
+        Ok(Box::new(NarrowReader::new(samples, &counts, &spans, self.selector)))
     }
 }
 

@@ -13,6 +13,7 @@ mod completeness;
 mod failures;
 mod served;
 mod division;
+mod resolutions;
 mod divided;
 mod holder;
 mod distributed;

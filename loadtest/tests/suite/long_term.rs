@@ -2,6 +2,7 @@
 
 pub(crate) mod downsampled;
 mod deletion;
+mod resolutions;
 pub(crate) mod site;
 mod backup;
 mod model;

@@ -8,8 +8,8 @@ mod resolution;
 mod window;
 
 pub use distributed::{
-    Aggregation, BucketStatus, BucketView, Catalog, CatalogBlock, Deduplication, JoinReplicas, Offered, Origin,
-    PushDown, Session,
+    Aggregation, BucketStatus, BucketView, Catalog, CatalogBlock, Deduplication, JoinReplicas, Lineage, Offered,
+    Origin, PushDown, Session,
 };
 pub use first::FirstTexts;
 pub use inventory::{Contents, Inventory, Listing, Summary};

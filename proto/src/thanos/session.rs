@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use model::{
     matcher::{MatchOp, Matcher},
-    select::{BucketStatus, BucketView, Catalog, CatalogBlock, Hints, Resolution, SelectError, SelectRequest},
+    select::{BucketStatus, BucketView, Catalog, CatalogBlock, Hints, Lineage, Resolution, SelectError, SelectRequest},
     time::TimeRange,
 };
 use prost::{Message, Oneof};
@@ -182,6 +182,30 @@ pub struct CatalogResponse {
     view_is_all: bool,
     #[prost(message, optional, tag = "8")]
     bucket: Option<WireBucket>,
+    #[prost(message, repeated, tag = "9")]
+    lineage: Vec<WireLineage>,
+}
+
+#[derive(Message)]
+struct WireLineage {
+    #[prost(message, required, tag = "1")]
+    block: WireBlock,
+    #[prost(int64, tag = "2")]
+    resolution: i64,
+    #[prost(fixed64, repeated, tag = "3")]
+    sources: Vec<u64>,
+    #[prost(message, repeated, tag = "4")]
+    backfill: Vec<WireBackfill>,
+}
+
+#[derive(Message)]
+struct WireBackfill {
+    #[prost(sint64, tag = "1")]
+    min_time: i64,
+    #[prost(sint64, tag = "2")]
+    max_time: i64,
+    #[prost(fixed64, repeated, tag = "3")]
+    sources: Vec<u64>,
 }
 
 #[derive(Message)]
@@ -223,12 +247,24 @@ impl CatalogResponse {
             min_time: block.range.min,
             max_time: block.range.max,
         };
+        let backfill = |(span, sources): (TimeRange, Vec<u64>)| WireBackfill {
+            min_time: span.min,
+            max_time: span.max,
+            sources,
+        };
+        let lineage = |lineage: Lineage| WireLineage {
+            block: wire(lineage.block),
+            resolution: lineage.resolution,
+            sources: lineage.sources,
+            backfill: lineage.backfill.into_iter().map(backfill).collect(),
+        };
         let (is_known, catalog) = (catalog.is_some(), catalog.unwrap_or_default());
         Self {
             is_known,
             has_local: catalog.has_local,
             local_blocks: catalog.local_blocks,
             bucket_blocks: catalog.bucket_blocks.into_iter().map(wire).collect(),
+            lineage: catalog.lineage.into_iter().map(lineage).collect(),
             warnings: catalog.warnings,
             view: view.map(|view| view.id),
             view_is_all: view.is_some_and(|view| view.is_all),
@@ -254,6 +290,13 @@ impl CatalogResponse {
         let mut catalog = Catalog::default();
         (catalog.has_local, catalog.local_blocks) = (self.has_local, self.local_blocks);
         catalog.bucket_blocks = self.bucket_blocks.into_iter().map(block).collect();
+        let lineage = |wire: WireLineage| {
+            let backfill = |late: WireBackfill| (TimeRange::new(late.min_time, late.max_time), late.sources);
+            let mut lineage = Lineage::new(block(wire.block), wire.resolution, wire.sources);
+            lineage.backfill = wire.backfill.into_iter().map(backfill).collect();
+            lineage
+        };
+        catalog.lineage = self.lineage.into_iter().map(lineage).collect();
         catalog.warnings = self.warnings;
         catalog.bucket = self.bucket.map(|wire| {
             let mut status = BucketStatus::default();

@@ -16,6 +16,7 @@ use model::{
     select::{Chunk, Hints, Samples, SelectError, WindowReader, WindowUse, WindowedSamples},
     time::TimeRange,
 };
+use storage::merge::MergedSamples;
 use window::Replicas;
 
 /// Joins the replicas of one series for a selector with these `hints`.
@@ -30,6 +31,16 @@ pub(crate) fn join_replicas(mut replicas: Vec<Box<dyn Samples>>, dedup: Dedup, h
         _ if counter => Box::new(ReplicaSamples::of_counter(replicas)),
         _ => Box::new(ReplicaSamples::new(replicas)),
     }
+}
+
+/// Merges replicas for the compactor by Thanos's penalty algorithm.
+pub fn by_penalty(replicas: Vec<Box<dyn Samples>>) -> Box<dyn Samples> {
+    Box::new(PenaltySamples::new(replicas, false, 0))
+}
+
+/// Merges replicas for the compactor by keeping every timestamp once, as Thanos does by default.
+pub fn by_union(replicas: Vec<Box<dyn Samples>>) -> Box<dyn Samples> {
+    MergedSamples::join(replicas)
 }
 
 /// The samples of a series from several replicas, in order of preference.

@@ -50,7 +50,7 @@ impl Downsampling {
         self: &Arc<Self>,
         replicas: Vec<Box<dyn Samples>>,
         dedup: Dedup,
-        hints: &Hints,
+        (hints, range): (&Hints, TimeRange),
     ) -> Box<dyn Samples> {
         let join = |replicas| join_replicas(replicas, dedup, hints);
         if replicas.iter().all(|replica| replica.resolution() == 0) {
@@ -67,7 +67,8 @@ impl Downsampling {
             Dedup::Penalty => Replicas::ByChunk(&penalty),
             Dedup::Gaps => Replicas::ByWindow(&join),
         };
-        project(replicas, &how, hints, self.lookback_ms, &on_use).unwrap_or_else(|error| Box::new(Unreadable(error)))
+        project(replicas, &how, (hints, range), self.lookback_ms, &on_use)
+            .unwrap_or_else(|error| Box::new(Unreadable(error)))
     }
 }
 
@@ -89,6 +90,7 @@ pub(super) struct ProjectedSet {
     pub(super) set: Box<dyn SeriesSet>,
     pub(super) downsampling: Arc<Downsampling>,
     pub(super) hints: Hints,
+    pub(super) range: TimeRange,
 }
 
 impl SeriesSet for ProjectedSet {
@@ -98,7 +100,9 @@ impl SeriesSet for ProjectedSet {
             let project = |series: Series| match series.samples.resolution() {
                 0 => series,
                 _ => Series {
-                    samples: self.downsampling.join(vec![series.samples], Dedup::Gaps, &self.hints),
+                    samples: self
+                        .downsampling
+                        .join(vec![series.samples], Dedup::Gaps, (&self.hints, self.range)),
                     ..series
                 },
             };

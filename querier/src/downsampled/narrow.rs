@@ -1,16 +1,16 @@
-//! Evaluates a selector that is too short to hold the windows it needs, such as `rate(x[5m])` on 1h data.
+//! Evaluates a selector whose value depends on where it falls in a window: an instant selector, a range that is too
+//! short to hold the windows it needs, such as `rate(x[5m])` on 1h data, or a range in which the resolution changes.
 //!
 //! The samples of a window are assumed to be spread evenly over it. Raw parts of the series are returned as they are.
 
-use super::part::Projection;
 use model::{
     histogram::{Histogram, ResetHint},
     sample::{HistogramSample, SampleBuffer, is_stale},
     select::{WindowReader, WindowUse},
     time::{TimeRange, Timestamp},
 };
-use std::sync::Arc;
-use storage::chunk::windows::window_of;
+use std::{ops::Range, sync::Arc};
+use storage::{chunk::windows::window_of, downsample::Projection};
 
 #[derive(Clone)]
 enum Value {
@@ -73,28 +73,43 @@ impl Value {
     }
 }
 
+/// What a reader needs to know of a selector.
+#[derive(Clone, Copy)]
+pub(super) struct Selector {
+    pub(super) projection: Projection,
+    /// The width of a range selector; 0 for an instant selector.
+    pub(super) range_ms: i64,
+    pub(super) lookback_ms: i64,
+    /// The coarsest resolution at which it holds enough windows.
+    pub(super) coarsest: i64,
+}
+
 /// A window or a raw sample.
 struct Point {
     /// The time it stands for; its timestamp is the end.
     span: TimeRange,
-    /// 0 for a raw sample.
+    /// That of the data around it; 0 for raw data.
     resolution: i64,
     value: Value,
+    /// From when an instant selector sees it, and until when if nothing follows.
+    alive: TimeRange,
 }
 
 pub(super) struct NarrowReader {
     points: Vec<Point>,
-    projection: Projection,
-    range_ms: i64,
+    /// The indexes of the points that differ in resolution from the one before.
+    changes: Vec<usize>,
+    selector: Selector,
 }
 
 impl NarrowReader {
-    /// `chunks` are the spans and resolutions of the aggregate chunks, ascending by start.
+    /// `spans` are those that windows stand for, ascending, with their resolutions. `counts` has the number of samples
+    /// in each window, for an instant selector.
     pub(super) fn new(
         samples: SampleBuffer,
-        chunks: &[(TimeRange, i64)],
-        projection: Projection,
-        range_ms: i64,
+        counts: &SampleBuffer,
+        mut spans: &[(TimeRange, i64)],
+        selector: Selector,
     ) -> Self {
         let floats = samples
             .timestamps
@@ -105,17 +120,13 @@ impl NarrowReader {
             .chain(histograms.map(|sample| (sample.at, Value::Histogram(sample.histogram))))
             .collect();
         values.sort_by_key(|(at, _)| *at);
-        let (mut chunks, mut previous) = (chunks, Timestamp::MIN);
+        let mut previous = Timestamp::MIN;
         let point = |(at, value): (Timestamp, Value)| {
-            while chunks.first().is_some_and(|(span, _)| span.max < at) {
-                chunks = &chunks[1..];
+            while spans.first().is_some_and(|(span, _)| span.max < at) {
+                spans = &spans[1..];
             }
-            let started = chunks.iter().take_while(|(span, _)| span.min <= at);
-            let has_window = |(span, resolution): &&(TimeRange, i64)| {
-                at == span.max || (at < span.max && at == window_of(at, *resolution).max)
-            };
-            let chunk = started.filter(has_window).max_by_key(|(_, resolution)| *resolution);
-            let (start, resolution) = chunk.map_or((at, 0), |(span, resolution)| {
+            let piece = spans.first().filter(|(span, _)| span.min <= at);
+            let (start, resolution) = piece.map_or((at, 0), |(span, resolution)| {
                 (window_of(at, *resolution).min.max(span.min), *resolution)
             });
             let span = TimeRange::new(start.max(previous.saturating_add(1)).min(at), at);
@@ -124,12 +135,63 @@ impl NarrowReader {
                 span,
                 resolution,
                 value,
+                alive: TimeRange::new(span.min, at.saturating_add(selector.lookback_ms - 1)),
             }
         };
-        Self {
-            points: values.into_iter().map(point).collect(),
-            projection,
-            range_ms,
+        let points = Vec::from_iter(values.into_iter().map(point));
+        let changes = (1..points.len()).filter(|index| points[*index].resolution != points[index - 1].resolution);
+        let mut reader = Self {
+            changes: changes.collect(),
+            points,
+            selector,
+        };
+        reader.find_ends(counts);
+        reader
+    }
+
+    /// Whether the series goes on without a pause from the point before `index` to that one.
+    fn is_continued(&self, index: usize) -> bool {
+        let (Some(before), Some(next)) = (self.points[..index].last(), self.points.get(index)) else {
+            return false;
+        };
+        let pause = next.span.min.saturating_sub(before.span.max);
+        pause <= self.selector.lookback_ms || pause < before.resolution.min(next.resolution)
+    }
+
+    /// Finds when the series begins and ends in the windows next to a pause.
+    ///
+    /// Windows have no stale markers, so a series ends when its next sample would have been due. A chunk records the
+    /// times of its first and last sample. Inside a chunk they follow from how full a window is.
+    fn find_ends(&mut self, counts: &SampleBuffer) {
+        let count = |point: &Point| Some(counts.values[counts.timestamps.binary_search(&point.span.max).ok()?]);
+        for index in 0..self.points.len() {
+            let (begins, ends) = (!self.is_continued(index), !self.is_continued(index + 1));
+            let point = &self.points[index];
+            let Some(own) = (point.resolution > 0 && (begins || ends))
+                .then(|| count(point))
+                .flatten()
+            else {
+                continue;
+            };
+            let (span, window) = (point.span, window_of(point.span.max, point.resolution));
+            let (is_start_known, is_end_known) = (span.min > window.min, span.max < window.max);
+            let length = span.max.saturating_sub(span.min) as f64;
+            let near = self.points[index.saturating_sub(2)..].iter().take(5);
+            let near = near.filter(|other| other.resolution == point.resolution);
+            let interval = match near.filter_map(count).fold(own, f64::max) {
+                _ if begins && is_end_known && own > 1.0 => length / (own - 1.0),
+                fullest => point.resolution as f64 / fullest,
+            };
+            let filled = (own * interval) as i64;
+            let due = (interval.round() as i64).clamp(1, self.selector.lookback_ms.max(1));
+            let mut alive = TimeRange::new(span.min, span.max.saturating_add(due - 1));
+            if ends && !begins && !is_end_known {
+                alive.max = alive.max.min(span.min.saturating_add(filled).saturating_add(due - 1));
+            }
+            if begins && !ends && !is_start_known {
+                alive.min = alive.min.max(span.max.saturating_sub(filled).saturating_add(1));
+            }
+            self.points[index].alive = alive;
         }
     }
 
@@ -138,19 +200,62 @@ impl NarrowReader {
         self.points.partition_point(|point| point.span.max <= at)
     }
 
-    /// The newest point. A window stays current until the next one ends.
-    fn newest(&self, window: TimeRange, out: &mut SampleBuffer) {
-        let count = self.count_until(window.max);
-        let Some(point) = self.points[..count].last() else {
-            return;
+    /// The newest point. A window stays current until the next one ends, and the first one is current from its first
+    /// sample. Returns until when the appended points serve.
+    fn newest(&self, window: TimeRange, out: &mut SampleBuffer) -> Timestamp {
+        let (now, count) = (window.max, self.count_until(window.max));
+        let (last, next) = (self.points[..count].last(), self.points.get(count));
+        let is_current = |last: &&Point| match last.resolution {
+            0 if last.span.max >= window.min => true,
+            0 => !last.value.is_stale() && self.is_continued(count),
+            _ if self.is_continued(count) => next.is_some_and(|next| now <= next.alive.max),
+            _ => now <= last.alive.max,
         };
-        let at = point.span.max;
-        let is_continued = |next: &Point| next.resolution > 0 && next.span.min <= at.saturating_add(next.resolution);
-        let is_current =
-            window.max.saturating_sub(at) < point.resolution || self.points.get(count).is_some_and(is_continued);
-        if at >= window.min || is_current {
-            point.value.clone().push(at.max(window.min), out);
+        let has_begun = |next: &&Point| next.resolution > 0 && next.alive.min <= now && now <= next.alive.max;
+        let Some(point) = last.filter(is_current).filter(|last| !last.value.is_stale()) else {
+            next.filter(has_begun).inspect(|next| next.value.clone().push(now, out));
+            return match next {
+                Some(next) if next.alive.min > now => next.alive.min - 1,
+                Some(_) => now,
+                None => Timestamp::MAX,
+            };
+        };
+        point.value.clone().push(point.span.max.max(window.min), out);
+        // The engine's own lookback gives the same result while points follow each other closely.
+        let mut until = point.span.max;
+        for next in &self.points[count..] {
+            let is_close = next.span.max.saturating_sub(until) <= self.selector.lookback_ms;
+            if !is_close || next.value.is_stale() || next.alive.max < next.span.max {
+                break;
+            }
+            until = next.span.max;
+            next.value.clone().push(until, out);
         }
+        until.max(now)
+    }
+
+    /// The indexes of the points in `window`, or of those around it if it has none.
+    fn around(&self, window: TimeRange) -> Range<usize> {
+        match (
+            self.count_until(window.min.saturating_sub(1)),
+            self.count_until(window.max),
+        ) {
+            (first, end) if first < end => first..end,
+            (first, _) => first.saturating_sub(1)..self.points.len().min(first + 1),
+        }
+    }
+
+    /// The points of one resolution from `first` on, as they are. Returns until when they serve.
+    fn unchanged(&self, first: usize, window: TimeRange, out: &mut SampleBuffer) -> Timestamp {
+        let change = self
+            .changes
+            .get(self.changes.partition_point(|change| *change <= first));
+        for point in &self.points[first..change.map_or(self.points.len(), |change| *change)] {
+            point.value.clone().push(point.span.max, out);
+        }
+        change.map_or(Timestamp::MAX, |change| {
+            (self.points[*change].span.min - 1).max(window.max)
+        })
     }
 
     /// The value at `at` on the line between two neighbouring points, of which one is a window.
@@ -164,7 +269,7 @@ impl NarrowReader {
             let share = (at - from) as f64 / distance as f64;
             let value = before
                 .value
-                .towards(&after.value, share, self.projection == Projection::Counter);
+                .towards(&after.value, share, self.selector.projection == Projection::Counter);
             value.into_iter().for_each(|value| value.push(at, out));
         }
     }
@@ -172,7 +277,7 @@ impl NarrowReader {
     /// The points in `window`, and interpolated ones at its edges.
     fn trend(&self, window: TimeRange, out: &mut SampleBuffer) {
         // An anchored or smoothed selector looks further back than its range, for the value at the range's start.
-        let start = window.max.saturating_sub(self.range_ms).max(window.min);
+        let start = window.max.saturating_sub(self.selector.range_ms).max(window.min);
         let mut next = self.count_until(window.min.saturating_sub(1));
         let mut edges = vec![window.min, start, window.max];
         edges.dedup();
@@ -194,7 +299,7 @@ impl NarrowReader {
             .take_while(|point| point.span.min <= window.max)
         {
             let inside = point.span.intersect(window);
-            let share = match self.projection {
+            let share = match self.selector.projection {
                 Projection::Sum | Projection::Count => length(inside) / length(point.span),
                 _ => 1.0,
             };
@@ -205,10 +310,33 @@ impl NarrowReader {
 
 impl WindowReader for NarrowReader {
     fn read(&self, window: TimeRange, usage: WindowUse, buffer: &mut SampleBuffer) -> Timestamp {
+        if usage == WindowUse::Newest {
+            return self.newest(window, buffer);
+        }
+        let around = self.around(window);
+        let is_narrow = |point: &Point| point.resolution > self.selector.coarsest;
+        let next = self.points.get(around.end).filter(|next| next.span.min <= window.max);
+        let Some(first) = self.points.get(around.start) else {
+            return Timestamp::MAX;
+        };
+        let is_mixed = self
+            .changes
+            .iter()
+            .any(|change| around.start < *change && *change < around.end)
+            || next.is_some_and(|next| next.resolution != first.resolution);
+        let is_any_narrow =
+            is_narrow(first) || (is_mixed && self.points[around.clone()].iter().chain(next).any(is_narrow));
         match usage {
-            WindowUse::Newest => self.newest(window, buffer),
+            _ if !is_mixed && !is_any_narrow => return self.unchanged(around.start, window, buffer),
+            // `rate` extrapolates by the average distance of samples, which says nothing where that changes.
             WindowUse::Counter | WindowUse::NewestTwo | WindowUse::Trend => self.trend(window, buffer),
-            _ => self.overlapping(window, buffer),
+            _ if is_any_narrow => self.overlapping(window, buffer),
+            _ => {
+                let inside = self.points[around]
+                    .iter()
+                    .filter(|point| window.contains(point.span.max));
+                inside.for_each(|point| point.value.clone().push(point.span.max, buffer));
+            }
         }
         window.max
     }

@@ -53,7 +53,14 @@ fn projected(replicas: &[Vec<Chunk>], function: &str, range_ms: i64) -> Box<dyn 
     };
     let join = |replicas| Box::new(ReplicaSamples::new(replicas)) as Box<dyn Samples>;
     let (replicas, on_use): (_, OnUse) = (replicas.iter().map(samples).collect(), Arc::new(|_| {}));
-    project(replicas, &Replicas::ByWindow(&join), &hints, 5 * MINUTE, &on_use).unwrap()
+    project(
+        replicas,
+        &Replicas::ByWindow(&join),
+        (&hints, TimeRange::ALL),
+        5 * MINUTE,
+        &on_use,
+    )
+    .unwrap()
 }
 
 fn read(replicas: &[Vec<Chunk>], function: &str) -> SampleBuffer {
@@ -71,8 +78,15 @@ fn increase(values: &[f64]) -> f64 {
 /// Count, sum, maximum and increase.
 fn totals(replicas: &[Vec<Chunk>]) -> [f64; 4] {
     let values = |function| read(replicas, function).values;
+    // The engine counts the samples of a raw series itself.
+    let is_raw = projected(replicas, "count_over_time", 1000 * HOUR).counts().is_none();
+    let counts = values("count_over_time");
     [
-        values("count_over_time").iter().sum(),
+        if is_raw {
+            counts.len() as f64
+        } else {
+            counts.iter().sum()
+        },
         values("sum_over_time").iter().sum(),
         values("max_over_time").into_iter().fold(0.0, f64::max),
         increase(&values("increase")),
@@ -241,4 +255,119 @@ fn a_switch_of_replica_between_chunks_adds_no_jump() {
     let replicas = [&first[..300], &second[300..]].map(|points| stored(points, RESOLUTION_5M));
     let [.., increase] = totals(&replicas);
     assert!((increase - 5_990.0).abs() <= 20.0, "{increase}");
+}
+
+/// What a selector of this width sees at `at`.
+fn seen(samples: &dyn Samples, usage: WindowUse, at: i64, width: i64) -> Points {
+    let (window, mut out) = (TimeRange::new(at - width + 1, at), SampleBuffer::default());
+    let reader = samples.windowed().unwrap().open(TimeRange::new(0, 100 * HOUR)).unwrap();
+    reader.read(window, usage, &mut out);
+    let points = out.timestamps.into_iter().zip(out.values);
+    points.filter(|(at, _)| window.contains(*at)).collect()
+}
+
+#[test]
+fn a_series_is_current_from_its_first_sample_to_its_last() {
+    let all = counter([1; 600]);
+    for resolution in [RESOLUTION_5M, HOUR] {
+        // Inside one window, over several, and with a pause inside a chunk.
+        for runs in [&[(72, 82)][..], &[(33, 202)], &[(0, 142), (333, 500)]] {
+            let points = Points::from_iter(runs.iter().flat_map(|(from, to)| &all[*from..*to]).copied());
+            let samples = projected(&[stored(&points, resolution)], "", 0);
+            for minute in 0..600 {
+                let is_running = runs.iter().any(|(from, to)| (*from..*to).contains(&minute));
+                let is_seen = !seen(
+                    &*samples,
+                    WindowUse::Newest,
+                    minute as i64 * MINUTE + 30_000,
+                    5 * MINUTE,
+                )
+                .is_empty();
+                // Inside a chunk, the last sample is known only to the minute.
+                let is_unsure = runs.len() > 1 && minute == 142;
+                assert!(is_seen == is_running || is_unsure, "{resolution} {runs:?} {minute}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_range_over_two_resolutions_has_values_at_both_ends() {
+    let points = counter([60; 1200]);
+    for levels in [[HOUR, 0], [0, HOUR], [HOUR, RESOLUTION_5M]] {
+        let chunks = [stored(&points[..600], levels[0]), stored(&points[600..], levels[1])];
+        let samples = projected(&[chunks.concat()], "rate", 3 * HOUR);
+        for minute in (610..770).step_by(7) {
+            let found = seen(&*samples, WindowUse::Counter, minute * MINUTE, 3 * HOUR);
+            let growth = increase(&Vec::from_iter(found.iter().map(|(_, value)| *value)));
+            assert!((growth - 10_800.0).abs() <= 120.0, "{levels:?} {minute}: {growth}");
+        }
+    }
+}
+
+#[test]
+fn late_raw_samples_are_added_to_the_windows_of_their_time() {
+    let points = counter([10; 240]);
+    let extra = (points[70].0 + 20_000, points[70].1 + 3.0);
+    let with_extra = [&points[..71], &[extra], &points[71..]].concat();
+    let around_a_gap = [&points[..62], &points[100..]].concat();
+    for resolution in [RESOLUTION_5M, HOUR] {
+        for (windows, late, all) in [
+            (&around_a_gap, &points[62..100], &points),
+            (&points, &[extra][..], &with_extra),
+            // Once they are downsampled too, they still count once.
+            (&points, &points[62..100], &points),
+            (&with_extra, &[extra][..], &with_extra),
+        ] {
+            let chunks = [stored(windows, resolution), stored(late, 0)].concat();
+            assert_eq!(
+                totals(&[chunks]),
+                totals(&[stored(all, 0)]),
+                "{resolution} {}",
+                late.len()
+            );
+        }
+    }
+}
+
+#[test]
+fn windows_beside_complete_raw_samples_change_nothing() {
+    let mut points = counter([10; 240]);
+    points[130].1 = model::sample::STALE_NAN;
+    // Raw samples are read only for the query's range.
+    let (range, hints) = (TimeRange::new(127 * MINUTE, 132 * MINUTE), Hints::default());
+    let chunks = [
+        stored(&points[127..132], 0),
+        stored(&points, RESOLUTION_5M),
+        stored(&points, HOUR),
+    ]
+    .concat();
+    let replicas = vec![Box::new(ChunkSamples::new(chunks, "test".into())) as Box<dyn Samples>];
+    let on_use: OnUse = Arc::new(|_| panic!("a window was used"));
+    let join = Replicas::ByWindow(&|mut replicas| replicas.remove(0));
+    let samples = project(replicas, &join, (&hints, range), 5 * MINUTE, &on_use).unwrap();
+    let mut out = SampleBuffer::default();
+    samples.read(range, &mut out).unwrap();
+    assert!(samples.windowed().is_none());
+    assert_eq!(
+        out.timestamps,
+        Vec::from_iter(points[127..132].iter().map(|(at, _)| *at))
+    );
+}
+
+#[test]
+fn a_counter_that_passes_to_a_replica_with_another_base_does_not_jump() {
+    let points = counter([10; 120]);
+    for base in [-50.0, 0.0, 1e6] {
+        let later = Points::from_iter(points[60..].iter().map(|(at, value)| (at + 20_000, value + base)));
+        let samples = |points| Box::new(ChunkSamples::new(stored(points, 0), "test".into())) as Box<dyn Samples>;
+        let (joined, mut out) = (vec![samples(&points[..60]), samples(&later)], SampleBuffer::default());
+        let range = TimeRange::new(0, 2 * HOUR);
+        ReplicaSamples::of_counter(joined).read(range, &mut out).unwrap();
+        assert!(
+            (increase(&out.values) - 1190.0).abs() <= 10.0,
+            "{base}: {}",
+            increase(&out.values)
+        );
+    }
 }

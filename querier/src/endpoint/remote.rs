@@ -2,13 +2,14 @@
 
 mod inventory;
 mod session;
+mod thanos;
 
 use super::{
     EndpointSettings,
     health::{EndpointStatus, Health},
     scope::{Scope, scope},
 };
-use crate::merge::{FailAlways, MergedSet, union::UnionSamples};
+use crate::merge::union::UnionSamples;
 use futures::future::{BoxFuture, Either, select};
 use model::{
     env::Env,
@@ -30,20 +31,10 @@ use proto::{
 };
 use session::RemoteSession;
 use std::{future::Future, pin::pin, sync::Arc, time::Duration};
-use storage::chunk::{
-    ChunkSamples,
-    aggregate::{RESOLUTION_1H, RESOLUTION_5M},
-    windows::with_neighbours,
-};
+use storage::chunk::ChunkSamples;
 
 /// How long a question waits for an endpoint that may be back.
 const LOOK_TIME_MAX: Duration = Duration::from_millis(100);
-
-/// Thanos downsamples only blocks that span this long, so younger data is always raw.
-const THANOS_DOWNSAMPLES_AFTER_MS: i64 = 40 * 3_600_000;
-
-/// How much of the start of a query is probed to see whether a Thanos endpoint has data at some resolution.
-const PROBE_MS: i64 = 10 * 60_000;
 
 /// A process that speaks StoreAPI. Clones share everything.
 #[derive(Clone)]
@@ -270,6 +261,7 @@ impl Shared {
 }
 
 /// What one tenant may read from an endpoint.
+#[derive(Clone)]
 struct RemoteSelect {
     endpoint: Arc<Shared>,
     tenant: Tenant,
@@ -329,65 +321,6 @@ impl RemoteSelect {
             warnings: Vec::new(),
             blocks: Vec::new(),
         }))
-    }
-
-    /// Thanos never falls back to coarser data. While a probe finds nothing at the start of the query, where retention
-    /// removes data first, the next level is requested as well.
-    async fn open_thanos(
-        &self,
-        info: &EndpointInfo,
-        request: &SelectRequest,
-        without: &[String],
-    ) -> Result<Box<dyn SeriesSet>, SelectError> {
-        if request.labels_only {
-            return self.open(request, without, Resolution::at_most(RESOLUTION_1H)).await;
-        }
-        let resolution = self.resolution.for_selector(&request.hints);
-        let start = request.range.min.max(info.range.min);
-        let probe = SelectRequest {
-            labels_only: true,
-            limit: 1,
-            ..SelectRequest::new(
-                request.matchers.clone(),
-                TimeRange::new(start, start.saturating_add(PROBE_MS)),
-            )
-        };
-        let may_have_expired = matches!(info.component.as_str(), "store" | "query")
-            && start
-                < self
-                    .endpoint
-                    .env
-                    .clock
-                    .now()
-                    .saturating_sub(THANOS_DOWNSAMPLES_AFTER_MS);
-        let all = [0, RESOLUTION_5M, RESOLUTION_1H];
-        let mut levels = Vec::from_iter(all.into_iter().rfind(|level| *level <= resolution.preferred_ms()));
-        for coarser in all
-            .into_iter()
-            .filter(|level| *level > resolution.preferred_ms() && *level <= resolution.max_ms())
-        {
-            let finer = Resolution::at_most(levels.last().copied().unwrap_or(0));
-            if !may_have_expired || self.open(&probe, &[], finer).await?.next().await.transpose()?.is_some() {
-                break;
-            }
-            levels.push(coarser);
-        }
-        let mut sets = Vec::new();
-        for level in levels {
-            let widened = SelectRequest {
-                range: with_neighbours(request.range, level),
-                ..request.clone()
-            };
-            sets.push(self.open(&widened, without, Resolution::at_most(level)).await?);
-        }
-        Ok(match sets.len() {
-            1 => sets.remove(0),
-            _ => Box::new(MergedSet::new(
-                sets.into_iter().map(Some).collect(),
-                request.limit,
-                FailAlways,
-            )),
-        })
     }
 
     async fn label_names_inner(

@@ -65,6 +65,7 @@ impl TenantFanout {
             division,
             mut failures,
             sessions,
+            skipped,
             ..
         } = plan;
         // A source's first scan continues the session of its catalog.
@@ -82,7 +83,13 @@ impl TenantFanout {
         };
         let mut shares = Vec::new();
         for (source, blocks) in &division.shares {
-            shares.push(self.open_scan(session(*source), share_request(request, blocks)?, blocks, work, scans));
+            shares.push(self.open_scan(
+                session(*source),
+                share_request(request, blocks, skipped.as_ref())?,
+                blocks,
+                work,
+                scans,
+            ));
         }
         let opened = self.ask_some(&mut failures, local.clone(), open_local);
         let (opened, shares) = join(opened, try_join_all(shares)).await;

@@ -8,6 +8,7 @@ use super::{
     division::{Division, Offer},
     failures::Bucket,
     peeked::Peeked,
+    resolutions::{self, Skipped},
 };
 use crate::merge::{MergedSet, OnFailure};
 use futures::future::{BoxFuture, join, try_join_all};
@@ -26,14 +27,16 @@ pub(super) struct Plan {
     pub(super) failures: Failures,
     /// By source, the session that carried its catalog.
     pub(super) sessions: Vec<Option<Box<dyn Session>>>,
+    /// The times to skip in the blocks, if resolutions were chosen.
+    pub(super) skipped: Option<Skipped>,
     /// Whether blocks are not read because the members have their samples.
     skips_blocks: bool,
 }
 
 impl Plan {
-    /// Whether a plain read would read a block twice, or ask for a bucket that is left out.
+    /// Whether a plain read would read a block twice or at another resolution, or ask for a bucket that is left out.
     fn is_worthwhile(&self) -> bool {
-        self.division.saves_reads() || self.skips_blocks || self.leaves_out_a_bucket()
+        self.division.saves_reads() || self.skipped.is_some() || self.skips_blocks || self.leaves_out_a_bucket()
     }
 
     fn leaves_out_a_bucket(&self) -> bool {
@@ -56,6 +59,7 @@ fn narrow_catalogs(catalogs: &mut [Option<Option<Catalog>>], failures: &mut Fail
     let held = failures.blocks_held_by_members();
     for catalog in catalogs.iter_mut().flatten().flatten() {
         catalog.bucket_blocks.retain(|block| !held.contains(&*block.id));
+        catalog.lineage.retain(|block| !held.contains(&*block.block.id));
     }
     let skips_blocks = !held.is_empty();
     for (catalog, bucket) in catalogs.iter().zip(&mut failures.buckets) {
@@ -67,6 +71,7 @@ fn narrow_catalogs(catalogs: &mut [Option<Option<Catalog>>], failures: &mut Fail
     for (catalog, bucket) in catalogs.iter_mut().zip(&failures.buckets) {
         if let (Some(Some(catalog)), Some(bucket)) = (catalog, bucket.as_ref().filter(|bucket| bucket.is_left_out)) {
             catalog.bucket_blocks.clear();
+            catalog.lineage.clear();
             catalog
                 .warnings
                 .retain(|warning| !bucket.status.warnings.contains(warning));
@@ -93,11 +98,16 @@ pub(super) fn local_request(request: &SelectRequest) -> SelectRequest {
 }
 
 /// `request` for these blocks of the bucket.
-pub(super) fn share_request(request: &SelectRequest, blocks: &[String]) -> Result<SelectRequest, SelectError> {
+pub(super) fn share_request(
+    request: &SelectRequest,
+    blocks: &[String],
+    skipped: Option<&Skipped>,
+) -> Result<SelectRequest, SelectError> {
     let ids = Matcher::new(MatchOp::Regex, BLOCK_ID, &blocks.join("|"));
     let ids = ids.map_err(|error| SelectError::Unavailable(error.to_string()))?;
+    let skipped = blocks.iter().filter_map(|id| skipped?.get(id)).flatten().cloned();
     Ok(SelectRequest {
-        blocks: vec![Origin::Bucket.matcher(), ids],
+        blocks: [Origin::Bucket.matcher(), ids].into_iter().chain(skipped).collect(),
         ..request.clone()
     })
 }
@@ -116,6 +126,10 @@ impl TenantFanout {
             return Ok(None);
         }
         let skips_blocks = narrow_catalogs(&mut catalogs, &mut failures);
+        let resolution = self.resolution.for_selector(&request.hints);
+        let mut known = Vec::from_iter(catalogs.iter_mut().flatten().flatten());
+        // Labels are the same at every resolution.
+        let skipped = (!request.labels_only).then(|| resolutions::choose(&mut known, request.range, resolution));
         let (mut offers, mut plain) = (Vec::new(), Vec::new());
         for (source, catalog) in catalogs.iter().enumerate() {
             match catalog {
@@ -135,6 +149,7 @@ impl TenantFanout {
         Ok(Some(Plan {
             division: Division::new(&offers),
             plain,
+            skipped: skipped.flatten(),
             skips_blocks,
             failures,
             sessions: sessions.into_iter().map(Option::flatten).collect(),
@@ -187,6 +202,7 @@ impl TenantFanout {
             plain,
             mut failures,
             sessions,
+            skipped,
             ..
         } = plan;
         drop(sessions);
@@ -211,7 +227,11 @@ impl TenantFanout {
         let others = self.ask_some(&mut failures, others.chain(plain).collect(), local);
         let mut needed_sets: Vec<_> = needed.iter().map(|source| local(*source)).collect();
         for (source, blocks) in &division.shares {
-            needed_sets.push(Box::pin(open(*source, share_request(request, blocks)?, blocks)));
+            needed_sets.push(Box::pin(open(
+                *source,
+                share_request(request, blocks, skipped.as_ref())?,
+                blocks,
+            )));
         }
         let (sets, needed_sets) = join(others, try_join_all(needed_sets)).await;
         let (mut sets, mut needed_sets) = (sets?, needed_sets?.into_iter());

@@ -20,6 +20,14 @@ pub fn window_of(at: Timestamp, resolution: i64) -> TimeRange {
     TimeRange::new(at.saturating_sub(offset), at.saturating_add(resolution - 1 - offset))
 }
 
+/// Extends a range to whole windows of a width above 0.
+pub fn whole_windows(range: TimeRange, resolution: i64) -> TimeRange {
+    TimeRange::new(
+        window_of(range.min, resolution).min,
+        window_of(range.max, resolution).max,
+    )
+}
+
 /// Extends a range by the windows around it, which a selector narrower than the resolution needs.
 pub fn with_neighbours(range: TimeRange, resolution: i64) -> TimeRange {
     let margin = resolution.saturating_mul(2);
@@ -61,61 +69,150 @@ fn times(chunk: &Chunk, aggregate: Aggregate) -> impl Iterator<Item = Timestamp>
     std::iter::from_fn(move || Some(reader.as_mut()?.next().ok()??.0))
 }
 
-/// An aggregate chunk with only the windows whose timestamps satisfy `keep`; `None` if none does.
-pub(crate) fn retain_windows(chunk: &Chunk, keep: impl Fn(Timestamp) -> bool) -> Result<Option<Chunk>, ChunkError> {
-    let mut kept = times(chunk, Aggregate::Count).filter(|at| keep(*at));
-    let mut parts: [Option<(u8, Vec<u8>)>; 5] = Default::default();
-    for (part, aggregate) in parts.iter_mut().zip(Aggregate::ALL) {
+/// The counter of a float chunk, window by window.
+struct Counter {
+    first: (Timestamp, f64),
+    windows: Vec<CounterWindow>,
+}
+
+struct CounterWindow {
+    at: Timestamp,
+    total: f64,
+    min: f64,
+    max: f64,
+    /// The raw value at its end.
+    raw: f64,
+}
+
+impl Counter {
+    /// `None` for histograms, and without the extremes.
+    ///
+    /// Only the last raw value is stored. That of another window is its maximum unless the counter was reset in it,
+    /// and otherwise follows from how much of the next window's total is owed to resets.
+    fn of(chunk: &Chunk) -> Result<Option<Self>, ChunkError> {
+        let part = |aggregate| aggregate::find(&chunk.data, aggregate);
+        let parts = (part(Aggregate::Counter)?, part(Aggregate::Min)?, part(Aggregate::Max)?);
+        let (Some((ENCODING_XOR, counter)), Some(min), Some(max)) = parts else {
+            return Ok(None);
+        };
+        let [mut totals, mut minima, mut maxima]: [SampleBuffer; 3] = Default::default();
+        let Some(last_raw) = aggregate::decode_counter(counter, &mut totals)? else {
+            return Ok(None);
+        };
+        decode(min.0, min.1, TimeRange::ALL, &mut minima)?;
+        decode(max.0, max.1, TimeRange::ALL, &mut maxima)?;
+        let window = |((&at, &min), &max): ((&Timestamp, &f64), &f64)| {
+            let total = totals.values[totals.timestamps.partition_point(|time| *time <= at).saturating_sub(1)];
+            CounterWindow {
+                at,
+                total,
+                min,
+                max,
+                raw: last_raw,
+            }
+        };
+        let windows = minima.timestamps.iter().zip(&minima.values).zip(&maxima.values);
+        let (mut windows, mut lost) = (Vec::from_iter(windows.map(window)), 0.0);
+        for index in 1..windows.len() {
+            let (own, next) = (&windows[index - 1], &windows[index]);
+            let (unreset, slack) = (own.total - lost, next.total.abs() * 1e-12);
+            let is_possible = |raw: &f64| (own.min - slack..=own.max + slack).contains(raw);
+            let guesses = [own.total - (next.total - next.max), unreset - own.max];
+            let raw = match guesses.into_iter().find(is_possible) {
+                _ if own.min > 0.0 && (unreset - own.max).abs() <= slack => own.max,
+                Some(raw) if (raw - own.max).abs() > slack => raw.max(own.min),
+                _ => own.max,
+            };
+            lost = own.total - raw;
+            windows[index - 1].raw = raw;
+        }
+        let first = (totals.timestamps[0], totals.values[0]);
+        Ok(Some(Self { first, windows }))
+    }
+
+    /// The counter aggregate of the windows in `range`. It starts and ends with raw values, like that of a whole chunk.
+    fn slice(&self, range: TimeRange, resolution: i64) -> Option<(u8, Vec<u8>)> {
+        let start = self.windows.partition_point(|window| window.at < range.min);
+        let windows = self
+            .windows
+            .get(start..self.windows.partition_point(|window| window.at <= range.max))?;
+        let (first, last) = (windows.first()?, windows.last()?);
+        let begin = window_of(first.at, resolution).min;
+        let (opening, shift) = match start {
+            0 => (self.first, 0.0),
+            _ if first.raw == first.max => ((begin, first.min), first.total - first.raw),
+            _ => ((begin, first.max), first.total - first.raw - first.max),
+        };
+        let (mut appender, mut data) = (XorAppender::new(), Vec::with_capacity(XOR_APPEND_ROOM));
+        appender.append(&mut data, opening.0, opening.1);
+        for window in windows {
+            appender.append(&mut data, window.at, window.total - shift);
+        }
+        appender.append(&mut data, last.at, last.raw);
+        Some((ENCODING_XOR, data))
+    }
+}
+
+/// The raw value of a float counter at the end of the window with the timestamp `at`, if the chunk has its extremes.
+pub(crate) fn raw_counter_at(chunk: &Chunk, at: Timestamp) -> Result<Option<f64>, ChunkError> {
+    let windows = Counter::of(chunk)?.map(|counter| counter.windows).unwrap_or_default();
+    Ok(windows.iter().find(|window| window.at == at).map(|window| window.raw))
+}
+
+/// The windows of an aggregate chunk whose timestamps satisfy `keep`, as one chunk for each unbroken run. Counters
+/// thus continue as if the other windows had never had samples.
+pub(crate) fn retain_windows(chunk: &Chunk, keep: impl Fn(Timestamp) -> bool) -> Result<Vec<Chunk>, ChunkError> {
+    let all = Vec::from_iter(times(chunk, Aggregate::Count));
+    let runs = all.chunk_by(|a, b| keep(*a) == keep(*b)).filter(|run| keep(run[0]));
+    let ranges = Vec::from_iter(runs.map(|run| TimeRange::new(run[0], run[run.len() - 1])));
+    if ranges == [TimeRange::new(chunk.min_time, chunk.max_time)] {
+        return Ok(vec![chunk.clone()]);
+    }
+    let (counter, resolution) = (Counter::of(chunk)?, resolution_of(chunk));
+    let mut columns: [Option<(u8, SampleBuffer)>; 5] = Default::default();
+    for (column, aggregate) in columns.iter_mut().zip(Aggregate::ALL) {
         let Some((encoding, data)) = aggregate::find(&chunk.data, aggregate)? else {
             continue;
         };
         let mut samples = SampleBuffer::default();
-        let last_raw = match (aggregate, encoding) {
-            (Aggregate::Counter, ENCODING_XOR) => aggregate::decode_counter(data, &mut samples)?,
-            _ => decode(encoding, data, TimeRange::ALL, &mut samples).map(|()| None)?,
-        };
-        *part = match encoding {
-            ENCODING_XOR => retain_floats(&samples, last_raw, &keep),
-            _ => retain_histograms(&samples, &keep)?,
-        };
+        match (aggregate, encoding) {
+            (Aggregate::Counter, ENCODING_XOR) => drop(aggregate::decode_counter(data, &mut samples)?),
+            _ => decode(encoding, data, TimeRange::ALL, &mut samples)?,
+        }
+        *column = Some((encoding, samples));
     }
-    let Some(first) = kept.next() else { return Ok(None) };
-    let range = TimeRange::new(first, kept.last().unwrap_or(first));
-    let parts = parts
-        .each_ref()
-        .map(|part| part.as_ref().map(|(encoding, data)| (*encoding, &data[..])));
-    Ok(Some(aggregate::encode(range, parts)))
+    let slice = |range: TimeRange| {
+        let mut parts: [Option<(u8, Vec<u8>)>; 5] = Default::default();
+        for (part, column) in parts.iter_mut().zip(&columns) {
+            *part = match column {
+                None => None,
+                Some((ENCODING_XOR, samples)) => retain_floats(samples, range),
+                Some((_, samples)) => retain_histograms(samples, |at| range.contains(at))?,
+            };
+        }
+        if let Some(counter) = &counter {
+            parts[Aggregate::Counter as usize] = counter.slice(range, resolution);
+        }
+        let parts = parts.each_ref();
+        Ok(aggregate::encode(
+            range,
+            parts.map(|part| part.as_ref().map(|(encoding, data)| (*encoding, &data[..]))),
+        ))
+    };
+    ranges.into_iter().map(slice).collect()
 }
 
-/// `last_raw` is the closing sample of a counter.
-fn retain_floats(
-    samples: &SampleBuffer,
-    last_raw: Option<f64>,
-    keep: impl Fn(Timestamp) -> bool,
-) -> Option<(u8, Vec<u8>)> {
-    let mut data = Vec::with_capacity(samples.len() * 4 + XOR_APPEND_ROOM);
-    let (mut appender, mut last) = (XorAppender::new(), None);
+fn retain_floats(samples: &SampleBuffer, range: TimeRange) -> Option<(u8, Vec<u8>)> {
+    let (mut appender, mut data) = (
+        XorAppender::new(),
+        Vec::with_capacity(samples.len() * 4 + XOR_APPEND_ROOM),
+    );
     for (&at, &value) in samples.timestamps.iter().zip(&samples.values) {
-        if keep(at) {
+        if range.contains(at) {
             appender.append(&mut data, at, value);
-            last = Some((at, value));
         }
     }
-    let (at, total) = last?;
-    if let Some((last_raw, last_total)) = last_raw.zip(samples.values.last()) {
-        // If the end is removed, its raw value must go too. Resets are assumed to precede the new end if they can.
-        let raw = if total == *last_total {
-            last_raw
-        } else {
-            total - (last_total - last_raw)
-        };
-        appender.append(
-            &mut data,
-            at,
-            if raw >= 0.0 || total == *last_total { raw } else { total },
-        );
-    }
-    Some((ENCODING_XOR, data))
+    (appender.count() > 0).then_some((ENCODING_XOR, data))
 }
 
 fn retain_histograms(

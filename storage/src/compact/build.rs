@@ -3,13 +3,14 @@
 use super::{
     error::CompactError,
     input::{Input, LocalBlock, View},
+    replicas::{ReplicaHistory, are_distinct_series, metric_name},
     series::{Part, check_chunk, merge_aggregates, merge_raw},
     settings::Deduplication,
 };
 use crate::{
     block::{BlockMeta, BlockWriter},
     bucket::remove_intervals,
-    downsample::downsample,
+    downsample::{Backfill, downsample},
     index::ChunkRef,
     merge::SeriesMerge,
 };
@@ -62,7 +63,26 @@ type Ids = std::vec::IntoIter<u32>;
 impl Build {
     /// Returns the `meta.json` of the new block, or `None` if no sample is left.
     pub(super) fn run(&self) -> Result<Option<BlockMeta>, CompactError> {
-        let written = self.write()?;
+        let mut history = ReplicaHistory::of(&self.meta);
+        for block in &self.inputs {
+            history.extend(ReplicaHistory::of(&block.meta));
+            let external = self
+                .replica_labels()
+                .iter()
+                .filter(|name| block.visible.get(name).is_some());
+            history.external.extend(external.cloned());
+        }
+        let written = loop {
+            let mut distinct = BTreeSet::new();
+            let attempt = Attempt { build: self, history };
+            let written = attempt.write(&mut distinct)?;
+            if distinct.is_empty() {
+                break written;
+            }
+            tracing::warn!(metrics = ?distinct, "series that differ in a replica label are not HA replicas, and keep the label");
+            history = attempt.history;
+            history.distinct_metrics.extend(distinct);
+        };
         if let Some(meta) = &written {
             let verified = self.verify(meta);
             verified.map_err(|error| match error {
@@ -73,14 +93,90 @@ impl Build {
         Ok(written)
     }
 
-    fn write(&self) -> Result<Option<BlockMeta>, CompactError> {
+    fn verify(&self, meta: &BlockMeta) -> Result<(), CompactError> {
+        let block = LocalBlock::unfiltered(self.dir.join(meta.ulid.to_string()), meta.clone());
+        let (series, chunks) = read_all(&*self.fs, &block, |_| Ok(()))?;
+        match (series, chunks) == (meta.stats.num_series, meta.stats.num_chunks) {
+            true => Ok(()),
+            false => Err(CompactError::Verification(format!(
+                "it has {series} series and {chunks} chunks"
+            ))),
+        }
+    }
+
+    fn replica_labels(&self) -> &[String] {
+        self.deduplication.as_ref().map_or(&[], |pairs| &pairs.labels)
+    }
+}
+
+/// One pass over the inputs. A second one follows if series turn out not to be the replicas that their labels suggest.
+struct Attempt<'a> {
+    build: &'a Build,
+    history: ReplicaHistory,
+}
+
+impl std::ops::Deref for Attempt<'_> {
+    type Target = Build;
+
+    fn deref(&self) -> &Build {
+        self.build
+    }
+}
+
+impl Attempt<'_> {
+    /// The `meta.json` to write, and for each input the replica that an earlier merge preferred.
+    fn describe(&self, inputs: &[Input<'_>]) -> (BlockMeta, Vec<Option<Arc<[String]>>>) {
+        let (mut meta, mut history, mut bases) = (self.meta.clone(), self.history.clone(), Vec::new());
+        for input in inputs {
+            let first = |name: &String| {
+                let own = || {
+                    input
+                        .index
+                        .label_values(name)
+                        .next()
+                        .filter(|_| !history.external.contains(name))
+                };
+                self.external_value(input.block, name)
+                    .or_else(own)
+                    .unwrap_or("")
+                    .to_owned()
+            };
+            let preferred = Vec::from_iter(self.replica_labels().iter().map(first));
+            if preferred.iter().any(|value| !value.is_empty()) {
+                history.extend(ReplicaHistory {
+                    preferred,
+                    ..ReplicaHistory::default()
+                });
+            }
+            let earlier = ReplicaHistory::of(&input.block.meta).preferred;
+            bases.push((!earlier.is_empty()).then(|| earlier.into()));
+        }
+        history.store(&mut meta);
+        Backfill::record(&Vec::from_iter(self.inputs.iter().map(|block| &block.meta)), &mut meta);
+        (meta, bases)
+    }
+
+    /// The value of a replica label that is external.
+    fn external_value<'b>(&self, block: &'b LocalBlock, name: &str) -> Option<&'b str> {
+        let thanos = block
+            .meta
+            .thanos
+            .as_ref()
+            .filter(|_| self.history.external.contains(name))?;
+        thanos.labels.get(name).map(String::as_str)
+    }
+
+    /// Writes the block, unless it finds metrics whose series must stay `distinct`.
+    fn write(&self, distinct: &mut BTreeSet<String>) -> Result<Option<BlockMeta>, CompactError> {
         let inputs = self.inputs.iter().map(|block| Input::open(&*self.fs, block));
         let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
         let mut symbols = BTreeSet::new();
         let ids = inputs.iter().map(|input| self.prepare(input, &mut symbols));
         let mut ids = ids.collect::<Result<Vec<Ids>, _>>()?;
-        let mut writer = BlockWriter::create(Arc::clone(&self.fs), &self.dir, self.meta.clone(), symbols)?;
+        let (meta, bases) = self.describe(&inputs);
+        let mut writer = BlockWriter::create(Arc::clone(&self.fs), &self.dir, meta, symbols)?;
         let may_repeat = self.relabel.is_some() || self.deduplication.is_some() || self.inputs_overlap();
+        let related = self.related_inputs();
         let mut merge: Option<SeriesMerge<Entry>> = None;
         loop {
             self.check_cancelled()?;
@@ -96,14 +192,28 @@ impl Build {
                 let advance =
                     |input: usize, last: &Labels| self.next(input, &views[input], &mut ids[input], Some(last));
                 let Some((labels, entries)) = merge.next(advance)? else {
-                    return Ok(writer.finish()?);
+                    return Ok(if distinct.is_empty() { writer.finish()? } else { None });
                 };
                 let mut parts = Vec::with_capacity(entries.len());
                 for entry in entries {
                     let view = &mut views[entry.input];
-                    parts.push(self.read_part(entry, view, &mut bytes)?);
+                    let base = bases[entry.input].clone();
+                    parts.push(self.read_part(entry, base, view, &mut bytes)?);
                 }
-                let chunks = self.merge(&parts, may_repeat);
+                // Within one block, replicas can only differ in series labels.
+                let is_distinct = |(index, a): (usize, &Part)| {
+                    let mut others = parts[..index]
+                        .iter()
+                        .filter(|b| a.input == b.input && a.replica != b.replica);
+                    others.any(|b| are_distinct_series(&a.chunks, &b.chunks))
+                };
+                if self.deduplication.is_some() && parts.iter().enumerate().any(is_distinct) {
+                    distinct.insert(metric_name(&labels).to_owned());
+                }
+                if !distinct.is_empty() {
+                    continue;
+                }
+                let chunks = self.merge(&labels, &parts, may_repeat, &related);
                 let chunks =
                     chunks.map_err(|reason| self.blame(&labels, &parts, CompactError::Verification(reason)))?;
                 let added = writer.add_series(&labels, &chunks);
@@ -125,14 +235,24 @@ impl Build {
         !ranges.is_sorted_by(|a, b| a.max < b.min)
     }
 
-    fn replica_labels(&self) -> &[String] {
-        self.deduplication.as_ref().map_or(&[], |pairs| &pairs.labels)
+    /// The pairs of inputs that have a source block in common.
+    fn related_inputs(&self) -> Vec<(usize, usize)> {
+        let sources = |input: usize| &self.inputs[input].meta.compaction.sources;
+        let mut pairs = Vec::new();
+        for a in 0..self.inputs.len() {
+            let own = BTreeSet::from_iter(sources(a));
+            let others = (0..a).filter(|b| sources(*b).iter().any(|source| own.contains(source)));
+            pairs.extend(others.map(|b| (a, b)));
+        }
+        pairs
     }
 
     /// Adds the symbols that an input contributes, and returns its series in the order of their new labels.
     fn prepare<'a>(&self, input: &'a Input<'_>, symbols: &mut BTreeSet<Cow<'a, str>>) -> Result<Ids, CompactError> {
         let ids = input.series_ids()?.into_iter();
-        let is_replica_label = |name: &str| self.replica_labels().iter().any(|replica| replica == name);
+        let is_replica_label = |name: &str| {
+            !self.history.external.contains(name) && self.replica_labels().iter().any(|replica| replica == name)
+        };
         let changes_labels = self.relabel.is_some() || input.index.label_names().any(is_replica_label);
         let sorts = changes_labels || self.salvage;
         if !sorts && input.block.filter.is_empty() {
@@ -200,17 +320,16 @@ impl Build {
                 .iter()
                 .any(|range| range.min <= chunk.min_time && chunk.max_time <= range.max)
         });
-        let value = |name| {
-            block
-                .visible
-                .get(name)
-                .or_else(|| labels.get(name))
-                .unwrap_or("")
-                .to_owned()
+        let is_replica_label = |name: &str| {
+            self.replica_labels().iter().any(|replica| replica == name) && self.history.is_replica_label(&labels, name)
         };
-        let replica: Vec<String> = self.replica_labels().iter().map(|name| value(name.as_str())).collect();
+        let value = |name: &String| {
+            let own = || labels.get(name).filter(|_| is_replica_label(name));
+            self.external_value(block, name).or_else(own).unwrap_or("").to_owned()
+        };
+        let replica: Vec<String> = self.replica_labels().iter().map(value).collect();
         if !replica.is_empty() {
-            labels = labels.without(|name| self.replica_labels().iter().any(|replica| replica == name));
+            labels = labels.without(is_replica_label);
         }
         let labels = match &self.relabel {
             Some(relabel) => relabel(&labels).filter(|labels| !labels.is_empty()),
@@ -226,7 +345,13 @@ impl Build {
         Ok(labels.map(|labels| (labels, entry)))
     }
 
-    fn read_part(&self, entry: Entry, view: &mut View<'_>, bytes: &mut usize) -> Result<Part, CompactError> {
+    fn read_part(
+        &self,
+        entry: Entry,
+        base: Option<Arc<[String]>>,
+        view: &mut View<'_>,
+        bytes: &mut usize,
+    ) -> Result<Part, CompactError> {
         let mut chunks = Vec::with_capacity(entry.chunks.len());
         *bytes += ENTRY_BYTES;
         for reference in &entry.chunks {
@@ -244,6 +369,7 @@ impl Build {
         Ok(Part {
             input: entry.input,
             replica: entry.replica,
+            base,
             chunks,
         })
     }
@@ -258,11 +384,21 @@ impl Build {
         }
     }
 
-    fn merge(&self, parts: &[Part], may_repeat: bool) -> Result<Vec<Chunk>, String> {
+    fn merge(
+        &self,
+        labels: &Labels,
+        parts: &[Part],
+        may_repeat: bool,
+        related: &[(usize, usize)],
+    ) -> Result<Vec<Chunk>, String> {
         let (from, to) = (self.inputs[0].meta.resolution(), self.meta.resolution());
         let merged = match from {
-            0 => merge_raw(parts, self.deduplication.as_ref().map(|pairs| pairs.merge))?,
-            _ => merge_aggregates(parts, from, may_repeat)?,
+            0 => merge_raw(
+                metric_name(labels),
+                parts,
+                self.deduplication.as_ref().map(|pairs| pairs.merge),
+            )?,
+            _ => merge_aggregates(parts, from, may_repeat, related)?,
         };
         match to > from {
             true => downsample(&merged, to).map_err(|error| error.to_string()),
@@ -278,17 +414,6 @@ impl Build {
             Some(CompactError::damaged(ulid, format!("series {labels}: {reason}")))
         };
         parts.iter().find_map(damage).unwrap_or(otherwise)
-    }
-
-    fn verify(&self, meta: &BlockMeta) -> Result<(), CompactError> {
-        let block = LocalBlock::unfiltered(self.dir.join(meta.ulid.to_string()), meta.clone());
-        let (series, chunks) = read_all(&*self.fs, &block, |_| Ok(()))?;
-        match (series, chunks) == (meta.stats.num_series, meta.stats.num_chunks) {
-            true => Ok(()),
-            false => Err(CompactError::Verification(format!(
-                "it has {series} series and {chunks} chunks"
-            ))),
-        }
     }
 }
 

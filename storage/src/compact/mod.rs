@@ -16,6 +16,8 @@ mod provenance;
 mod catalog;
 mod lease;
 mod input;
+mod replicas;
+mod rebase;
 mod series;
 mod build;
 mod impact;

@@ -1,41 +1,80 @@
 //! Merges the chunks that several blocks have of one series. Chunks that overlap no other pass through unchanged.
 
-use super::settings::ReplicaMerge;
+use super::{rebase::rebase, settings::ReplicaMerge};
 use crate::{
     chunk::{
         ChunkSamples,
         aggregate::{self, Aggregate, ENCODING_AGGREGATE},
         decode, distinct, encode_samples, sample_count,
     },
-    downsample::{downsample, merge_overlapping},
+    downsample::{Overlapping, downsample},
 };
 use model::{
     sample::SampleBuffer,
     select::{Chunk, Samples},
     time::TimeRange,
 };
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// The chunks of a series in one input.
 pub(super) struct Part {
     pub(super) input: usize,
     /// The values of the replica labels; empty unless HA pairs are merged.
     pub(super) replica: Vec<String>,
+    /// If the input's own replicas were merged before, the one that was preferred.
+    pub(super) base: Option<Arc<[String]>>,
     pub(super) chunks: Vec<Chunk>,
 }
 
-/// Merges raw parts into sorted chunks that do not overlap. Copies merge exactly as they do in a query.
-pub(super) fn merge_raw(parts: &[Part], merge_replicas: Option<ReplicaMerge>) -> Result<Vec<Chunk>, String> {
-    let mut replicas: BTreeMap<&[String], Vec<Chunk>> = BTreeMap::new();
-    for part in parts {
-        replicas
-            .entry(&part.replica)
-            .or_default()
-            .extend_from_slice(&part.chunks);
+/// Ranks the replica of each part, from 0. Consecutive blocks that were merged with different preferred replicas count
+/// as different replicas, since their counters may have different bases.
+fn rank_replicas(parts: &[Part], is_disjoint: bool) -> Vec<usize> {
+    let has_bases = is_disjoint && parts.iter().all(|part| part.base.is_some());
+    let key = |index: usize| (&parts[index].replica, parts[index].base.as_ref().filter(|_| has_bases));
+    let keys = BTreeSet::from_iter((0..parts.len()).map(key));
+    (0..parts.len()).map(|index| keys.range(..key(index)).count()).collect()
+}
+
+/// Merges the chunks of several HA replicas. `all` are all of them, sorted.
+fn merge_ha(
+    metric: &str,
+    replicas: Vec<Vec<Chunk>>,
+    all: Vec<Chunk>,
+    merge: ReplicaMerge,
+) -> Result<Vec<Chunk>, String> {
+    let merged = merge(replicas.iter().cloned().map(samples_of).collect());
+    // Only deduplication that looks at each window treats counters differently from other series.
+    let (treats_counters, is_disjoint) = (merged.windowed().is_some(), is_disjoint(&all));
+    if is_disjoint && !treats_counters {
+        return Ok(all);
     }
-    let all = distinct(replicas.values().flatten().cloned().collect());
-    if let Some(merge) = merge_replicas.filter(|_| replicas.len() > 1 && !is_disjoint(&all)) {
-        return reencode(&*merge(replicas.into_values().map(samples_of).collect()));
+    let mut samples = read(&*if is_disjoint { samples_of(all.clone()) } else { merged })?;
+    let is_rebased = treats_counters && {
+        let own = replicas.into_iter().map(|chunks| read(&*samples_of(chunks)));
+        rebase(metric, &mut samples, &own.collect::<Result<Vec<_>, _>>()?)
+    };
+    Ok(if is_disjoint && !is_rebased {
+        all
+    } else {
+        encode_samples(&samples)
+    })
+}
+
+/// Merges raw parts into sorted chunks that do not overlap. Copies merge exactly as they do in a query.
+pub(super) fn merge_raw(metric: &str, parts: &[Part], merge: Option<ReplicaMerge>) -> Result<Vec<Chunk>, String> {
+    let all = distinct(parts.iter().flat_map(|part| part.chunks.iter().cloned()).collect());
+    if let Some(merge) = merge {
+        let mut replicas: BTreeMap<usize, Vec<Chunk>> = BTreeMap::new();
+        for (part, rank) in parts.iter().zip(rank_replicas(parts, is_disjoint(&all))) {
+            replicas.entry(rank).or_default().extend_from_slice(&part.chunks);
+        }
+        let replicas = Vec::from_iter(replicas.into_values().map(distinct));
+        if replicas.len() > 1 && !replicas.contains(&all) {
+            return merge_ha(metric, replicas, all, merge);
+        }
     }
     let (mut merged, mut rest) = (Vec::with_capacity(all.len()), &all[..]);
     while let Some(first) = rest.first() {
@@ -45,28 +84,40 @@ pub(super) fn merge_raw(parts: &[Part], merge_replicas: Option<ReplicaMerge>) ->
         }
         match count {
             1 => merged.push(first.clone()),
-            _ => merged.extend(reencode(&*samples_of(rest[..count].to_vec()))?),
+            _ => merged.extend(encode_samples(&read(&*samples_of(rest[..count].to_vec()))?)),
         }
         rest = &rest[count..];
     }
     Ok(merged)
 }
 
-/// Merges downsampled parts. `may_repeat` is whether two of them can contain the same raw sample.
-pub(super) fn merge_aggregates(parts: &[Part], resolution: i64, may_repeat: bool) -> Result<Vec<Chunk>, String> {
+/// Merges downsampled parts. `may_repeat` is whether two of them can contain the same raw sample, and `related` lists
+/// the pairs of inputs that have a source block in common.
+pub(super) fn merge_aggregates(
+    parts: &[Part],
+    resolution: i64,
+    may_repeat: bool,
+    related: &[(usize, usize)],
+) -> Result<Vec<Chunk>, String> {
     let mut all: Vec<Chunk> = parts.iter().flat_map(|part| part.chunks.clone()).collect();
     all.sort_by_key(|chunk| chunk.min_time);
     if is_disjoint(&all) && !(may_repeat && parts.len() > 1) {
         return Ok(all);
     }
-    // Some versions of Thanos left raw chunks in downsampled blocks.
-    let aggregates = |part: &Part| match part.chunks.iter().all(|chunk| chunk.encoding == ENCODING_AGGREGATE) {
-        true => Ok(part.chunks.clone()),
-        false => downsample(&part.chunks, resolution),
+    let merge = || {
+        let mut windows = Overlapping::default();
+        related.iter().for_each(|(a, b)| windows.relate(*a, *b));
+        for (part, replica) in parts.iter().zip(rank_replicas(parts, false)) {
+            // Some versions of Thanos left raw chunks in downsampled blocks.
+            match part.chunks.iter().all(|chunk| chunk.encoding == ENCODING_AGGREGATE) {
+                true => windows.add_origin(replica, part.input, &part.chunks),
+                false => windows.add_origin(replica, part.input, &downsample(&part.chunks, resolution)?),
+            }
+        }
+        windows.set_resolution(resolution);
+        windows.resolve(TimeRange::ALL)?.to_chunks(resolution)
     };
-    let copies: Result<Vec<_>, _> = parts.iter().map(aggregates).collect();
-    let merged = copies.and_then(|copies| merge_overlapping(&copies, resolution));
-    merged.map_err(|error| error.to_string())
+    merge().map_err(|error| error.to_string())
 }
 
 /// Whether every sample of a chunk can be decoded. Returns the reason if not.
@@ -100,10 +151,10 @@ fn samples_of(chunks: Vec<Chunk>) -> Box<dyn Samples> {
     Box::new(ChunkSamples::new(chunks, "compaction".into()))
 }
 
-fn reencode(samples: &dyn Samples) -> Result<Vec<Chunk>, String> {
+fn read(samples: &dyn Samples) -> Result<SampleBuffer, String> {
     let mut buffer = SampleBuffer::default();
     samples
         .read(TimeRange::ALL, &mut buffer)
         .map_err(|error| error.to_string())?;
-    Ok(encode_samples(&buffer))
+    Ok(buffer)
 }

@@ -124,11 +124,32 @@ impl FloatWindows {
             }
             self.open = Some(window);
         }
+        self.set_last_raw(last_raw);
+        Ok(())
+    }
+
+    /// Adds one window with the counter's `totals` in it. `first` is its first sample, in case it begins a chunk.
+    pub(super) fn add_window(
+        &mut self,
+        at: Timestamp,
+        aggregates: [f64; 4],
+        first: (Timestamp, f64),
+        totals: &[f64],
+        out: &mut Vec<Chunk>,
+    ) {
+        self.end_full_chunk(at, out);
+        let mut window = self.window_for(at, first);
+        window.add(at, aggregates);
+        totals.iter().for_each(|total| window.add_to_counter(*total));
+        self.open = Some(window);
+    }
+
+    /// Sets the raw value that the last total stands for.
+    pub(super) fn set_last_raw(&mut self, last_raw: f64) {
         if let Some(window) = &mut self.open {
             window.lost += window.last - last_raw;
             window.last = last_raw;
         }
-        Ok(())
     }
 
     fn end_full_chunk(&mut self, next: Timestamp, out: &mut Vec<Chunk>) {

@@ -2,13 +2,23 @@
 //!
 //! Windows are aligned to the resolution. A window's timestamp is its last millisecond, except at the end of a chunk,
 //! where it is that of the last sample. Stale markers and float NaNs are skipped, as in Thanos.
+//!
+//! [`Overlapping`] combines the windows that several blocks have of one time, for queries and for the compactor.
 
 mod window;
 mod floats;
 mod histograms;
+mod part;
+mod counter;
+mod copies;
 mod overlap;
+mod rewrite;
+mod backfill;
 
-pub(crate) use overlap::merge_overlapping;
+pub(crate) use backfill::Backfill;
+pub use counter::Spacing;
+pub use overlap::{Overlapping, Resolved};
+pub use part::Projection;
 
 use crate::chunk::{
     ChunkError,

@@ -1,96 +1,370 @@
-//! Merges downsampled copies of one series.
+//! Combines windows and raw samples that cover the same time. Queries and the compactor both use this code.
 //!
-//! Aggregates do not tell which samples two copies share, so adding them could count a sample twice. Each window is
-//! taken from the copy that has the most samples in it.
+//! 1. Within an HA replica, runs that are [copies](super::copies) of each other form a family. A family yields the
+//!    set of disjoint windows and raw samples that stands for the most raw samples (weighted interval scheduling). So
+//!    the most complete ring copy wins each window, and raw data wins wherever it is complete. The extremes of the
+//!    other copies are kept.
+//! 2. The windows of different families are added.
+//! 3. The same scheduling chooses among HA replicas.
 
-use super::window::{Column, MISSING, read_column, window_end};
-use crate::{
-    bucket::remove_intervals,
-    chunk::{
-        ChunkError, ENCODING_XOR,
-        aggregate::{self, Aggregate},
-    },
+use super::{
+    copies::{Run, are_copies},
+    counter::{self, Spacing},
+    part::{AggregateChunk, Piece, Projection, Window, read_raw},
 };
+use crate::chunk::ChunkError;
 use model::{
     sample::SampleBuffer,
     select::Chunk,
     time::{TimeRange, Timestamp},
 };
-use std::collections::BTreeMap;
+use std::ops::Range;
 
-/// Merges the aggregate chunks of several copies into sorted chunks that do not overlap.
-pub(crate) fn merge_overlapping(copies: &[Vec<Chunk>], resolution: i64) -> Result<Vec<Chunk>, ChunkError> {
-    // Samples per copy, by window end.
-    let mut windows: BTreeMap<Timestamp, Vec<f64>> = BTreeMap::new();
-    for (copy, chunks) in copies.iter().enumerate() {
-        for chunk in chunks {
-            let counts = read_column(chunk, Aggregate::Count)?;
-            for (at, count) in counts.timestamps.into_iter().zip(counts.values) {
-                let window = windows.entry(window_end(at, resolution));
-                window.or_insert_with(|| vec![0.0; copies.len()])[copy] += count;
-            }
-        }
-    }
-    let mut runs: Vec<(usize, TimeRange)> = Vec::new();
-    for (end, counts) in windows {
-        let best = (0..counts.len()).max_by(|a, b| counts[*a].total_cmp(&counts[*b]));
-        let best = best.unwrap_or(0);
-        match runs.last_mut() {
-            Some((copy, range)) if counts[*copy] >= counts[best] => range.max = end,
-            _ => runs.push((best, TimeRange::new(end.saturating_sub(resolution - 1), end))),
-        }
-    }
-    let mut out = Vec::new();
-    for (copy, range) in runs {
-        let outside = [
-            TimeRange::new(i64::MIN, range.min.saturating_sub(1)),
-            TimeRange::new(range.max.saturating_add(1), i64::MAX),
-        ];
-        let is_inside = |chunk: &&Chunk| range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time));
-        for chunk in copies[copy].iter().filter(is_inside) {
-            let mut kept = Vec::new();
-            remove_intervals(chunk.clone(), &outside, &mut kept)?;
-            for slice in kept {
-                out.push(restore_raw_ends(slice, chunk)?);
-            }
-        }
-    }
-    Ok(out)
+/// What the windows of an HA replica other than the first count for. Scrape jitter alone must not cause a switch.
+const OTHER_REPLICA_WEIGHT: f64 = 0.75;
+
+/// Added for each window, and twice for a raw sample, so that finer data wins a tie.
+const DETAIL_WEIGHT: f64 = 1e-6;
+
+/// The aggregate chunks of one series, which may overlap each other and its raw samples.
+#[derive(Default)]
+pub struct Overlapping {
+    chunks: Vec<AggregateChunk>,
+    /// By replica.
+    raw: Vec<Vec<Window>>,
+    /// Pairs of origins that are known to share samples.
+    related: Vec<(usize, usize)>,
 }
 
-/// Makes the float counter of a slice of `whole` start and end with raw values, which readers compare with those of
-/// the neighbouring chunks. The raw value at the end of a window is its maximum, unless the counter was reset in it.
-fn restore_raw_ends(slice: Chunk, whole: &Chunk) -> Result<Chunk, ChunkError> {
-    let Some((ENCODING_XOR, data)) = aggregate::find(&slice.data, Aggregate::Counter)? else {
-        return Ok(slice);
-    };
-    if slice == *whole {
-        return Ok(slice);
+/// A window or a raw sample that may become part of the result.
+#[derive(Clone)]
+struct Cell {
+    /// The chunk that gives it its timestamp and its counter value; `None` for a raw sample.
+    chunk: Option<usize>,
+    window: Window,
+    /// Whether `window` differs from what the chunk has.
+    is_amended: bool,
+    /// Where the counter begins, if that is in a window that was added to this one.
+    lead: Option<Piece>,
+}
+
+impl Overlapping {
+    /// Adds the aggregate chunks among `chunks`. HA replicas are numbered in order of preference.
+    pub fn add_chunks(&mut self, replica: usize, chunks: &[Chunk]) {
+        self.add_origin(replica, 0, chunks);
     }
-    let mut totals = SampleBuffer::default();
-    let last_raw = aggregate::decode_counter(data, &mut totals)?.ok_or(MISSING)?;
-    let maxima = read_column(&slice, Aggregate::Max)?.values;
-    let (first_max, last_max) = maxima.first().zip(maxima.last()).ok_or(MISSING)?;
-    let earlier_resets = if slice.min_time > whole.min_time {
-        totals.values[0] - first_max
-    } else {
-        0.0
-    };
-    let mut counter = Column::default();
-    for (at, total) in totals.timestamps.iter().zip(&totals.values) {
-        counter.push(*at, total - earlier_resets);
+
+    /// [`Self::add_chunks`] for the chunks of one block.
+    pub(crate) fn add_origin(&mut self, replica: usize, origin: usize, chunks: &[Chunk]) {
+        self.chunks.extend(AggregateChunk::all(chunks, replica, origin));
     }
-    counter.push(
-        slice.max_time,
-        if slice.max_time < whole.max_time {
-            *last_max
-        } else {
-            last_raw
-        },
-    );
-    let mut parts = [Some(counter.part()); 5];
-    for (part, aggregate) in parts.iter_mut().zip(Aggregate::ALL).take(Aggregate::Counter as usize) {
-        *part = aggregate::find(&slice.data, aggregate)?;
+
+    /// States that two blocks were made from some of the same blocks.
+    pub(crate) fn relate(&mut self, a: usize, b: usize) {
+        self.related.extend([(a, b), (b, a)]);
     }
-    Ok(aggregate::encode(TimeRange::new(slice.min_time, slice.max_time), parts))
+
+    /// States the resolution of all chunks, which is otherwise inferred and can be ambiguous for short ones.
+    pub(crate) fn set_resolution(&mut self, resolution: i64) {
+        self.chunks.iter_mut().for_each(|chunk| chunk.resolution = resolution);
+    }
+
+    /// Sets the raw samples of a replica. Only those inside [`Self::span`] matter.
+    pub fn set_raw(&mut self, replica: usize, samples: &SampleBuffer) {
+        self.raw.resize(self.raw.len().max(replica + 1), Vec::new());
+        self.raw[replica] = Window::of_samples(samples);
+    }
+
+    /// The time from the first window to the last.
+    pub fn span(&self) -> TimeRange {
+        let spans = || self.chunks.iter().map(|chunk| chunk.span);
+        TimeRange::new(
+            spans().map(|span| span.min).min().unwrap_or(Timestamp::MAX),
+            spans().map(|span| span.max).max().unwrap_or(Timestamp::MIN),
+        )
+    }
+
+    /// Decides what stands for each time. Raw samples outside `range` may be missing.
+    pub fn resolve(mut self, range: TimeRange) -> Result<Resolved, ChunkError> {
+        self.chunks.sort_by_key(|chunk| chunk.span.min);
+        let (mut pieces, mut amended, mut start) = (Vec::<Piece>::new(), Vec::new(), 0);
+        while let Some(first) = self.chunks.get(start) {
+            let (mut end, mut span) = (start + 1, first.span);
+            while let Some(chunk) = self.chunks.get(end).filter(|chunk| chunk.span.min <= span.max) {
+                (end, span.max) = (end + 1, span.max.max(chunk.span.max));
+            }
+            let group = std::mem::replace(&mut start, end)..end;
+            if group.len() == 1 && self.raw.iter().all(|raw| within(raw, span).is_empty()) {
+                let chunk = Some(group.start);
+                pieces.push(Piece { chunk, span });
+                continue;
+            }
+            let mut previous = None;
+            for cell in self.resolve_group(group, span, range)? {
+                let (chunk, mut span) = (cell.chunk, cell.window.span);
+                if let Some(lead) = cell.lead.filter(|lead| lead.span.min >= span.min) {
+                    span.min = lead.span.max + 1;
+                    previous = None;
+                    pieces.push(lead);
+                }
+                match pieces.last_mut() {
+                    _ if chunk.is_none() => {}
+                    Some(last) if previous == chunk => last.span.max = span.max,
+                    _ => pieces.push(Piece { chunk, span }),
+                }
+                previous = chunk;
+                amended.extend(cell.is_amended.then_some(cell.window));
+            }
+        }
+        Ok(Resolved {
+            chunks: self.chunks,
+            pieces,
+            amended,
+        })
+    }
+
+    /// The ascending, disjoint cells for chunks that overlap, which together cover `span`.
+    fn resolve_group(&self, group: Range<usize>, span: TimeRange, range: TimeRange) -> Result<Vec<Cell>, ChunkError> {
+        let replicas = self.chunks[group.clone()].iter().map(|chunk| chunk.replica + 1);
+        let (replicas, mut candidates) = (replicas.fold(self.raw.len(), usize::max), Vec::new());
+        for replica in 0..replicas {
+            let own = group.clone().filter(|index| self.chunks[*index].replica == replica);
+            let raw = self.raw.get(replica).map_or(&[][..], |raw| within(raw, span));
+            let families = self.families(&Vec::from_iter(own), raw, range)?;
+            let cells = self.add_up(families);
+            if replicas == 1 {
+                return Ok(cells);
+            }
+            candidates.extend(cells.into_iter().map(|cell| {
+                let weight = match cell.chunk {
+                    None => 1.0 / OTHER_REPLICA_WEIGHT,
+                    Some(_) if replica == 0 => 1.0,
+                    Some(_) => OTHER_REPLICA_WEIGHT,
+                };
+                (cell, weight)
+            }));
+        }
+        Ok(schedule(candidates).0)
+    }
+
+    /// The best cells of each family of one replica.
+    fn families(&self, chunks: &[usize], raw: &[Window], range: TimeRange) -> Result<Vec<Vec<Cell>>, ChunkError> {
+        let decoded = chunks.iter().map(|index| self.chunks[*index].windows());
+        let decoded = decoded.collect::<Result<Vec<_>, _>>()?;
+        let run = |member: usize| Run {
+            windows: &decoded[member],
+            resolution: self.chunks[chunks[member]].resolution,
+        };
+        // The raw samples are the last member.
+        let mut family = Vec::from_iter(0..=chunks.len());
+        for a in (0..chunks.len()).filter(|member| !decoded[*member].is_empty()) {
+            let own = &self.chunks[chunks[a]];
+            let later = (a + 1..chunks.len()).take_while(|b| self.chunks[chunks[*b]].span.min <= own.span.max);
+            for b in later.filter(|b| !decoded[*b].is_empty()).chain([chunks.len()]) {
+                let (kept, merged) = (family[a], family[b]);
+                let is_copy = match chunks.get(b).map(|index| &self.chunks[*index]) {
+                    _ if kept == merged => false,
+                    Some(other) if self.related.contains(&(own.origin, other.origin)) => true,
+                    Some(other) if other.resolution > own.resolution => are_copies(run(b), run(a)),
+                    Some(_) => are_copies(run(a), run(b)),
+                    None => {
+                        let (windows, resolution) = (within(raw, own.span), 0);
+                        !windows.is_empty() && are_copies(run(a), Run { windows, resolution })
+                    }
+                };
+                if is_copy {
+                    family.iter_mut().filter(|of| **of == merged).for_each(|of| *of = kept);
+                }
+            }
+        }
+        let mut candidates = vec![Vec::new(); family.len()];
+        for (member, windows) in decoded.into_iter().chain([raw.to_vec()]).enumerate() {
+            let chunk = chunks.get(member).copied();
+            let has_raw_copy = chunk.is_some() && family[member] == family[chunks.len()];
+            let windows = windows.into_iter();
+            let windows = windows.filter(|window| !(has_raw_copy && is_cut_off(window, raw, range)));
+            candidates[family[member]].extend(windows.map(|window| {
+                let cell = Cell {
+                    chunk,
+                    window,
+                    is_amended: false,
+                    lead: None,
+                };
+                (cell, 1.0)
+            }));
+        }
+        candidates.retain(|family| !family.is_empty());
+        let best = |family| {
+            let (mut chosen, others) = schedule(family);
+            others
+                .iter()
+                .for_each(|other| keep_extremes(&mut chosen, &other.window));
+            chosen
+        };
+        Ok(candidates.into_iter().map(best).collect())
+    }
+
+    /// Adds each cell to the window in which it ends, if there is one that is at least as wide.
+    fn add_up(&self, mut families: Vec<Vec<Cell>>) -> Vec<Cell> {
+        if families.len() == 1 {
+            return families.remove(0);
+        }
+        let resolution = |cell: &Cell| cell.chunk.map_or(0, |chunk| self.chunks[chunk].resolution);
+        let mut cells = families.concat();
+        // Of two windows of a counter that end together, the one with the larger values has the later samples.
+        let average = |cell: &Cell| cell.window.sum / cell.window.count;
+        cells.sort_by(|a, b| {
+            let order = (a.window.span.max, resolution(a)).cmp(&(b.window.span.max, resolution(b)));
+            order.then(average(a).total_cmp(&average(b)))
+        });
+        let mut sums: Vec<Cell> = Vec::with_capacity(cells.len());
+        for cell in cells.into_iter().rev() {
+            let span = cell.window.span;
+            if let Some(later) = sums.last_mut().filter(|later| later.window.span.min <= span.max) {
+                let start = later.window.span.min;
+                if resolution(later) >= resolution(&cell) && later.window.add(&cell.window) {
+                    later.is_amended = true;
+                    if span.min < start {
+                        let (chunk, span) = (cell.chunk, TimeRange::new(span.min, start - 1));
+                        later.lead = later.lead.or(Some(Piece { chunk, span }));
+                    }
+                    continue;
+                }
+                // A float and a histogram cannot share a timestamp.
+                if later.window.span.max == span.max {
+                    continue;
+                }
+                later.window.span.min = span.max + 1;
+            }
+            sums.push(cell);
+        }
+        sums.reverse();
+        sums
+    }
+}
+
+/// Those of the ascending `windows` that end in `span`.
+fn within(windows: &[Window], span: TimeRange) -> &[Window] {
+    let rest = &windows[windows.partition_point(|window| window.span.max < span.min)..];
+    &rest[..rest.partition_point(|window| window.span.max <= span.max)]
+}
+
+/// Whether a window would beat its raw copy only because the raw samples outside `range` were not read.
+fn is_cut_off(window: &Window, raw: &[Window], range: TimeRange) -> bool {
+    let inside = window.span.intersect(range);
+    let length = |span: TimeRange| (span.max.saturating_sub(span.min) as f64 + 1.0).max(0.0);
+    let expected = window.count * length(inside) / length(window.span);
+    inside != window.span
+        && !within(raw, window.span).is_empty()
+        && within(raw, inside).len() as f64 + 1.0 >= expected * OTHER_REPLICA_WEIGHT
+}
+
+/// Widens the extremes of the `chosen` windows to those of a copy that was passed over.
+fn keep_extremes(chosen: &mut [Cell], copy: &Window) {
+    let first = chosen.partition_point(|cell| cell.window.span.max < copy.span.min);
+    let count = chosen[first..].partition_point(|cell| cell.window.span.min <= copy.span.max);
+    let cells = &mut chosen[first..first + count];
+    let min = cells.iter().map(|cell| cell.window.min).fold(f64::NAN, f64::min);
+    let max = cells.iter().map(|cell| cell.window.max).fold(f64::NAN, f64::max);
+    if let Some(cell) = cells.iter_mut().rfind(|cell| cell.chunk.is_some()) {
+        if copy.min < min {
+            (cell.window.min, cell.is_amended) = (copy.min, true);
+        }
+        if copy.max > max {
+            (cell.window.max, cell.is_amended) = (copy.max, true);
+        }
+    }
+}
+
+/// The heaviest set of disjoint cells, ascending, and the others. Each comes with the weight of one of its samples.
+fn schedule(mut candidates: Vec<(Cell, f64)>) -> (Vec<Cell>, Vec<Cell>) {
+    candidates.sort_by_key(|(cell, _)| cell.window.span.max);
+    // `best[n]` is the best weight among the first `n` candidates. `before[n]` is `Some` if that takes the last of
+    // them, and then says how many end before it starts.
+    let (mut best, mut before) = (vec![0.0], vec![None]);
+    for (index, (cell, weight)) in candidates.iter().enumerate() {
+        let earlier = candidates[..index].partition_point(|(other, _)| other.window.span.max < cell.window.span.min);
+        let detail = DETAIL_WEIGHT * if cell.chunk.is_none() { 2.0 } else { 1.0 };
+        let with = best[earlier] + cell.window.count * weight + detail;
+        let is_better = with > best[index];
+        best.push(if is_better { with } else { best[index] });
+        before.push(is_better.then_some(earlier));
+    }
+    let (mut chosen, mut others, mut count) = (Vec::new(), Vec::new(), candidates.len());
+    for (index, (cell, _)) in candidates.into_iter().enumerate().rev() {
+        match before[index + 1].filter(|_| index < count) {
+            Some(earlier) => {
+                count = earlier;
+                chosen.push(cell);
+            }
+            None => others.push(cell),
+        }
+    }
+    chosen.reverse();
+    (chosen, others)
+}
+
+/// The windows of a series without overlaps. Its raw samples stand for all other times.
+pub struct Resolved {
+    pub(super) chunks: Vec<AggregateChunk>,
+    /// Ascending and disjoint; each has a chunk.
+    pub(super) pieces: Vec<Piece>,
+    /// The windows that differ from what their chunk has, ascending.
+    amended: Vec<Window>,
+}
+
+impl Resolved {
+    /// The time spans that windows stand for, ascending, each with its resolution.
+    pub fn spans(&self) -> impl Iterator<Item = (TimeRange, i64)> {
+        let describe = |piece: &Piece| Some((piece.span, self.chunks[piece.chunk?].resolution));
+        self.pieces.iter().filter_map(describe)
+    }
+
+    /// Appends one value for each window in `range`, and for each of the `raw` samples between them.
+    pub fn read(
+        &self,
+        (projection, spacing): (Projection, Spacing),
+        raw: &SampleBuffer,
+        range: TimeRange,
+        out: &mut SampleBuffer,
+    ) -> Result<(), ChunkError> {
+        let (mut pieces, mut from) = (Vec::new(), Timestamp::MIN);
+        let raw_piece = |span| (!raw.is_empty()).then_some(Piece { chunk: None, span });
+        for piece in self.pieces.iter().filter(|piece| piece.span.overlaps(range)) {
+            pieces.extend(raw_piece(TimeRange::new(from, piece.span.min.saturating_sub(1))));
+            pieces.push(*piece);
+            from = piece.span.max.saturating_add(1);
+        }
+        pieces.extend(raw_piece(TimeRange::new(from, Timestamp::MAX)));
+        if projection == Projection::Counter {
+            return counter::read(&self.chunks, raw, &pieces, (range, spacing), out);
+        }
+        let start = (out.timestamps.len(), out.histograms.len());
+        for piece in pieces {
+            let span = piece.span.intersect(range);
+            match piece.chunk {
+                Some(chunk) => self.chunks[chunk].read(projection, span, out)?,
+                None => read_raw(raw, projection, span, out),
+            }
+        }
+        for window in within(&self.amended, range) {
+            window.overwrite(projection, start, out);
+        }
+        Ok(())
+    }
+
+    /// The windows of a piece.
+    pub(super) fn windows(&self, piece: &Piece, stored: &[Window]) -> Vec<Window> {
+        let current = |window: &Window| {
+            let at = TimeRange::new(window.span.max, window.span.max);
+            within(&self.amended, at).first().unwrap_or(window).clone()
+        };
+        within(stored, piece.span).iter().map(current).collect()
+    }
+
+    /// Whether a piece is all of its chunk, as it is stored.
+    pub(super) fn is_untouched(&self, piece: &Piece) -> bool {
+        let is_whole = piece.chunk.is_some_and(|chunk| self.chunks[chunk].span == piece.span);
+        is_whole && within(&self.amended, piece.span).is_empty()
+    }
 }

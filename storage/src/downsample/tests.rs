@@ -194,7 +194,7 @@ fn overlapping_copies_yield_each_window_once() {
         )
         .unwrap()
     };
-    let merged = merge_overlapping(&[copy(103..412), copy(901..1303), copy(0..1999)], RESOLUTION_5M).unwrap();
+    let merged = merged(&[copy(103..412), copy(901..1303), copy(0..1999)], RESOLUTION_5M);
     assert!(merged.is_sorted_by(|a, b| a.max_time < b.min_time));
     let values = |chunks: &[Chunk]| {
         column(chunks, Aggregate::Sum)
@@ -204,4 +204,139 @@ fn overlapping_copies_yield_each_window_once() {
     };
     assert_eq!(values(&merged), values(&copy(0..0)));
     assert_eq!(counter_increase(&merged), counter_increase(&copy(0..0)));
+}
+
+/// Merges blocks that have no source in common.
+fn merged(blocks: &[Vec<Chunk>], resolution: i64) -> Vec<Chunk> {
+    let mut all = Overlapping::default();
+    for (origin, chunks) in blocks.iter().enumerate() {
+        all.add_origin(0, origin, chunks);
+    }
+    all.set_resolution(resolution);
+    let chunks = all.resolve(TimeRange::ALL).unwrap().to_chunks(resolution).unwrap();
+    assert!(chunks.is_sorted_by(|a, b| a.max_time < b.min_time));
+    chunks
+}
+
+/// Count, sum, minimum and maximum of each window.
+fn by_window(chunks: &[Chunk], resolution: i64) -> BTreeMap<i64, [f64; 4]> {
+    let mut windows = BTreeMap::new();
+    let folds: [fn(f64, f64) -> f64; 4] = [|a, b| a + b, |a, b| a + b, f64::min, f64::max];
+    for (index, (aggregate, fold)) in Aggregate::ALL.into_iter().zip(folds).enumerate() {
+        for (at, value) in column(chunks, aggregate) {
+            let window = windows.entry(window_end(at, resolution));
+            let window = window.or_insert([0.0, 0.0, f64::NAN, f64::NAN]);
+            window[index] = fold(window[index], value);
+        }
+    }
+    windows
+}
+
+#[test]
+fn backfill_is_added_and_repeated_samples_count_once() {
+    type Seconds = Vec<i64>;
+    let minutes = |range: std::ops::Range<i64>| Seconds::from_iter(range.map(|minute| minute * 60));
+    let around = |gap: std::ops::Range<i64>| [minutes(0..gap.start), minutes(gap.end..240)].concat();
+    let between = Seconds::from_iter((0..240).map(|minute| minute * 60 + 30));
+    let cases: [(&str, Seconds, Seconds); 10] = [
+        ("a gap", around(62..100), minutes(62..100)),
+        ("a gap inside one window", around(61..63), minutes(61..63)),
+        ("a gap with wide margins", around(62..103), minutes(50..130)),
+        ("before the first sample", minutes(62..240), minutes(0..62)),
+        ("after the last sample", minutes(0..62), minutes(62..240)),
+        ("between all samples", minutes(0..240), between),
+        ("one more sample", minutes(0..240), vec![3690]),
+        ("everything again", minutes(0..240), minutes(0..240)),
+        ("a part again", minutes(0..240), minutes(62..100)),
+        ("one sample again", minutes(0..240), minutes(62..63)),
+    ];
+    let shapes: [(&str, fn(i64) -> f64); 3] = [
+        ("constant", |_| 1.0),
+        ("peak", |second| if second == 3660 { 100.0 } else { 1.0 }),
+        ("counter", |second| (1000 + second) as f64),
+    ];
+    for ((name, stored, late), (shape, value)) in cases.iter().flat_map(|case| shapes.map(|shape| (case, shape))) {
+        let both = std::collections::BTreeSet::from_iter(stored.iter().chain(late).copied());
+        let [stored, late, both] = [stored.clone(), late.clone(), Vec::from_iter(both)]
+            .map(|seconds| levels(&floats(seconds.into_iter().map(|at| (at * 1000 + 7000, value(at))))));
+        for level in 0..2 {
+            let (resolution, expected) = &both[level];
+            let found = merged(&[stored[level].1.clone(), late[level].1.clone()], *resolution);
+            let context = format!("{name}, {shape}, {resolution}");
+            assert_eq!(
+                by_window(&found, *resolution),
+                by_window(expected, *resolution),
+                "{context}"
+            );
+            if shape == "counter" {
+                assert_eq!(counter_increase(&found), counter_increase(expected), "{context}");
+            }
+        }
+    }
+}
+
+#[test]
+fn backfilled_histograms_are_added() {
+    let part = |is_late: bool| {
+        let minutes = (0..240).filter(|minute| (62..100).contains(minute) == is_late);
+        levels(&histograms(
+            minutes.map(|minute| (minute * 60_000, histogram(0, minute as f64))),
+        ))
+    };
+    for ((resolution, stored), (_, late)) in part(false).into_iter().zip(part(true)) {
+        let chunks = merged(&[stored.clone(), late, stored], resolution);
+        let counts = |aggregate| {
+            let columns = chunks
+                .iter()
+                .flat_map(|chunk| read_column(chunk, aggregate).unwrap().histograms);
+            Vec::from_iter(columns.map(|sample| sample.histogram.count))
+        };
+        let samples: f64 = column(&chunks, Aggregate::Count).iter().map(|(_, count)| count).sum();
+        assert_eq!((samples, counts(Aggregate::Sum).iter().sum()), (240.0, 239.0 * 120.0));
+        assert!(counts(Aggregate::Counter).is_sorted() && counts(Aggregate::Counter).ends_with(&[239.0]));
+    }
+}
+
+#[test]
+fn removed_windows_take_their_resets_with_them() {
+    let value = |minute: i64| match minute {
+        302 => 1e9,
+        ..122 => 500.0 + minute as f64,
+        _ => (minute - 121) as f64,
+    };
+    let raw = |keep: &dyn Fn(i64) -> bool| floats((0..600).filter(|at| keep(*at)).map(|at| (at * 60_000, value(at))));
+    for (resolution, chunks) in levels(&raw(&|_| true)) {
+        for minutes in [300..360, 0..360, 120..600, 180..420] {
+            let keep = |minute: i64| !minutes.contains(&minute);
+            let retain = |chunk| crate::chunk::windows::retain_windows(chunk, |at| keep(at / 60_000)).unwrap();
+            let left = Vec::from_iter(chunks.iter().flat_map(retain));
+            let expected = downsample(&raw(&keep), resolution).unwrap();
+            assert_eq!(counter_increase(&left), counter_increase(&expected), "{minutes:?}");
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 200,
+        rng_seed: proptest::test_runner::RngSeed::Fixed(54),
+        ..ProptestConfig::default()
+    })]
+
+    /// Whatever two blocks share, no extreme is lost, and the count lies between the larger one and their sum.
+    #[test]
+    fn merging_never_erases_a_window(
+        blocks in proptest::collection::vec(proptest::collection::btree_map(0i64..600, 0u8..9, 1..300), 2..4),
+    ) {
+        let raw = |block: &BTreeMap<i64, u8>| floats(block.iter().map(|(at, value)| (at * 20_000, f64::from(*value))));
+        for resolution in [RESOLUTION_5M, RESOLUTION_1H] {
+            let inputs = Vec::from_iter(blocks.iter().map(|block| downsample(&raw(block), resolution).unwrap()));
+            let found = by_window(&merged(&inputs, resolution), resolution);
+            for (end, [count, _, min, max]) in by_window(&inputs.concat(), resolution) {
+                let counts = inputs.iter().filter_map(|input| Some(by_window(input, resolution).get(&end)?[0]));
+                prop_assert!((counts.fold(0.0, f64::max)..=count).contains(&found[&end][0]));
+                prop_assert_eq!(&found[&end][2..], [min, max]);
+            }
+        }
+    }
 }

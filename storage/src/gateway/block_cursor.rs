@@ -9,7 +9,7 @@ use super::{
     remote::{Entries, RemoteBlock},
 };
 use crate::{
-    block::is_covered,
+    block::{add_interval, is_covered},
     external::with_external,
     index::{ChunkRef, FoundSeries, Index, Matching, Scan},
     warnings::Gaps,
@@ -57,6 +57,8 @@ pub(super) struct Lane {
     next: usize,
     /// Matchers that each series is to be tried on.
     rest: Vec<Matcher>,
+    /// The times that are read from blocks of another resolution.
+    pub(super) skipped: Vec<TimeRange>,
     /// The time range that is read.
     range: TimeRange,
     /// Entries at hand, and how far they were looked at.
@@ -95,6 +97,7 @@ impl Lane {
             ids,
             next: 0,
             rest,
+            skipped: Vec::new(),
             range: TimeRange::ALL,
             window: None,
             gaps,
@@ -177,7 +180,8 @@ impl Lane {
                 self.hold.grow(batch.iter().map(bytes).sum())?;
             }
             for mut series in batch {
-                let deleted = self.block.deletions.intervals(&series.labels);
+                let mut deleted = self.block.deletions.intervals(&series.labels);
+                self.skipped.iter().for_each(|span| add_interval(&mut deleted, *span));
                 if !deleted.is_empty() {
                     series
                         .chunks

@@ -1,8 +1,15 @@
-//! Tells a querier which blocks this gateway would read, so that it can divide them among several.
+//! Tells a querier which blocks this gateway has for a read, so that it can choose and divide them among several.
 
-use super::{Gateway, coverage::Read, select::TenantBlocks};
+use super::{
+    Gateway,
+    choose::{choose, offer},
+    coverage::Read,
+    remote::RemoteBlock,
+    select::TenantBlocks,
+};
 use crate::external::rewrite_matchers;
-use model::select::{BucketStatus, BucketView, Catalog, CatalogBlock, SelectRequest};
+use model::select::{BucketStatus, BucketView, Catalog, SelectRequest};
+use std::{collections::HashSet, sync::Arc};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 impl Gateway {
@@ -32,19 +39,18 @@ impl TenantBlocks {
             is_catalog: true,
         };
         let state = shared.state();
-        let mut blocks = state.chosen(&self.tenant, request.range, self.resolution_for(request));
-        let mut catalog = Catalog::default();
+        let (around, resolution) = (state.around(&self.tenant, request.range), self.resolution_for(request));
+        let chosen = choose(&around, request.range, resolution).blocks;
+        let (mut catalog, mut blocks) = (Catalog::default(), chosen.clone());
         let narrowed = shared.narrow(&state, &read, &mut blocks);
         catalog.warnings = narrowed.warnings;
-        for block in blocks {
-            if rewrite_matchers(&request.matchers, &block.visible).is_some() {
-                catalog.bucket_blocks.push(CatalogBlock {
-                    id: block.ulid().to_string(),
-                    stream: block.visible.stable_hash(),
-                    range: block.meta().range(),
-                });
-            }
-        }
+        let ids = |blocks: &[Arc<RemoteBlock>]| HashSet::<_>::from_iter(blocks.iter().map(|block| block.ulid()));
+        let (needless, mut offered) = (&ids(&chosen) - &ids(&blocks), offer(&around, request.range, resolution));
+        let may_match = |block: &Arc<RemoteBlock>| rewrite_matchers(&request.matchers, &block.visible).is_some();
+        blocks.retain(may_match);
+        offered.retain(|block| may_match(block) && !needless.contains(&block.ulid()));
+        catalog.bucket_blocks = blocks.iter().map(|block| block.lineage.block.clone()).collect();
+        catalog.lineage = offered.iter().map(|block| block.lineage.clone()).collect();
         catalog.bucket = shared.name.get().map(|name| {
             let mut status = BucketStatus::default();
             let recalled = shared.history.lock().recalled.clone();

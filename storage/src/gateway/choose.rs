@@ -1,17 +1,19 @@
 //! Chooses the blocks that a query reads, so that it sees each source block once, at the best resolution.
 
-use super::remote::RemoteBlock;
-use crate::chunk::windows::with_neighbours;
+use super::{
+    remote::RemoteBlock,
+    resolutions::{candidates, choose_resolutions},
+};
+use crate::chunk::{aggregate::RESOLUTION_1H, windows::with_neighbours};
 use model::{select::Resolution, time::TimeRange};
 use std::{
-    cmp::Reverse,
     collections::{HashMap, HashSet},
     sync::Arc,
 };
 use ulid::Ulid;
 
-/// The blocks of one tenant whose samples are all in another block of the same resolution: the inputs of a compaction
-/// or rewrite, which stay in the bucket for a while.
+/// The blocks of one tenant whose samples are all in other blocks of the same resolution: the inputs of a compaction
+/// or rewrite, which stay in the bucket for a while, and a result that was given up for its inputs.
 pub(super) fn replaced(blocks: &[Arc<RemoteBlock>]) -> HashSet<Ulid> {
     let mut derived: HashMap<(i64, Ulid), Vec<&RemoteBlock>> = HashMap::new();
     for block in blocks
@@ -23,65 +25,80 @@ pub(super) fn replaced(blocks: &[Arc<RemoteBlock>]) -> HashSet<Ulid> {
             derived.entry(key).or_default().push(block);
         }
     }
+    let is_marked = |block: &RemoteBlock| block.known.deletion_time.is_some();
+    let mut unmarked = HashSet::new();
+    if blocks.iter().any(|block| is_marked(block)) {
+        for block in blocks.iter().filter(|block| !is_marked(block)) {
+            unmarked.extend(block.sources.iter().map(|source| (block.meta().resolution(), *source)));
+        }
+    }
+    let is_given_up = |block: &RemoteBlock| {
+        let mut uploads = block.sources.iter().filter(|source| !is_revision(source)).peekable();
+        let is_held = |source: &Ulid| unmarked.contains(&(block.meta().resolution(), *source));
+        is_marked(block) && uploads.peek().is_some() && uploads.all(is_held)
+    };
     let replaces = |new: &RemoteBlock, old: &RemoteBlock| {
         let is_parent_of = |parent: &RemoteBlock, child: &RemoteBlock| {
             let mut parents = child.meta().compaction.parents.iter();
             parents.any(|listed| listed.ulid == parent.ulid())
         };
         let is_later = new.sources.len() > old.sources.len() || (is_parent_of(old, new) && !is_parent_of(new, old));
-        is_later && old.sources.iter().all(|source| new.has_source(source))
+        is_later && (is_marked(old) || !is_marked(new)) && old.sources.iter().all(|source| new.has_source(source))
     };
     let is_replaced = |old: &&Arc<RemoteBlock>| {
         let candidates = derived.get(&(old.meta().resolution(), old.sources[0]));
-        candidates.is_some_and(|candidates| candidates.iter().any(|new| replaces(new, old)))
+        is_given_up(old) || candidates.is_some_and(|candidates| candidates.iter().any(|new| replaces(new, old)))
     };
     blocks.iter().filter(is_replaced).map(|old| old.ulid()).collect()
 }
 
-/// The blocks to read for `range`, by time.
-///
-/// Levels are taken in order of preference. A block is left out if the levels before it already hold its data, so a
-/// late raw block is still read beside a downsampled one.
-pub(super) fn choose(blocks: &[&Arc<RemoteBlock>], range: TimeRange, resolution: Resolution) -> Vec<Arc<RemoteBlock>> {
-    let chosen = choose_within(blocks, range, resolution);
-    let coarsest = chosen.iter().map(|block| block.meta().resolution()).max();
-    match coarsest {
-        None | Some(0) => chosen,
-        // The neighbouring windows may lie in the next block.
-        Some(coarsest) => {
-            let around = choose_within(blocks, with_neighbours(range, coarsest), resolution);
-            let is_needed = |block: &Arc<RemoteBlock>| block.meta().range().overlaps(block.reach(range));
-            around.into_iter().filter(is_needed).collect()
-        }
-    }
+/// Whether a source stands for a change to a block and not for an upload; see `compact/revision.rs`.
+fn is_revision(source: &Ulid) -> bool {
+    source.random() >> 40 == 0xff_4e58_5256
 }
 
-fn choose_within(blocks: &[&Arc<RemoteBlock>], range: TimeRange, resolution: Resolution) -> Vec<Arc<RemoteBlock>> {
-    let level = |block: &RemoteBlock| block.meta().resolution();
-    let is_fallback = |block: &RemoteBlock| level(block) > resolution.preferred_ms();
-    let usable =
-        |block: &&Arc<RemoteBlock>| level(block) <= resolution.max_ms() && block.meta().range().overlaps(range);
-    let mut candidates: Vec<_> = blocks.iter().copied().filter(usable).collect();
-    candidates.sort_by_key(|block| match is_fallback(block) {
-        false => (0, Reverse(level(block))),
-        true => (level(block), Reverse(0)),
+/// The blocks to read, by time.
+#[derive(Default)]
+pub(super) struct Chosen {
+    pub(super) blocks: Vec<Arc<RemoteBlock>>,
+    /// The times to skip in some of them.
+    pub(super) skipped: HashMap<Ulid, Vec<TimeRange>>,
+}
+
+/// The blocks in or near `range` that are not replaced, and those that may hold the same samples.
+pub(super) fn around<'a>(
+    blocks: &'a [Arc<RemoteBlock>],
+    replaced: &HashSet<Ulid>,
+    range: TimeRange,
+) -> Vec<&'a Arc<RemoteBlock>> {
+    let near = with_neighbours(range, RESOLUTION_1H);
+    let spans = blocks.iter().map(|block| block.meta().range());
+    let reach = spans.filter(|span| span.overlaps(near)).fold(near, |reach, span| {
+        TimeRange::new(reach.min.min(span.min), reach.max.max(span.max))
     });
-    let mut chosen: Vec<Arc<RemoteBlock>> = Vec::with_capacity(candidates.len());
-    for same_level in candidates.chunk_by(|a, b| level(a) == level(b)) {
-        let better = chosen.len();
-        for block in same_level {
-            let span = block.meta().range();
-            let others: Vec<_> = chosen[..better]
-                .iter()
-                .filter(|other| other.meta().range().overlaps(span) && other.visible == block.visible)
-                .collect();
-            let has_source = |source: &Ulid| others.iter().any(|other| other.has_source(source));
-            // Covering the same time is not enough: a late raw block can outlive the raw data beside it.
-            if !(others.iter().any(|other| other.sources == block.sources) || block.sources.iter().all(has_source)) {
-                chosen.push(Arc::clone(block));
-            }
+    let is_current =
+        |block: &&Arc<RemoteBlock>| block.meta().range().overlaps(reach) && !replaced.contains(&block.ulid());
+    blocks.iter().filter(is_current).collect()
+}
+
+/// What a gateway reads of `blocks` if no querier chooses for it.
+pub(super) fn choose(blocks: &[&Arc<RemoteBlock>], range: TimeRange, resolution: Resolution) -> Chosen {
+    let mut chosen = Chosen::default();
+    let lineage = Vec::from_iter(blocks.iter().map(|block| &block.lineage));
+    for choice in choose_resolutions(&lineage, range, resolution) {
+        let block = blocks[choice.index];
+        chosen.blocks.push(Arc::clone(block));
+        if !choice.skipped.is_empty() {
+            chosen.skipped.insert(block.ulid(), choice.skipped);
         }
     }
-    chosen.sort_by_key(|block| (block.meta().min_time, block.ulid()));
+    chosen.blocks.sort_by_key(|block| (block.meta().min_time, block.ulid()));
     chosen
+}
+
+/// Those of `blocks` that a querier may choose, depending on what its other sources have.
+pub(super) fn offer(blocks: &[&Arc<RemoteBlock>], range: TimeRange, resolution: Resolution) -> Vec<Arc<RemoteBlock>> {
+    let lineage = Vec::from_iter(blocks.iter().map(|block| &block.lineage));
+    let near = candidates(&lineage, with_neighbours(range, RESOLUTION_1H), resolution);
+    near.into_iter().map(|index| Arc::clone(blocks[index])).collect()
 }

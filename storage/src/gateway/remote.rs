@@ -9,6 +9,7 @@ use crate::{
     block::{BlockMeta, FrameError, INDEX_FILE, is_covered, read_frame, select_error},
     bucket::{BlockDeletions, ManifestBlock, block_object, chunks_object},
     chunk::windows::with_neighbours,
+    downsample::Backfill,
     index::{ChunkRef, EntryRange, Index, IndexError, Matching, Scan, SeriesBytes, is_entry_intact},
     warnings::{A_CHUNK, Gaps},
 };
@@ -16,6 +17,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
     label::Labels,
+    select::{CatalogBlock, Lineage},
     select::{Chunk, SelectError},
     tenant::Tenant,
     time::TimeRange,
@@ -56,6 +58,8 @@ pub(super) struct RemoteBlock {
     pub(super) segments: Vec<u64>,
     /// The level-1 blocks whose samples it holds, ascending; never empty.
     pub(super) sources: Vec<Ulid>,
+    /// What decides between it and blocks of other resolutions.
+    pub(super) lineage: Lineage,
     /// The samples that queries must not see.
     pub(super) deletions: BlockDeletions,
     /// The series that `deletions` leave no sample of, ascending.
@@ -153,8 +157,18 @@ impl RemoteBlock {
         sources.extend(sources.is_empty().then_some(known.meta.ulid));
         sources.sort_unstable();
         sources.dedup();
+        let hash = |source: &Ulid| xxhash_rust::xxh3::xxh3_64(&source.to_bytes());
+        let block = CatalogBlock {
+            id: known.meta.ulid.to_string(),
+            stream: visible.stable_hash(),
+            range: known.meta.range(),
+        };
+        let mut lineage = Lineage::new(block, known.meta.resolution(), sources.iter().map(hash).collect());
+        let backfill = |late: &Backfill| (late.span(), late.sources.iter().map(hash).collect());
+        lineage.backfill = Backfill::of(&known.meta).iter().map(backfill).collect();
         Self {
             sources,
+            lineage,
             deletions,
             deleted_series: tokio::sync::OnceCell::new(),
             missing: AtomicBool::new(false),

@@ -8,9 +8,11 @@ use super::{
     Shared,
     batch::RemoteSet,
     block_cursor::Lane,
+    choose::Chosen,
     coverage::{Read, is_uncut},
     merge::{Lanes, is_large},
     remote::RemoteBlock,
+    resolutions::skipped_by,
     state::State,
     view::View,
 };
@@ -35,9 +37,11 @@ use model::{
     time::TimeRange,
 };
 use std::{
+    collections::HashMap,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
+use ulid::Ulid;
 
 /// What answers call a block that they lack.
 const A_BLOCK: &str = "a block";
@@ -45,8 +49,8 @@ const A_BLOCK: &str = "a block";
 /// How long a query waits for the sync that looks for the replacement of a missing block.
 const RESYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Blocks with their headers.
-type Opened = Vec<(Arc<RemoteBlock>, Arc<Index>)>;
+/// Blocks with their headers, and the times to skip in them.
+type Opened = Vec<(Arc<RemoteBlock>, Arc<Index>, Vec<TimeRange>)>;
 
 /// Who chose the blocks of a read.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -157,10 +161,10 @@ impl TenantBlocks {
     ) -> Result<LabelList, SelectError> {
         let choose = |state: &State| state.chosen(&self.tenant, range, any_resolution());
         let (mut blocks, warnings) = self.open_current(matchers, range, Choice::Own, choose).await;
-        blocks.retain(|(block, _)| block.meta().range().overlaps(range));
+        blocks.retain(|(block, ..)| block.meta().range().overlaps(range));
         let (mut found, mut pace) = (FirstTexts::new(limit), Pace::bounded());
         let gaps = Gaps::new(warnings);
-        for (block, index) in &blocks {
+        for (block, index, _) in &blocks {
             if let Some(own) = rewrite_matchers(matchers, &block.visible)
                 && let Some(deleted) = gaps.bear(A_BLOCK, block.deleted_series(&self.shared, index).await)?
             {
@@ -185,7 +189,7 @@ impl TenantBlocks {
         matchers: &[Matcher],
         range: TimeRange,
         choice: Choice,
-        choose: impl Fn(&State) -> Vec<Arc<RemoteBlock>> + Send,
+        choose: impl Fn(&State) -> Chosen + Send,
     ) -> (Opened, Vec<String>) {
         let read = Read {
             tenant: &self.tenant,
@@ -197,7 +201,7 @@ impl TenantBlocks {
         let mut may_retry = true;
         loop {
             let state = self.shared.state();
-            let mut blocks = choose(&state);
+            let Chosen { mut blocks, skipped } = choose(&state);
             let mut warnings = match choice {
                 Choice::Own if self.is_beside_receivers && is_uncut(range, self.shared.env.clock.now()) => {
                     state.block_warnings(&self.tenant, range, |_| false)
@@ -210,7 +214,7 @@ impl TenantBlocks {
                 ]
                 .concat(),
             };
-            let opened = self.open(blocks.clone(), matchers, &mut warnings).await;
+            let opened = self.open(blocks.clone(), skipped, matchers, &mut warnings).await;
             blocks.retain(|block| block.missing.load(Ordering::Relaxed));
             if !std::mem::take(&mut may_retry) || blocks.is_empty() {
                 return (opened, warnings);
@@ -243,6 +247,7 @@ impl TenantBlocks {
     async fn open(
         &self,
         mut blocks: Vec<Arc<RemoteBlock>>,
+        mut skipped: HashMap<Ulid, Vec<TimeRange>>,
         matchers: &[Matcher],
         warnings: &mut Vec<String>,
     ) -> Opened {
@@ -256,7 +261,10 @@ impl TenantBlocks {
         let mut found = Vec::new();
         while let Some((block, header)) = opened.next().await {
             match header {
-                Ok(index) => found.push((block, index)),
+                Ok(index) => {
+                    let skipped = skipped.remove(&block.ulid()).unwrap_or_default();
+                    found.push((block, index, skipped));
+                }
                 Err(failure) => {
                     block.missing.store(true, Ordering::Relaxed);
                     let (ulid, reason) = (block.ulid(), failure.reason);
@@ -288,8 +296,10 @@ impl TenantBlocks {
                 Some(_) => state.overlapping(&self.tenant, with_neighbours(request.range, RESOLUTION_1H)),
             };
             blocks.retain(|block| block.meta().resolution() <= resolution.max_ms());
-            blocks.retain(|block| request.asks_bucket_block(&block.ulid().to_string()));
-            blocks
+            blocks.retain(|block| request.asks_bucket_block(&block.lineage.block.id));
+            let skipped = |block: &Arc<RemoteBlock>| (block.ulid(), skipped_by(&request, &block.lineage.block.id));
+            let skipped = blocks.iter().map(skipped).collect();
+            Chosen { blocks, skipped }
         };
         let choice = match request.origin() {
             Some(Origin::Local) => None,
@@ -326,17 +336,16 @@ impl TenantBlocks {
 }
 
 /// The series that match in each of the blocks.
-async fn lanes_of(
-    blocks: &[(Arc<RemoteBlock>, Arc<Index>)],
-    matchers: &[Matcher],
-    gaps: &Arc<Gaps>,
-) -> Result<Vec<Lane>, SelectError> {
+async fn lanes_of(blocks: &Opened, matchers: &[Matcher], gaps: &Arc<Gaps>) -> Result<Vec<Lane>, SelectError> {
     let (mut lanes, mut pace) = (Vec::with_capacity(blocks.len()), Pace::bounded());
-    for (block, index) in blocks {
+    for (block, index, skipped) in blocks {
         if let Some(own) = rewrite_matchers(matchers, &block.visible) {
             let lane = Lane::open(block.clone(), lanes.len(), index.clone(), &own, gaps.clone(), &mut pace).await;
             pace.check()?;
-            lanes.extend(gaps.bear(A_BLOCK, lane)?);
+            if let Some(mut lane) = gaps.bear(A_BLOCK, lane)? {
+                lane.skipped.clone_from(skipped);
+                lanes.push(lane);
+            }
         }
     }
     Ok(lanes)

@@ -1,6 +1,10 @@
 //! What the gateway knows of the bucket since its last sync.
 
-use super::{choose::choose, failure::Failure, remote::RemoteBlock};
+use super::{
+    choose::{Chosen, around, choose},
+    failure::Failure,
+    remote::RemoteBlock,
+};
 use crate::bucket::BlockListing;
 use model::{label::Labels, select::Resolution, tenant::Tenant, time::TimeRange};
 use std::{
@@ -137,11 +141,15 @@ impl State {
             .collect()
     }
 
+    /// The blocks of `tenant` among which a query over `range` chooses.
+    pub(super) fn around(&self, tenant: &Tenant, range: TimeRange) -> Vec<&Arc<RemoteBlock>> {
+        let blocks = self.by_tenant.get(tenant).map_or(&[][..], Vec::as_slice);
+        around(blocks, &self.replaced, range)
+    }
+
     /// The blocks that a query of `tenant` reads.
-    pub(super) fn chosen(&self, tenant: &Tenant, range: TimeRange, resolution: Resolution) -> Vec<Arc<RemoteBlock>> {
-        let blocks = self.by_tenant.get(tenant).into_iter().flatten();
-        let current: Vec<_> = blocks.filter(|block| !self.replaced.contains(&block.ulid())).collect();
-        choose(&current, range, resolution)
+    pub(super) fn chosen(&self, tenant: &Tenant, range: TimeRange, resolution: Resolution) -> Chosen {
+        choose(&self.around(tenant, range), range, resolution)
     }
 
     /// What an answer to `tenant` over `range` may lack.

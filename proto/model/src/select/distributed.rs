@@ -63,6 +63,8 @@ pub struct Catalog {
     pub warnings: Vec<String>,
     /// The state of the bucket that it reads. Released versions report none.
     pub bucket: Option<BucketStatus>,
+    /// The blocks among which a querier may choose in place of `bucket_blocks`. Released versions report none.
+    pub lineage: Vec<Lineage>,
 }
 
 impl Catalog {
@@ -71,6 +73,7 @@ impl Catalog {
         self.has_local |= other.has_local;
         self.local_blocks.extend(other.local_blocks);
         self.bucket_blocks.extend(other.bucket_blocks);
+        self.lineage.extend(other.lineage);
         self.warnings.extend(other.warnings);
         self.bucket = self.bucket.take().or(other.bucket);
     }
@@ -106,6 +109,33 @@ pub struct CatalogBlock {
     pub stream: u64,
     /// Its time span.
     pub range: TimeRange,
+}
+
+/// A block in the bucket with what it was made from, which tells what other blocks hold the same samples.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Lineage {
+    /// The block.
+    pub block: CatalogBlock,
+    /// The width of its windows in milliseconds; 0 for raw samples.
+    pub resolution: i64,
+    /// Hashes of the ULIDs of its source blocks, ascending.
+    pub sources: Vec<u64>,
+    /// The times in which the windows of some of its sources were added to those of others, each with those sources.
+    pub backfill: Vec<(TimeRange, Vec<u64>)>,
+}
+
+impl Lineage {
+    /// A block without backfill.
+    pub fn new(block: CatalogBlock, resolution: i64, mut sources: Vec<u64>) -> Self {
+        sources.sort_unstable();
+        Self {
+            block,
+            resolution,
+            sources,
+            backfill: Vec::new(),
+        }
+    }
 }
 
 /// The part of a bucket that a source serves.

@@ -16,7 +16,7 @@ const TWO_SAMPLE_FUNCTIONS: [&str; 8] = [
 
 /// The resolutions that a read accepts, as window widths in milliseconds; raw data has width 0.
 ///
-/// A source uses the coarsest level up to the preferred one, and finer levels where that is missing. Only where all of
+/// A read uses the coarsest level up to the preferred one, and finer levels where that is missing. Only where all of
 /// those are missing does it fall back to a coarser level, up to the maximum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Resolution {

@@ -16,6 +16,9 @@ const SKEW_INTERVALS: i64 = 2;
 /// Resets that two replicas saw this close together may be one restart of the target, and count once.
 const SAME_RESET_MS: i64 = 300_000;
 
+/// A step between two replicas that is this many times steeper than their own is not an increase.
+const BURST_FACTOR: f64 = 10.0;
+
 /// Merges two replicas of a counter inside `window`.
 pub(super) fn merge(decoded: &Decoded, primary: &[Point], other: &[Point], window: TimeRange) -> Vec<Point> {
     let fills = find_fills(primary, other, window);
@@ -119,12 +122,27 @@ impl Gap<'_> {
         };
         let filled = self.growth(&[last.copied().as_slice(), fill, next.copied().as_slice()]);
         let [before, after, other] = self.surroundings(self.skew);
-        is_handover
+        (is_handover && !self.is_change_of_base(fill))
             || filled.increase
                 <= self
                     .growth(&[before, after])
                     .increase
                     .max(self.growth(&[other]).increase)
+    }
+
+    /// Whether the step between two replicas that do not overlap is far steeper than any that either saw.
+    fn is_change_of_base(&self, fill: &[Point]) -> bool {
+        let slope = |a: &Point, b: &Point| (b.value - a.value) / b.since(a) as f64;
+        let steps = [self.before, self.after, self.other]
+            .into_iter()
+            .flat_map(|points| points.windows(2));
+        let steepest = steps.map(|pair| slope(&pair[0], &pair[1])).fold(0.0, f64::max);
+        let step = self
+            .before
+            .last()
+            .zip(fill.first())
+            .or(fill.last().zip(self.after.first()));
+        steepest > 0.0 && step.is_some_and(|(a, b)| slope(a, b) > BURST_FACTOR * steepest)
     }
 
     /// Drops samples at the ends of `fill` that latency or skew put out of order with the primary's.

@@ -127,11 +127,23 @@ fn each_source_is_read_once_at_the_best_resolution() {
     let default = Resolution::RAW.with_fallback(i64::MAX);
     assert_eq!(world.chosen(0..6, Resolution::RAW), [2, 3]);
     assert_eq!(world.chosen(0..6, default), [2, 3, 5]);
-    // Nothing says that the expired block had no samples in these hours.
-    assert_eq!(world.chosen(4..6, default), [2, 3, 5]);
+    // A raw block covers its time in the blocks that were made from it.
+    assert_eq!(world.chosen(4..6, default), [2, 3]);
     assert_eq!(world.chosen(0..6, Resolution::at_most(HOUR - 1)), [3, 5]);
     assert_eq!(world.chosen(0..6, Resolution::at_most(HOUR)), [3, 60]);
     assert_eq!(world.jobs("t"), ["old", "x"]);
+}
+
+#[test]
+fn a_compacted_block_that_was_given_up_yields_to_its_sources() {
+    let world = World::with(|settings| settings.deletion_marks_delay = Duration::from_secs(u32::MAX.into()));
+    for number in [1, 2] {
+        world.upload(number, 0, &TENANT, &[up("x", &[number as i64])]);
+    }
+    world.derive(3, (&[1, 2], 0..2, 0), &[up("x", &[1, 2])], |_| {});
+    block_on(mark_for_deletion(&*world.bucket, id(3), "damaged", 0)).unwrap();
+    assert_eq!(world.sync().blocks, 3);
+    assert_eq!(world.chosen(0..2, Resolution::RAW), [1, 2]);
 }
 
 #[test]

@@ -4,21 +4,23 @@
 //! inside the chunk. Totals of different chunks therefore have different bases. Each piece is shifted to continue the
 //! one before it, so that `rate` sees neither a false reset nor a false jump.
 
-use super::{
-    overlap::Piece,
-    part::{AggregateChunk, Projection, within},
+use super::part::{AggregateChunk, Piece, Projection, within};
+use crate::chunk::{
+    ChunkError, ENCODING_XOR,
+    aggregate::{Aggregate, decode_counter},
+    decode,
+    windows::window_of,
 };
 use model::{
     histogram::{Histogram, ResetHint},
     sample::{HistogramSample, SampleBuffer, is_stale},
     time::{TimeRange, Timestamp},
 };
-use std::{borrow::Cow, ops::Range, sync::Arc};
-use storage::chunk::{
-    ChunkError, ENCODING_XOR,
-    aggregate::{Aggregate, decode_counter},
-    decode,
-    windows::window_of,
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, btree_map::Entry},
+    ops::Range,
+    sync::Arc,
 };
 
 /// The totals of one chunk, or the raw samples.
@@ -31,7 +33,7 @@ struct Run<'a> {
 
 impl<'a> Run<'a> {
     fn of(chunk: &'a AggregateChunk) -> Result<Self, ChunkError> {
-        let windows = usize::from(storage::chunk::sample_count(
+        let windows = usize::from(crate::chunk::sample_count(
             ENCODING_XOR,
             chunk.required(Aggregate::Count)?.1,
         )?);
@@ -61,7 +63,8 @@ impl<'a> Run<'a> {
         let has_no_reset = self.chunk.is_none() || self.last_raw == values.last().copied();
         match index {
             _ if index + 1 == values.len() && self.chunk.is_some() => self.last_raw,
-            _ => (has_no_reset || index == 0).then_some(values[index]),
+            _ if has_no_reset || index == 0 => Some(values[index]),
+            _ => self.chunk?.last_raw(self.samples.timestamps[index]).ok()?,
         }
     }
 
@@ -85,7 +88,8 @@ impl<'a> Run<'a> {
 
 /// Which samples to keep where two chunks meet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Spacing {
+#[non_exhaustive]
+pub enum Spacing {
     /// One for each window. `rate` extrapolates by the average distance of samples, so an extra one causes a dip.
     Even,
     /// All, as Thanos does.
@@ -101,16 +105,18 @@ struct Last<'a, T> {
 
 /// Appends the samples of `pieces` that lie in `range`.
 pub(super) fn read(
-    chunks: &[&AggregateChunk],
+    chunks: &[AggregateChunk],
     raw: &SampleBuffer,
     pieces: &[Piece],
     (range, spacing): (TimeRange, Spacing),
     out: &mut SampleBuffer,
 ) -> Result<(), ChunkError> {
-    let runs = chunks
-        .iter()
-        .map(|chunk| Run::of(chunk))
-        .collect::<Result<Vec<_>, _>>()?;
+    let mut runs = BTreeMap::new();
+    for chunk in pieces.iter().filter_map(|piece| piece.chunk) {
+        if let Entry::Vacant(slot) = runs.entry(chunk) {
+            slot.insert(Run::of(&chunks[chunk])?);
+        }
+    }
     let raw = Run {
         chunk: None,
         samples: Cow::Borrowed(raw),
@@ -118,7 +124,7 @@ pub(super) fn read(
     };
     let (mut last_float, mut last_histogram) = (None, None);
     for piece in pieces {
-        let run = piece.chunk.map_or(&raw, |chunk| &runs[chunk]);
+        let run = piece.chunk.map_or(&raw, |chunk| &runs[&chunk]);
         let (floats, histograms) = within(&run.samples, piece.span.intersect(range));
         let (first_float, first_histogram) = (out.timestamps.len(), out.histograms.len());
         append_floats(run, floats, &mut last_float, out);
@@ -196,6 +202,14 @@ fn float_offset(last: &Last<'_, f64>, run: &Run<'_>, index: usize) -> f64 {
     let (before, after) = (last.run.raw_value(last.index), run.raw_value(index));
     let after = if index == 0 { Some(total) } else { after };
     let is_same_counter = last.run.replica() == run.replica();
+    // A run that continues from the same time has the exact increase, with the resets in between.
+    let previous = index
+        .checked_sub(1)
+        .filter(|previous| run.samples.timestamps[*previous] == last_at);
+    let is_level = |previous: &usize| run.chunk.is_some() && is_same_counter && run.raw_value(*previous) == before;
+    if let Some(previous) = previous.filter(is_level) {
+        return written - run.samples.values[previous];
+    }
     if let Some((before, after)) = before.zip(after).filter(|_| is_same_counter) {
         return written + (after - total) - if after >= before { before } else { 0.0 };
     }

@@ -1,0 +1,33 @@
+//! Chooses the resolutions of a read from the catalogs of all its sources.
+
+use model::{
+    matcher::Matcher,
+    select::{Catalog, Lineage, Resolution},
+    time::TimeRange,
+};
+use std::collections::{BTreeMap, HashMap};
+use storage::gateway::{choose_resolutions, skip_matcher};
+
+/// By block, the matchers that name the times to skip in it.
+pub(super) type Skipped = HashMap<String, Vec<Matcher>>;
+
+/// Replaces the blocks that each source would read on its own by those that it has of the common choice. `None` if
+/// there is nothing to choose.
+pub(super) fn choose(catalogs: &mut [&mut Catalog], range: TimeRange, resolution: Resolution) -> Option<Skipped> {
+    let offered = || catalogs.iter().flat_map(|catalog| &catalog.lineage);
+    offered().find(|block| block.resolution > 0)?;
+    let by_id: BTreeMap<&str, &Lineage> = offered().map(|block| (&*block.block.id, block)).collect();
+    let blocks = Vec::from_iter(by_id.into_values());
+    let mut chosen = Skipped::new();
+    for choice in choose_resolutions(&blocks, range, resolution) {
+        let id = &blocks[choice.index].block.id;
+        let matchers = choice.skipped.iter().map(|span| skip_matcher(id, *span));
+        chosen.insert(id.clone(), matchers.collect());
+    }
+    // A released gateway reports no lineage, and reads what it has chosen itself.
+    for catalog in catalogs.iter_mut().filter(|catalog| !catalog.lineage.is_empty()) {
+        let blocks = catalog.lineage.iter().map(|block| &block.block);
+        catalog.bucket_blocks = blocks.filter(|block| chosen.contains_key(&block.id)).cloned().collect();
+    }
+    Some(chosen)
+}

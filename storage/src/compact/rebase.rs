@@ -1,0 +1,350 @@
+//! Keeps a counter continuous where a merge switches between HA replicas.
+//!
+//! A query knows that it wants a counter, and can use one replica for each window. A stored series must serve every
+//! function, so its gaps are filled as for a gauge. Where the replica that fills one counts from another base, its
+//! samples are then shifted to the base of the preferred replica, which the neighbouring blocks have too.
+
+use model::{
+    histogram::{Histogram, ResetHint},
+    sample::{HistogramSample, SampleBuffer, is_stale},
+    time::Timestamp,
+};
+use std::sync::Arc;
+
+const COUNTER_SUFFIXES: [&str; 4] = ["_total", "_count", "_sum", "_bucket"];
+
+/// By how many samples scrape latency and clock skew may displace a value.
+const SKEW_SAMPLES: usize = 2;
+
+/// How far from a switch the other replica's samples still show its base.
+const NEAR_MS: i64 = 300_000;
+
+/// Where neither replica spans a switch, a step of up to this many times the steepest increase is taken to be real.
+const BURST_FACTOR: f64 = 10.0;
+
+/// A counter's value.
+trait Value: Clone {
+    fn size(&self) -> f64;
+    fn is_reset_since(&self, earlier: &Self) -> bool;
+    /// `self + plus - minus`; `None` if they cannot be combined.
+    fn shifted(&self, plus: &Self, minus: Option<&Self>) -> Option<Self>;
+    /// The value at `share` of the way to `other`. Histograms keep whole counts, and stay as they are.
+    fn towards(&self, other: &Self, share: f64) -> Self;
+}
+
+impl Value for f64 {
+    fn size(&self) -> f64 {
+        *self
+    }
+
+    fn is_reset_since(&self, earlier: &Self) -> bool {
+        self < earlier
+    }
+
+    fn shifted(&self, plus: &Self, minus: Option<&Self>) -> Option<Self> {
+        Some(self + (plus - minus.unwrap_or(&0.0)))
+    }
+
+    fn towards(&self, other: &Self, share: f64) -> Self {
+        self + (other - self) * share
+    }
+}
+
+impl Value for Arc<Histogram> {
+    fn size(&self) -> f64 {
+        self.count
+    }
+
+    fn is_reset_since(&self, earlier: &Self) -> bool {
+        // A hint is about the previous sample of the same replica.
+        let mut plain = Histogram::clone(self);
+        plain.reset_hint = ResetHint::Unknown;
+        Histogram::is_reset_since(&plain, earlier)
+    }
+
+    fn shifted(&self, plus: &Self, minus: Option<&Self>) -> Option<Self> {
+        let mut sum = Histogram::clone(self);
+        sum.add(plus).ok()?;
+        minus.map(|minus| sum.subtract(minus)).transpose().ok()?;
+        sum.compact();
+        (sum.integer, sum.reset_hint) = (self.integer && plus.integer, ResetHint::Unknown);
+        let is_negative = sum
+            .positive_buckets
+            .iter()
+            .chain(&sum.negative_buckets)
+            .any(|count| *count < 0.0);
+        (!is_negative && sum.zero_count >= 0.0).then(|| Arc::new(sum))
+    }
+
+    fn towards(&self, _: &Self, _: f64) -> Self {
+        Arc::clone(self)
+    }
+}
+
+type Point<V> = (Timestamp, V);
+
+/// Removes the false resets and jumps from `merged`, if the `replicas` that it was chosen from are those of a counter.
+/// Returns whether it changed anything.
+pub(super) fn rebase(metric: &str, merged: &mut SampleBuffer, replicas: &[SampleBuffer]) -> bool {
+    let floats = |samples: &SampleBuffer| {
+        let all = samples.timestamps.iter().copied().zip(samples.values.iter().copied());
+        Vec::from_iter(all.filter(|(_, value)| value.is_finite()))
+    };
+    let histograms = |samples: &SampleBuffer| {
+        let is_counter = |sample: &&HistogramSample| {
+            !is_stale(sample.histogram.sum) && sample.histogram.reset_hint != ResetHint::Gauge
+        };
+        let all = samples.histograms.iter().filter(is_counter);
+        Vec::from_iter(all.map(|sample| (sample.at, Arc::clone(&sample.histogram))))
+    };
+    let own = Vec::from_iter(replicas.iter().map(floats));
+    let float_changes = match is_counter(metric, &own) {
+        true => changes(&floats(merged), &own),
+        false => Vec::new(),
+    };
+    let histogram_changes = changes(&histograms(merged), &Vec::from_iter(replicas.iter().map(histograms)));
+    if float_changes.is_empty() && histogram_changes.is_empty() {
+        return false;
+    }
+    let old = std::mem::take(merged);
+    for (at, value) in old.timestamps.into_iter().zip(old.values) {
+        changed(&float_changes, at, value).inspect(|value| merged.push_float(at, *value));
+    }
+    for mut sample in old.histograms {
+        if let Some(histogram) = changed(&histogram_changes, sample.at, sample.histogram) {
+            sample.histogram = histogram;
+            sample.forget_reset();
+            merged.histograms.push(sample);
+        }
+    }
+    true
+}
+
+fn changed<V: Clone>(changes: &[Point<Option<V>>], at: Timestamp, value: V) -> Option<V> {
+    match changes.binary_search_by_key(&at, |(at, _)| *at) {
+        Ok(index) => changes[index].1.clone(),
+        Err(_) => Some(value),
+    }
+}
+
+/// Whether floats behave like a counter. One that hardly grows is recognised by its name.
+fn is_counter(metric: &str, replicas: &[Vec<Point<f64>>]) -> bool {
+    let steps = || replicas.iter().flat_map(|points| points.windows(2));
+    let rises = steps().filter(|pair| pair[1].1 > pair[0].1).count();
+    let drops = steps().filter(|pair| pair[1].1 < pair[0].1).count();
+    let is_named = COUNTER_SUFFIXES.iter().any(|suffix| metric.ends_with(suffix));
+    let is_negative = replicas.iter().flatten().any(|(_, value)| *value < 0.0);
+    let halvings = steps().filter(|pair| pair[1].1 < pair[0].1 / 2.0).count();
+    match is_named {
+        _ if is_negative => false,
+        true => drops <= (2 * replicas.len()).max(rises / 10),
+        false => rises >= 10 && drops * 50 <= rises && halvings == drops,
+    }
+}
+
+/// The new values of the samples that must change, ascending; `None` drops a sample.
+fn changes<V: Value>(merged: &[Point<V>], replicas: &[Vec<Point<V>>]) -> Vec<Point<Option<V>>> {
+    let mut rest = Vec::from_iter(replicas.iter().map(Vec::as_slice));
+    let origin = |(at, value): &Point<V>| {
+        for own in &mut rest {
+            *own = &own[own.iter().take_while(|(time, _)| time < at).count()..];
+        }
+        let is_origin = |own: &&[Point<V>]| {
+            own.first()
+                .is_some_and(|own| (own.0, own.1.size()) == (*at, value.size()))
+        };
+        rest.iter().position(is_origin).unwrap_or(0)
+    };
+    let origins = Vec::from_iter(merged.iter().map(origin));
+    let Some(&preferred) = origins
+        .iter()
+        .min()
+        .filter(|first| origins.iter().any(|other| other != *first))
+    else {
+        return Vec::new();
+    };
+    let (mut runs, mut start) = (Vec::new(), 0);
+    for run in origins.chunk_by(|a, b| a == b) {
+        runs.push((run[0], &merged[start..start + run.len()]));
+        start += run.len();
+    }
+    let steps = replicas.iter().flat_map(|points| points.windows(2));
+    let slope = |pair: &[Point<V>]| (pair[1].1.size() - pair[0].1.size()) / pair[1].0.saturating_sub(pair[0].0) as f64;
+    let steepest = steps.map(slope).fold(0.0, f64::max);
+    let first = runs.iter().take_while(|(origin, _)| *origin != preferred).count();
+    let mut changes = Vec::new();
+    let mut apply = |index: usize, before: Option<&Point<V>>, after: Option<&Point<V>>| {
+        let (origin, points) = runs[index];
+        let fill = Fill {
+            points,
+            replica: &replicas[origin],
+            before,
+            after,
+            steepest,
+        };
+        let mut kept = Vec::new();
+        for (old, new) in points.iter().zip(fill.values()) {
+            if new.as_ref().is_none_or(|new| new.size() != old.1.size()) {
+                changes.push((old.0, new.clone()));
+            }
+            kept.extend(new.map(|new| (old.0, new)));
+        }
+        kept
+    };
+    let mut after = runs[first].1[0].clone();
+    for index in (0..first).rev() {
+        after = apply(index, None, Some(&after)).into_iter().next().unwrap_or(after);
+    }
+    let mut before = runs[first].1[0].clone();
+    for (index, (origin, points)) in runs.iter().enumerate().skip(first) {
+        let after = runs[index..].iter().find(|(origin, _)| *origin == preferred);
+        before = match *origin == preferred {
+            true => points[points.len() - 1].clone(),
+            false => apply(index, Some(&before), after.map(|(_, points)| &points[0]))
+                .pop()
+                .unwrap_or(before),
+        };
+    }
+    changes.sort_by_key(|(at, _)| *at);
+    changes
+}
+
+/// Consecutive samples of a replica other than the preferred one.
+struct Fill<'a, V> {
+    points: &'a [Point<V>],
+    /// All samples of that replica.
+    replica: &'a [Point<V>],
+    /// The neighbours, on the preferred replica's base. There is at least one.
+    before: Option<&'a Point<V>>,
+    after: Option<&'a Point<V>>,
+    /// The largest increase per millisecond that any replica saw.
+    steepest: f64,
+}
+
+impl<V: Value> Fill<'_, V> {
+    /// What to store for each point.
+    fn values(&self) -> Vec<Option<V>> {
+        let (first, last) = (&self.points[0], &self.points[self.points.len() - 1]);
+        let verdicts = [self.before, self.after].map(|anchor| self.has_base_of(anchor?));
+        let is_same_base = match (verdicts[0].or(verdicts[1]), self.before, self.after) {
+            (Some(is_same), ..) => is_same,
+            (None, Some(before), _) => self.is_plausible(before, first),
+            (None, None, after) => after.is_none_or(|after| self.is_plausible(last, after)),
+        };
+        let shifted = match (self.before, self.after) {
+            _ if is_same_base => None,
+            (Some(before), _) => self.continue_from(before),
+            (None, after) => after.and_then(|after| self.lead_up_to(after)),
+        };
+        let is_shifted = shifted.is_some();
+        let values = shifted.unwrap_or_else(|| self.points.iter().map(|(_, value)| value.clone()).collect());
+        let mut values = Vec::from_iter(values.into_iter().map(Some));
+        // Samples at the ends may be out of order with their neighbours, through skew or a faster count.
+        let has_reset = |min: Timestamp, max: Timestamp| {
+            let mut near = self.around(min, max).windows(2);
+            near.any(|pair| pair[1].1.is_reset_since(&pair[0].1))
+        };
+        let limit = if is_shifted { values.len() } else { SKEW_SAMPLES };
+        let is_preferred_reset = (self.before.zip(self.after)).is_some_and(|(a, b)| b.1.is_reset_since(&a.1));
+        if let Some((at, before)) = self.before.filter(|(at, _)| !has_reset(*at, first.0)) {
+            let is_behind = |value: &&mut Option<V>| value.as_ref().is_some_and(|own| own.is_reset_since(before));
+            if values.iter_mut().take_while(is_behind).count() <= limit && first.0.saturating_sub(*at) <= NEAR_MS {
+                values.iter_mut().take_while(is_behind).for_each(|value| *value = None);
+            }
+        }
+        if let Some((at, after)) = self
+            .after
+            .filter(|(at, _)| !is_preferred_reset && !has_reset(last.0, *at))
+        {
+            let is_ahead = |value: &&mut Option<V>| value.as_ref().is_some_and(|own| after.is_reset_since(own));
+            let is_near = is_shifted || at.saturating_sub(last.0) <= NEAR_MS;
+            if values.iter_mut().rev().take_while(is_ahead).count() <= limit && is_near {
+                values
+                    .iter_mut()
+                    .rev()
+                    .take_while(is_ahead)
+                    .for_each(|value| *value = None);
+            }
+        }
+        values
+    }
+
+    /// The replica's samples from `min` to `max`, and those that skew may have moved out of that time.
+    fn around(&self, min: Timestamp, max: Timestamp) -> &[Point<V>] {
+        let start = self.replica.partition_point(|(at, _)| *at < min);
+        let end = self.replica.partition_point(|(at, _)| *at <= max) + SKEW_SAMPLES;
+        &self.replica[start.saturating_sub(SKEW_SAMPLES)..end.min(self.replica.len())]
+    }
+
+    /// Whether the replica had the value of `anchor` at about its time. `None` if it has no samples on both sides.
+    fn has_base_of(&self, (at, value): &Point<V>) -> Option<bool> {
+        let near = self.around(*at, *at).iter();
+        let near = Vec::from_iter(near.filter(|(time, _)| time.abs_diff(*at) <= NEAR_MS.unsigned_abs()));
+        let (first, last) = (near.first()?, near.last()?);
+        let is_reset = near.windows(2).any(|pair| pair[1].1.size() < pair[0].1.size());
+        let is_between = (first.1.size()..=last.1.size()).contains(&value.size());
+        (first.0 <= *at && *at <= last.0 && !is_reset).then_some(is_between)
+    }
+
+    /// Whether one counter can have gone from `earlier` to `later`, with or without a reset.
+    fn is_plausible(&self, earlier: &Point<V>, later: &Point<V>) -> bool {
+        let most = BURST_FACTOR * self.steepest * later.0.saturating_sub(earlier.0) as f64;
+        let (from, to) = (earlier.1.size(), later.1.size());
+        let is_skew = from - to <= most;
+        match to >= from {
+            true => to - from <= most || self.steepest == 0.0,
+            false => to <= most || is_skew,
+        }
+    }
+
+    /// The replica's increases, added to `before`.
+    fn continue_from(&self, before: &Point<V>) -> Option<Vec<V>> {
+        let index = self.replica.partition_point(|(at, _)| *at < before.0);
+        let (next, mut total) = (&self.replica[index], before.1.clone());
+        // Nothing corrects an estimate at the end of a block, where too high a value would look like a reset.
+        let mut previous = match self.replica[..index].last().filter(|_| self.after.is_some()) {
+            Some(last) if !next.1.is_reset_since(&last.1) => {
+                let share = next.0.saturating_sub(before.0) as f64 / next.0.saturating_sub(last.0) as f64;
+                next.1.towards(&last.1, share)
+            }
+            _ => next.1.clone(),
+        };
+        let mut values = Vec::with_capacity(self.points.len());
+        for (_, value) in self.points {
+            total = total.shifted(
+                value,
+                Some(&previous).filter(|previous| !value.is_reset_since(previous)),
+            )?;
+            values.push(total.clone());
+            previous = value.clone();
+        }
+        // The preferred replica may have counted less in the same time.
+        if let Some(after) = self.after.filter(|after| !after.1.is_reset_since(&before.1)) {
+            let (room, used) = (after.1.size() - before.1.size(), total.size() - before.1.size());
+            if used > room {
+                let share = room / used * values.len() as f64 / (values.len() + 1) as f64;
+                values
+                    .iter_mut()
+                    .for_each(|value| *value = before.1.towards(value, share));
+            }
+        }
+        Some(values)
+    }
+
+    /// The replica's increases, subtracted from `after`. `None` if the preferred replica counted from zero meanwhile.
+    fn lead_up_to(&self, after: &Point<V>) -> Option<Vec<V>> {
+        let end = self.replica.partition_point(|(at, _)| *at <= after.0);
+        let (mut next, mut total) = (&self.replica[..end].last()?.1, after.1.clone());
+        let mut values = Vec::with_capacity(self.points.len());
+        for (_, value) in self.points.iter().rev() {
+            total = match next.is_reset_since(value) {
+                true => total.shifted(value, Some(value))?,
+                false => total.shifted(value, Some(next))?,
+            };
+            values.push(Some(total.clone()).filter(|total| total.size() >= 0.0)?);
+            next = value;
+        }
+        values.reverse();
+        Some(values)
+    }
+}

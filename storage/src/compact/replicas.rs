@@ -1,0 +1,106 @@
+//! Which labels tell HA replicas apart in a merge, and what a merged block remembers of them.
+
+use crate::{
+    block::BlockMeta,
+    chunk::{
+        aggregate::{self, Aggregate, ENCODING_AGGREGATE},
+        decode,
+        windows::first_raw_time,
+    },
+};
+use model::{label::Labels, sample::SampleBuffer, select::Chunk, time::TimeRange};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The key in `meta.json`.
+const KEY: &str = "narthex_replicas";
+
+/// What later merges must know, since the replica labels are gone.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct ReplicaHistory {
+    /// Replica labels that were external. A series label of that name means something else.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) external: BTreeSet<String>,
+    /// Metrics whose series differ in a replica label, but are not replicas of each other.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) distinct_metrics: BTreeSet<String>,
+    /// The label values of the preferred replica, whose bases the counters have.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) preferred: Vec<String>,
+}
+
+impl ReplicaHistory {
+    pub(super) fn of(meta: &BlockMeta) -> Self {
+        let stored = meta.unknown.get(KEY).and_then(|value| Self::deserialize(value).ok());
+        stored.unwrap_or_default()
+    }
+
+    pub(super) fn store(&self, meta: &mut BlockMeta) {
+        if *self != Self::default() {
+            meta.unknown.insert(KEY.to_owned(), serde_json::json!(self));
+        }
+    }
+
+    /// Adds the history of an input.
+    pub(super) fn extend(&mut self, other: Self) {
+        self.external.extend(other.external);
+        self.distinct_metrics.extend(other.distinct_metrics);
+        if self.preferred.is_empty() || (!other.preferred.is_empty() && other.preferred < self.preferred) {
+            self.preferred = other.preferred;
+        }
+    }
+
+    /// Whether the label `name` of a series, which is among the replica labels, names its replica.
+    pub(super) fn is_replica_label(&self, series: &Labels, name: &str) -> bool {
+        !self.external.contains(name) && !self.distinct_metrics.contains(metric_name(series))
+    }
+}
+
+/// Makes the merge that writes `meta` look for the replica labels `names` only among external labels, as Thanos does.
+#[allow(dead_code)]
+pub(super) fn keep_series_labels(meta: &mut BlockMeta, names: &[String]) {
+    let mut history = ReplicaHistory::of(meta);
+    history.external.extend(names.iter().cloned());
+    history.store(meta);
+}
+
+pub(super) fn metric_name(series: &Labels) -> &str {
+    series.get("__name__").unwrap_or("")
+}
+
+/// Whether two series have different values at the same timestamps. One scraper then saw both, so they are not replicas.
+/// Only the first chunks that overlap are compared.
+pub(super) fn are_distinct_series(a: &[Chunk], b: &[Chunk]) -> bool {
+    let partner = |own: &Chunk| {
+        let other = b.get(b.partition_point(|other| other.max_time < own.min_time))?;
+        (other.min_time <= own.max_time).then_some(other)
+    };
+    let Some((a, b)) = a.iter().find_map(|own| Some((own, partner(own)?))) else {
+        return false;
+    };
+    // The timestamps of windows always agree.
+    let is_same_time = first_raw_time(a).is_some_and(|at| Some(at) == first_raw_time(b)) || a.max_time == b.max_time;
+    if a == b || (a.encoding == ENCODING_AGGREGATE && !is_same_time) {
+        return false;
+    }
+    let shared = TimeRange::new(a.min_time.max(b.min_time), a.max_time.min(b.max_time));
+    let (a, b) = (values(a, shared), values(b, shared));
+    let differs = |(at, value): &(&i64, &u64)| b.get(at).is_some_and(|other| other != *value);
+    let same_times = a.keys().filter(|at| b.contains_key(at)).count();
+    same_times * 2 > a.len().min(b.len()) && a.iter().any(|sample| differs(&sample))
+}
+
+/// The bits of the values in `range` by timestamp; of the sums for histograms and windows. Damage is reported elsewhere.
+fn values(chunk: &Chunk, range: TimeRange) -> BTreeMap<i64, u64> {
+    let sums = aggregate::part(chunk, Aggregate::Sum).ok().flatten();
+    let (chunk, mut samples) = (sums.as_ref().unwrap_or(chunk), SampleBuffer::default());
+    let _ = decode(chunk.encoding, &chunk.data, range, &mut samples);
+    let floats = samples.timestamps.into_iter().zip(samples.values);
+    let histograms = samples
+        .histograms
+        .iter()
+        .map(|sample| (sample.at, sample.histogram.sum));
+    let values = floats.chain(histograms).filter(|(_, value)| !value.is_nan());
+    values.map(|(at, value)| (at, value.to_bits())).collect()
+}

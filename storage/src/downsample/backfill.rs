@@ -1,0 +1,61 @@
+//! Records in a downsampled block where windows of unrelated blocks were added up.
+//!
+//! Its sources do not say which times they cover. Without this record, a small raw block of backfill would seem to hold
+//! all that the windows of its time do.
+
+use crate::{
+    block::BlockMeta,
+    chunk::{aggregate::RESOLUTION_1H, windows::whole_windows},
+};
+use model::time::{TimeRange, Timestamp};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use ulid::Ulid;
+
+/// The key in `meta.json`.
+const KEY: &str = "narthex_backfill";
+
+/// The shorter of two blocks whose windows were added.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Backfill {
+    min_time: Timestamp,
+    /// Inclusive.
+    max_time: Timestamp,
+    pub(crate) sources: Vec<Ulid>,
+}
+
+impl Backfill {
+    pub(crate) fn of(meta: &BlockMeta) -> Vec<Self> {
+        let stored = meta.unknown.get(KEY).and_then(|value| Vec::deserialize(value).ok());
+        stored.unwrap_or_default()
+    }
+
+    /// The whole hours that both blocks reach into.
+    pub(crate) fn span(&self) -> TimeRange {
+        TimeRange::new(self.min_time, self.max_time)
+    }
+
+    /// Records in `result` what its `inputs` have recorded, and where they overlap.
+    pub(crate) fn record(inputs: &[&BlockMeta], result: &mut BlockMeta) {
+        let mut all = BTreeSet::from_iter(inputs.iter().flat_map(|meta| Self::of(meta)));
+        let mut inputs = Vec::from_iter(inputs.iter().filter(|meta| meta.resolution() > 0));
+        inputs.sort_by_key(|meta| (meta.max_time.saturating_sub(meta.min_time), meta.ulid));
+        for (index, shorter) in inputs.iter().enumerate() {
+            let sources = &shorter.compaction.sources;
+            for longer in &inputs[index + 1..] {
+                let hours = |meta: &BlockMeta| whole_windows(meta.range(), RESOLUTION_1H);
+                let shared = hours(shorter).intersect(hours(longer));
+                if !shared.is_empty() && !sources.iter().any(|id| longer.compaction.sources.contains(id)) {
+                    all.insert(Self {
+                        min_time: shared.min,
+                        max_time: shared.max,
+                        sources: sources.clone(),
+                    });
+                }
+            }
+        }
+        if !all.is_empty() {
+            result.unknown.insert(KEY.to_owned(), serde_json::json!(all));
+        }
+    }
+}

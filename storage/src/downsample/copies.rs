@@ -1,0 +1,171 @@
+//! Tells whether two overlapping runs of windows summarise the same raw samples or different ones.
+//!
+//! Ring copies and repeated writes hold the same samples and must count once. Backfill holds others and must be added.
+//! Windows do not list their samples, and chunks from a store do not name their block, so the evidence is what a chunk
+//! does record: the times of its first and last sample, how many samples fit into a window, and the aggregates.
+
+use super::part::Window;
+use crate::chunk::windows::window_of;
+use model::time::{TimeRange, Timestamp};
+
+/// How far a scrape may be from its schedule.
+const JITTER_MS: i64 = 200;
+
+/// The windows of one chunk, or raw samples as windows of their own. Not empty.
+#[derive(Clone, Copy)]
+pub(super) struct Run<'a> {
+    pub(super) windows: &'a [Window],
+    /// 0 for raw samples.
+    pub(super) resolution: i64,
+}
+
+/// When a series is scraped.
+struct Schedule {
+    origin: Timestamp,
+    interval: i64,
+}
+
+impl Schedule {
+    fn has(&self, at: Timestamp) -> bool {
+        let offset = at.wrapping_sub(self.origin).rem_euclid(self.interval);
+        offset.min(self.interval - offset) <= JITTER_MS.min(self.interval / 20)
+    }
+}
+
+impl Run<'_> {
+    fn span(&self) -> TimeRange {
+        TimeRange::new(self.windows[0].span.min, self.windows[self.windows.len() - 1].span.max)
+    }
+
+    /// The times of the first and the last sample, where they are known. Otherwise a chunk has the edge of a window.
+    fn ends(&self) -> [Option<Timestamp>; 2] {
+        let span = self.span();
+        let is_last_known = self.resolution == 0 || window_of(span.max, self.resolution).max != span.max;
+        [Some(span.min), is_last_known.then_some(span.max)]
+    }
+
+    fn has_sample_at(&self, at: Timestamp) -> bool {
+        match self.resolution {
+            0 => self.windows.binary_search_by_key(&at, |sample| sample.span.max).is_ok(),
+            _ => self.ends().contains(&Some(at)),
+        }
+    }
+
+    /// The number of samples in a window, if most windows agree on it to within one.
+    fn usual_count(&self) -> Option<f64> {
+        let mut counts = Vec::from_iter(self.windows.iter().map(|window| window.count));
+        counts.sort_by(f64::total_cmp);
+        let median = counts[counts.len() / 2];
+        let usual = counts.iter().filter(|count| (*count - median).abs() <= 1.0).count();
+        let windows = self.span().max.saturating_sub(self.span().min) / self.resolution.max(1);
+        (self.resolution > 0 && usual >= 2 && usual as i64 * 2 >= windows).then_some(median)
+    }
+
+    /// The schedule, if the first and the last sample are a whole number of intervals apart.
+    fn schedule(&self) -> Option<Schedule> {
+        let [Some(origin), Some(last)] = self.ends() else {
+            return None;
+        };
+        let samples: f64 = self.windows.iter().map(|window| window.count).sum();
+        let by_window = self.usual_count().map(|count| self.resolution as f64 / count);
+        let by_span = (samples > 1.0).then(|| last.saturating_sub(origin) as f64 / (samples - 1.0));
+        let schedule = |estimate: f64| {
+            let interval = ((estimate / 1000.0).round() as i64).saturating_mul(1000);
+            (interval > 0 && (interval as f64 - estimate).abs() < 10.0).then_some(Schedule { origin, interval })
+        };
+        let mut schedules = by_span.into_iter().chain(by_window).filter_map(schedule);
+        schedules.find(|schedule| schedule.has(last))
+    }
+
+    fn at_resolution(&self, resolution: i64) -> Vec<Window> {
+        let mut grouped: Vec<Window> = Vec::new();
+        for window in self.windows {
+            match grouped.last_mut() {
+                Some(last) if window.span.max <= window_of(last.span.max, resolution).max => last.add_numbers(window),
+                _ => grouped.push(window.clone()),
+            }
+        }
+        grouped
+    }
+}
+
+/// Equal but for rounding in sums of about `size`.
+fn is_close(a: f64, b: f64, size: f64) -> bool {
+    a == b || (a - b).abs() <= size.abs() * 1e-12
+}
+
+fn is_identical(a: &Window, b: &Window) -> bool {
+    a.count == b.count && is_close(a.sum, b.sum, a.sum) && !exceeds(a, b) && !exceeds(b, a)
+}
+
+/// Whether `a` has a value beyond those of `b`. Unknown extremes are NaN and exceed nothing.
+fn exceeds(a: &Window, b: &Window) -> bool {
+    a.min < b.min || a.max > b.max
+}
+
+/// Whether the samples of `part` could all be among those of `whole`.
+fn could_contain(whole: &Window, part: &Window) -> bool {
+    let (others, their_sum) = (whole.count - part.count, whole.sum - part.sum);
+    let slack = whole.sum.abs() * 1e-12;
+    let is_impossible = their_sum < others * whole.min - slack || their_sum > others * whole.max + slack;
+    is_identical(whole, part) || (others > 0.0 && !exceeds(part, whole) && !is_impossible)
+}
+
+/// Whether two runs hold the same samples where they overlap. `coarse` is not raw, and not finer than `fine`.
+pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>) -> bool {
+    if coarse.ends().into_iter().flatten().any(|at| fine.has_sample_at(at)) && !starts_by_default(coarse, fine) {
+        return true;
+    }
+    let grouped = fine.at_resolution(coarse.resolution);
+    let counts = coarse.windows.iter().chain(&grouped).map(|window| window.count);
+    let schedule = coarse.schedule().map(|schedule| (schedule, fine));
+    let schedule = schedule.or_else(|| Some((fine.schedule()?, coarse)));
+    let scheduled = (schedule.as_ref()).map_or(0, |(schedule, _)| coarse.resolution / schedule.interval);
+    let capacity = counts.fold(scheduled as f64, f64::max);
+    // Windows that fit into one together complete each other, as where a gap was filled.
+    let mut crowded = Vec::new();
+    for other in &grouped {
+        let index = coarse.windows.partition_point(|own| own.span.max < other.span.min);
+        let own = coarse.windows.get(index).filter(|own| own.span.overlaps(other.span));
+        crowded.extend(own.filter(|own| own.count + other.count > capacity).zip(Some(other)));
+    }
+    let mostly = |test: &dyn Fn(&Window, &Window) -> bool| {
+        crowded.iter().filter(|(own, other)| test(own, other)).count() * 2 >= crowded.len()
+    };
+    let is_telling =
+        |(own, other): &(&Window, &Window)| own.count > 2.0 && own.min < own.max && is_identical(own, other);
+    let usual = coarse.usual_count();
+    // A late sample stays raw for a while after it was added to its window, which is then fuller than the others.
+    let was_added = |own: &Window, other: &Window| {
+        fine.resolution == 0 && usual.is_some_and(|usual| own.count - other.count >= usual) && could_contain(own, other)
+    };
+    if crowded.is_empty() {
+        return false;
+    }
+    // Two scrapers of a constant series make identical windows too.
+    let repeated = crowded.iter().filter(|(own, other)| is_identical(own, other));
+    let averages = Vec::from_iter(repeated.map(|(own, _)| own.sum / own.count));
+    let varies = averages
+        .iter()
+        .any(|average| !is_close(*average, averages[0], *average));
+    if crowded.iter().any(is_telling) || (mostly(&is_identical) && varies) || mostly(&was_added) {
+        return true;
+    }
+    if let Some((schedule, other)) = schedule {
+        let is_edge = |at: &Timestamp| other.resolution > 0 && window_of(*at, other.resolution).min == *at;
+        let times = Vec::from_iter(other.ends().into_iter().flatten());
+        // The edge of a window may stand for an unknown time, so it proves no other schedule.
+        if times.iter().any(|at| schedule.has(*at)) || !times.iter().all(is_edge) {
+            return times.iter().any(|at| schedule.has(*at));
+        }
+    }
+    let is_steady = usual.is_some() || fine.usual_count().is_some();
+    mostly(&is_identical) || (is_steady && mostly(&|a, b| could_contain(a, b) || could_contain(b, a)))
+}
+
+/// Whether all that two chunks share is that they start with the same window, at a time that neither may record.
+fn starts_by_default(coarse: Run<'_>, fine: Run<'_>) -> bool {
+    let [first, last] = coarse.ends();
+    let is_edge = first.is_some_and(|at| window_of(at, coarse.resolution).min == at);
+    is_edge && !last.is_some_and(|at| fine.has_sample_at(at))
+}

@@ -1,0 +1,242 @@
+//! Chooses the resolution for each time span of each stream. A pure function of the blocks' lineage.
+//!
+//! A querier applies it to the blocks of all its sources, and a gateway that is read on its own to its blocks.
+
+use crate::{
+    block::{add_interval, outside},
+    chunk::windows::{whole_windows, with_neighbours},
+};
+use model::{
+    matcher::Matcher,
+    select::{Lineage, Resolution, SelectRequest},
+    time::TimeRange,
+};
+use std::{cmp::Reverse, collections::BTreeMap};
+
+/// The block label by which a request names the times to skip. Its matchers are negative, so they match every block,
+/// and released gateways ignore them.
+const SKIPPED: &str = "__block_skip";
+
+/// A block to read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Choice {
+    /// Its index among the candidates.
+    pub index: usize,
+    /// The times that are read from blocks of another resolution, ascending and disjoint.
+    pub skipped: Vec<TimeRange>,
+}
+
+/// The entry of [`SelectRequest::blocks`] that makes a gateway skip a time span of a block.
+pub fn skip_matcher(block: &str, span: TimeRange) -> Matcher {
+    Matcher::not_equal(SKIPPED, &format!("{block} {} {}", span.min, span.max))
+}
+
+/// The times of a block that `request` skips, ascending and disjoint.
+pub(super) fn skipped_by(request: &SelectRequest, block: &str) -> Vec<TimeRange> {
+    let span = |matcher: &Matcher| {
+        let (min, max) = matcher.value.strip_prefix(block)?.trim_start().split_once(' ')?;
+        Some(TimeRange::new(min.parse().ok()?, max.parse().ok()?)).filter(|span| !span.is_empty())
+    };
+    let matchers = request.blocks.iter().filter(|matcher| &*matcher.name == SKIPPED);
+    let mut skipped = Vec::new();
+    matchers
+        .filter_map(span)
+        .for_each(|span| add_interval(&mut skipped, span));
+    skipped
+}
+
+fn has(block: &Lineage, source: &u64) -> bool {
+    block.sources.binary_search(source).is_ok()
+}
+
+/// The indexes of the blocks that may be read for `range`, whatever other blocks there are. A block is left out if
+/// levels that the query prefers hold all its sources.
+pub(super) fn candidates(blocks: &[&Lineage], range: TimeRange, resolution: Resolution) -> Vec<usize> {
+    let rank = |block: &Lineage| match block.resolution <= resolution.preferred_ms() {
+        true => (0, Reverse(block.resolution)),
+        false => (block.resolution, Reverse(0)),
+    };
+    let mut levels: BTreeMap<_, Vec<usize>> = BTreeMap::new();
+    let usable = |(_, block): &(usize, &&Lineage)| block.resolution <= resolution.max_ms();
+    for (index, block) in blocks.iter().enumerate().filter(usable) {
+        levels.entry((block.block.stream, rank(block))).or_default().push(index);
+    }
+    let mut found = Vec::new();
+    for (&(stream, level), indexes) in &levels {
+        let better = levels.range((stream, (0, Reverse(i64::MAX)))..(stream, level));
+        let better = better.flat_map(|(_, indexes)| indexes).map(|index| blocks[*index]);
+        let is_needed = |index: &&usize| {
+            let block = blocks[**index];
+            let holders = better
+                .clone()
+                .filter(|other| other.block.range.overlaps(block.block.range));
+            block.block.range.overlaps(range) && {
+                let holders = Vec::from_iter(holders);
+                let is_held = |source| holders.iter().any(|holder| has(holder, source));
+                !block.sources.iter().all(is_held)
+            }
+        };
+        found.extend(indexes.iter().filter(is_needed));
+    }
+    found.sort_unstable();
+    found
+}
+
+/// The blocks to read for `range`, in the order of `blocks`.
+///
+/// A finer block covers its time span in each coarser block with which it shares a source. Backfill is the exception:
+/// where a coarser block has added it to other windows, it takes finer blocks of both to cover that time.
+pub fn choose_resolutions(blocks: &[&Lineage], range: TimeRange, resolution: Resolution) -> Vec<Choice> {
+    let coarsest = blocks.iter().map(|block| block.resolution).max().unwrap_or(0);
+    let choice = |index| Choice {
+        index,
+        skipped: Vec::new(),
+    };
+    let near = candidates(blocks, with_neighbours(range, coarsest), resolution);
+    let mut choices = Vec::from_iter(near.iter().copied().map(choice));
+    for (place, coarse) in near.iter().map(|index| blocks[*index]).enumerate() {
+        let is_finer = |other: &Lineage| {
+            (other.resolution < coarse.resolution && other.block.stream == coarse.block.stream)
+                && other.block.range.overlaps(coarse.block.range)
+                && other.sources.iter().any(|source| has(coarse, source))
+        };
+        let others = (0..near.len()).filter(|_| coarse.resolution > 0);
+        let finer = Vec::from_iter(others.filter(|other| is_finer(blocks[near[*other]])));
+        let block = |other: &usize| blocks[near[*other]];
+        let uncovered = uncovered_backfill(coarse, &Vec::from_iter(finer.iter().map(block)));
+        for other in &finer {
+            let span = whole_windows(block(other).block.range, coarse.resolution);
+            for covered in outside(span, &uncovered) {
+                add_interval(&mut choices[place].skipped, covered);
+            }
+            // There the windows stand for the samples of the finer block too.
+            if block(other).sources.iter().all(|source| has(coarse, source)) {
+                for backfill in uncovered.iter().filter(|backfill| backfill.overlaps(span)) {
+                    add_interval(&mut choices[*other].skipped, *backfill);
+                }
+            }
+        }
+    }
+    let is_read = |choice: &Choice, range: TimeRange| {
+        let inside = blocks[choice.index].block.range.intersect(range);
+        !inside.is_empty() && !outside(inside, &choice.skipped).is_empty()
+    };
+    // Windows next to the range are needed only to interpolate between them and those inside it.
+    let has_windows = |choice: &Choice| blocks[choice.index].resolution > 0 && is_read(choice, range);
+    let needs_neighbours = choices.iter().any(has_windows);
+    choices.retain(|choice| match needs_neighbours {
+        true => is_read(choice, with_neighbours(range, blocks[choice.index].resolution)),
+        false => is_read(choice, range),
+    });
+    choices
+}
+
+/// The times in which `coarse` has added backfill to other windows, and the `finer` blocks lack one of the two.
+fn uncovered_backfill(coarse: &Lineage, finer: &[&Lineage]) -> Vec<TimeRange> {
+    let mut uncovered = Vec::new();
+    for (span, late) in &coarse.backfill {
+        let holders = finer.iter().filter(|block| block.block.range.overlaps(*span));
+        let mut held = holders
+            .flat_map(|block| &block.sources)
+            .filter(|source| has(coarse, source));
+        let added = coarse.backfill.iter().filter(|(other, _)| other.overlaps(*span));
+        let is_original = |source: &u64| added.clone().all(|(_, late)| !late.contains(source));
+        if !(span.is_empty() || held.clone().any(is_original) && held.any(|source| late.contains(source))) {
+            add_interval(&mut uncovered, *span);
+        }
+    }
+    uncovered
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::select::CatalogBlock;
+
+    const HOUR: i64 = 3_600_000;
+
+    fn hours(text: &str) -> TimeRange {
+        let (min, max) = text.split_once('-').unwrap();
+        TimeRange::new(
+            min.parse::<i64>().unwrap() * HOUR,
+            max.parse::<i64>().unwrap() * HOUR - 1,
+        )
+    }
+
+    /// `LEVEL HOURS SOURCES`, then `+HOURS:SOURCES` for backfill or `other` for a second stream. Sources are letters.
+    fn block(text: &str) -> Lineage {
+        let words = Vec::from_iter(text.split(' '));
+        let sources = |letters: &str| Vec::from_iter(letters.bytes().map(u64::from));
+        let block = CatalogBlock {
+            id: words[..3].join(" "),
+            stream: u64::from(words.contains(&"other")),
+            range: hours(words[1]),
+        };
+        let level = ["raw", "5m", "1h"].iter().position(|level| *level == words[0]);
+        let mut lineage = Lineage::new(block, [0, HOUR / 12, HOUR][level.unwrap()], sources(words[2]));
+        let backfill = words.iter().filter_map(|word| word.strip_prefix('+')?.split_once(':'));
+        lineage.backfill = backfill.map(|(span, late)| (hours(span), sources(late))).collect();
+        lineage
+    }
+
+    #[test]
+    fn each_time_is_read_at_one_resolution() {
+        let default = Resolution::RAW.with_fallback(i64::MAX);
+        let [five_minutes, one_hour] = [HOUR / 12, HOUR].map(Resolution::at_most);
+        #[rustfmt::skip]
+        let cases = [
+            ("nothing has expired", "raw 0-48 a, raw 48-96 b, 5m 0-96 ab, 1h 0-96 ab", "50-60", default, "raw 48-96 b"),
+            ("at the edge of a raw block", "raw 0-48 a, raw 48-96 b, 5m 0-96 ab", "48-49", default, "raw 48-96 b"),
+            ("after the expired part", "raw 48-96 b, 5m 0-96 ab, 1h 0-96 ab", "48-60", default, "raw 48-96 b"),
+            ("in the expired part", "raw 48-96 b, 5m 0-96 ab, 1h 0-96 ab", "10-20", default, "5m 0-96 ab"),
+            ("across both", "raw 48-96 b, 5m 0-96 ab", "40-60", default, "raw 48-96 b, 5m 0-96 ab without 48-96"),
+            ("three levels", "raw 96-99 c, 5m 48-99 bc, 1h 0-99 abc", "0-99", default,
+                "raw 96-99 c, 5m 48-99 bc without 96-99, 1h 0-99 abc without 48-99"),
+            ("next to a block of windows", "5m 0-48 a, raw 48-96 b", "48-50", default, "raw 48-96 b"),
+            ("neighbours of windows", "1h 0-48 a, 1h 48-96 b", "48-50", default, "1h 0-48 a, 1h 48-96 b"),
+            ("another stream", "raw 0-48 a other, 5m 0-48 a", "0-9", default, "raw 0-48 a, 5m 0-48 a"),
+            ("backfill that is still raw", "raw 1-2 z, 5m 0-48 a", "1-2", default, "raw 1-2 z, 5m 0-48 a"),
+            ("downsampled backfill", "raw 1-2 z, 5m 1-2 z, 5m 0-48 a", "1-2", default, "raw 1-2 z, 5m 0-48 a"),
+            ("added backfill", "raw 1-2 z, 5m 0-48 az +1-2:z", "1-2", default, "5m 0-48 az"),
+            ("backfill that reaches further", "raw 1-60 z, 5m 0-60 az +1-48:z", "0-60", default,
+                "raw 1-60 z without 1-48, 5m 0-60 az without 48-60"),
+            ("backfill beside its raw neighbours", "raw 48-96 bz, 5m 0-96 abz +50-51:z", "50-51", default, "raw 48-96 bz"),
+            ("more backfill", "raw 1-2 yz, 5m 0-48 az +1-2:z", "1-2", default, "raw 1-2 yz, 5m 0-48 az"),
+            ("a late sample in raw data", "raw 0-48 az, 5m 0-48 a", "0-9", five_minutes, "raw 0-48 az"),
+            ("a late block", "raw 0-48 a, raw 2-4 z, 5m 0-48 a", "0-9", five_minutes, "raw 2-4 z, 5m 0-48 a"),
+            ("a preferred level", "raw 0-48 a, 5m 0-48 a, 1h 0-48 a, raw 48-50 b", "0-50", one_hour, "1h 0-48 a, raw 48-50 b"),
+            ("no fallback", "5m 0-48 a, raw 48-50 b", "0-50", Resolution::RAW, "raw 48-50 b"),
+        ];
+        for (name, blocks, range, resolution, expected) in cases {
+            let blocks = Vec::from_iter(blocks.split(", ").map(block));
+            let describe = |choice: &Choice| {
+                let skipped = choice.skipped.iter().filter(|span| span.overlaps(hours(range)));
+                let skipped = skipped.map(|span| format!(" without {}-{}", span.min / HOUR, (span.max + 1) / HOUR));
+                blocks[choice.index].block.id.clone() + &skipped.collect::<String>()
+            };
+            let chosen = choose_resolutions(&Vec::from_iter(&blocks), hours(range), resolution);
+            assert_eq!(
+                Vec::from_iter(chosen.iter().map(describe)).join(", "),
+                expected,
+                "{name}"
+            );
+        }
+    }
+
+    #[test]
+    fn skipped_times_travel_as_matchers_that_exclude_no_block() {
+        let mut request = SelectRequest::new(Vec::new(), TimeRange::ALL);
+        let spans = [TimeRange::new(-9, -2), TimeRange::new(5, 7)];
+        request.blocks = vec![
+            skip_matcher("A", spans[1]),
+            skip_matcher("B", spans[1]),
+            skip_matcher("A", spans[0]),
+        ];
+        assert_eq!(
+            (skipped_by(&request, "A"), skipped_by(&request, "C")),
+            (spans.to_vec(), vec![])
+        );
+        assert!(request.asks_bucket_block("A") && request.asks_block(""));
+    }
+}
