@@ -409,10 +409,12 @@ fn write_series(
         return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
     let histogram = hot.flags & FLAG_HISTOGRAM != 0;
+    // Then the value is of no use, and may be that of a purged sample.
+    let is_outdated = histogram && shard.open_chunk(place).is_none();
     ImageSeries {
         number,
         last_at: hot.last_at,
-        last_bits: hot.last_bits,
+        last_bits: if is_outdated { 0 } else { hot.last_bits },
         histogram,
         chunks,
     }

@@ -14,6 +14,7 @@ use crate::{
     settings::{IngestSettings, SyncPolicy, TenantLabels},
     state::{
         Core, ReplayState,
+        deletions::DeletionLog,
         late_memory::LateMemory,
         local_blocks::{LocalBlock, LocalBlocks, read_series},
         replica_label, spill,
@@ -50,6 +51,7 @@ mod versions;
 mod coverage;
 mod series_limits;
 mod health;
+mod deletions;
 #[cfg(test)]
 mod tests;
 
@@ -184,6 +186,8 @@ impl Ingester {
             replica,
             is_replica,
             are_uploads_paused: false.into(),
+            upload_check: OnceLock::new(),
+            deletions: DeletionLog::open(Arc::clone(&env.fs), dir.join("deletions")).map_err(io)?,
             tenant_labels: Mutex::new(tenant_labels),
             retention: Mutex::new(None),
             settings,
@@ -236,7 +240,7 @@ impl Ingester {
 
     /// Whether replay is over and batches are taken.
     pub fn is_ready(&self) -> bool {
-        self.core.wal().is_some()
+        self.core.serving_wal().is_some()
     }
 
     /// Time of the newest sample that this folder is known to have taken; none when it is empty, or not replayed yet.
@@ -356,7 +360,8 @@ impl Ingester {
         // Another member may have taken the batch from its sender. Where a clock is behind, theirs or ours, the other one counts: else
         // samples of now were refused as samples of the future, and senders give those up.
         let received = received.max(self.core.env.clock.now());
-        let mut committed = commit(&self.core, batch, received);
+        let commit = || commit(&self.core, batch, received);
+        let mut committed = self.maintenance.unless_frozen(&batch.tenant, commit).await;
         let mut verdicts = committed.outcome.exceptions.iter().map(|exception| exception.verdict);
         if verdicts.any(|verdict| verdict == Verdict::Rejected(Reason::SeriesLimit))
             && self.core.ended_history.must_wait(&self.core, batch)
@@ -405,7 +410,8 @@ impl Ingester {
             if committed.doubtful.is_empty() {
                 break;
             }
-            commit_late(&self.core, batch, committed, read_until, received);
+            let commit = || commit_late(&self.core, batch, committed, read_until, received);
+            self.maintenance.unless_frozen(&batch.tenant, commit).await;
             let durable = wal.wait(committed.sequence).await;
             durable.map_err(|reason| self.unavailable(&reason))?;
         }
@@ -417,7 +423,7 @@ impl Ingester {
 
     /// Whether a batch of the tenant can be taken now; if not, why.
     fn admit(&self, tenant: &Tenant) -> Result<&Arc<Wal>, String> {
-        let wal = self.core.wal().ok_or_else(|| self.core.not_ready())?;
+        let wal = self.core.serving_wal().ok_or_else(|| self.core.not_ready())?;
         if let Some(failure) = wal.failure() {
             return Err(failure.to_string());
         }

@@ -38,3 +38,4 @@ pub use maintenance::CutError;
 pub use maintenance::cut::CutBlock;
 pub use select::stats::{Cardinality, HeadStats};
 pub use settings::{IngestSettings, OutOfOrderWindows, SelectorLimit, SeriesLimits, SyncPolicy, TenantLabels};
+pub use state::deletions::DeletionRecord;

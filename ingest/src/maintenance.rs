@@ -12,11 +12,12 @@ mod rewrite;
 pub(crate) mod snapshot;
 mod ship;
 mod local_retention;
+mod undo;
+mod deletions;
 pub(crate) mod recovery;
 
 use crate::{
     checkpoint,
-    commit::delete,
     lock::Mutex,
     settings::SyncPolicy,
     state::{
@@ -103,6 +104,8 @@ pub(crate) struct Maintenance {
     uploading: Arc<tokio::sync::Mutex<()>>,
     /// Changed to cancel both.
     cancel: watch::Sender<()>,
+    /// The tenant whose writes wait while a deletion copies its head.
+    frozen: watch::Sender<Option<Tenant>>,
     /// Tells running uploads that there may be new blocks.
     more_blocks: Notify,
     /// Blocks whose local copies the next round deletes.
@@ -129,6 +132,7 @@ impl Maintenance {
             checking: Arc::default(),
             uploading: Arc::default(),
             cancel: watch::Sender::new(()),
+            frozen: watch::Sender::new(None),
             more_blocks: Notify::new(),
             confirmed: Mutex::default(),
             has_looked: AtomicBool::new(false),
@@ -250,6 +254,7 @@ impl Maintenance {
         let done = self.in_turn(async |this| {
             // This also confirms that the bucket has every block.
             this.flush().await.map_err(|error| error.to_string())?;
+            this.drop_undo_blocks().await.map_err(|error| error.to_string())?;
             let mut copies = this.core.blocks.all();
             let is_spare = |state: BlockState| state.shipped.is_some() && state.absorbed && state.forgotten;
             copies.retain(|local| is_spare(local.state()));
@@ -266,37 +271,12 @@ impl Maintenance {
 
     /// Deletes samples in head, log and local blocks, and tells when they are gone for good.
     pub(crate) async fn delete(self: &Arc<Self>, deletion: Deletion) -> Result<Deleted, AdminError> {
-        let deleted = self.in_turn(async |this| {
-            let (tenant, from) = (deletion.tenant.clone(), deletion.range.min);
-            // An upload in progress would publish the samples after their deletion.
-            this.cancel_bucket_work().await;
-            let deleted = this.delete_everywhere(deletion).await;
-            // After the last block, and after a failure too: results cached meanwhile may show half of the deletion.
-            let mut committer = this.core.committer.lock();
-            if let Some(state) = committer.tenants.iter_mut().find(|state| state.tenant == tenant) {
-                state.changes.record(from);
-            }
+        let deleted = self.in_turn(async move |this| {
+            let deleted = this.delete_everywhere(deletion.clone()).await;
+            this.note_change(&deletion);
             deleted
         });
         deleted.await.map_err(AdminError::Unavailable)?
-    }
-
-    async fn delete_everywhere(&self, deletion: Deletion) -> Result<Deleted, AdminError> {
-        let (core, out) = (Arc::clone(&self.core), deletion.clone());
-        let in_head = self
-            .background("delete", move || delete::in_head(&core, &deletion))
-            .await;
-        let (series, sequence) = in_head.flatten().ok_or_else(cut_short)?;
-        let wal = self.core.wal().ok_or_else(cut_short)?;
-        let durable = wal.wait(sequence).await;
-        durable.map_err(|reason| AdminError::Unavailable(reason.to_string()))?;
-        let core = Arc::clone(&self.core);
-        let in_blocks = self.background("delete", move || delete::in_blocks(&core, &out)).await;
-        let in_blocks = in_blocks.ok_or_else(cut_short)?.map_err(AdminError::Storage)?;
-        Ok(Deleted {
-            series: series + in_blocks.series,
-            unreached: in_blocks.unreached,
-        })
     }
 
     /// Writes local blocks of a tenant anew that have deleted samples. Those that are in the bucket as well go soon as they are.

@@ -74,14 +74,27 @@ impl SelectTenants for AllTenants {
 
 impl TenantSelect {
     fn check_ready(&self) -> Result<(), SelectError> {
-        match self.core.wal() {
+        match self.core.serving_wal() {
             Some(_) => Ok(()),
             None => Err(SelectError::Unavailable(self.core.not_ready())),
         }
     }
 
-    async fn select_series(&self, mut request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
+    /// Also fails where the result could hold samples that are deleted, or lack restored ones.
+    fn check_range(&self, range: TimeRange) -> Result<(), SelectError> {
         self.check_ready()?;
+        let unapplied = self.core.deletions.unapplied.lock();
+        let mut own = unapplied.iter().filter(|(_, tenant, _)| tenant == self.tenant.as_str());
+        match own.find(|(.., deleted)| deleted.overlaps(range)) {
+            None => Ok(()),
+            Some((id, ..)) => Err(SelectError::Unavailable(format!(
+                "this node cannot apply deletion {id} or its cancellation, which it missed; see its log"
+            ))),
+        }
+    }
+
+    async fn select_series(&self, mut request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
+        self.check_range(request.range)?;
         request.range = self.core.retained(&self.tenant, request.range);
         let (mut blocks, pin) = self.core.blocks.read(&self.tenant, request.range);
         blocks.retain(|local| request.asks_block(&local.ulid.to_string()));
@@ -120,7 +133,7 @@ impl TenantSelect {
     }
 
     async fn names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Result<LabelList, SelectError> {
-        self.check_ready()?;
+        self.check_range(range)?;
         let range = self.core.retained(&self.tenant, range);
         let mut items = FirstTexts::new(limit);
         if self.head_reaches(range) {
@@ -150,7 +163,7 @@ impl TenantSelect {
         range: TimeRange,
         limit: usize,
     ) -> Result<LabelList, SelectError> {
-        self.check_ready()?;
+        self.check_range(range)?;
         let range = self.core.retained(&self.tenant, range);
         let mut items = FirstTexts::new(limit);
         if self.head_reaches(range) {
@@ -177,7 +190,7 @@ impl TenantSelect {
         selectors: &[Vec<Matcher>],
         range: TimeRange,
     ) -> Result<Vec<ExemplarSeries>, SelectError> {
-        self.check_ready()?;
+        self.check_range(range)?;
         let tenant = self.core.head.index.read().tenant_id(&self.tenant);
         let Some(tenant) = tenant else { return Ok(Vec::new()) };
         let range = self.core.retained(&self.tenant, range);
@@ -251,7 +264,7 @@ impl Select for TenantSelect {
         let mut request = request.clone();
         request.range = self.core.retained(&self.tenant, request.range);
         Some(Box::pin(async move {
-            self.check_ready()?;
+            self.check_range(request.range)?;
             let (mut blocks, pin) = self.core.blocks.read(&self.tenant, request.range);
             blocks.retain(|local| request.asks_block(&local.ulid.to_string()));
             Ok(Box::new(self.join(&request, key, &blocks, &pin).await?) as Box<dyn IdentifiedSet>)
@@ -260,7 +273,7 @@ impl Select for TenantSelect {
 
     fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
         Box::pin(async move {
-            self.check_ready()?;
+            self.check_range(request.range)?;
             let range = self.core.retained(&self.tenant, request.range);
             let (mut blocks, _) = self.core.blocks.read(&self.tenant, range);
             // Where retention hides part of a local block, its copy in the bucket still shows all of it.

@@ -6,6 +6,7 @@ pub(crate) mod late_memory;
 pub(crate) mod replica_label;
 pub(crate) mod spill;
 pub(crate) mod ended_history;
+pub(crate) mod deletions;
 mod changes;
 
 use crate::{
@@ -23,6 +24,7 @@ use crate::{
 };
 use changes::Changes;
 use ended_series::Ends;
+use futures::future::BoxFuture;
 use late_memory::LateMemory;
 use local_blocks::LocalBlocks;
 use model::{
@@ -89,7 +91,12 @@ pub(crate) struct Core {
     /// Whether other nodes hold copies of its series.
     pub(crate) is_replica: bool,
     pub(crate) are_uploads_paused: AtomicBool,
+    pub(crate) upload_check: OnceLock<Box<UploadCheck>>,
+    pub(crate) deletions: deletions::DeletionLog,
 }
+
+/// Says why no block may be uploaded now.
+pub(crate) type UploadCheck = dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync;
 
 /// How far the replay is.
 #[derive(Debug, Default)]
@@ -101,6 +108,8 @@ pub(crate) struct ReplayState {
     /// Whether series of the WAL were left out of the head. Replay would skip their new samples that are not newer than
     /// the old ones, so no write is accepted until a checkpoint has replaced that WAL.
     pub(crate) needs_checkpoint: AtomicBool,
+    /// Whether reads and writes wait until the deletions that the node missed are applied.
+    pub(crate) is_catching_up: AtomicBool,
     /// What replay waits for before its next attempt.
     pub(crate) obstacle: Mutex<Option<String>>,
     /// Why replay could not be finished.
@@ -361,6 +370,12 @@ pub(crate) fn new_ulid(core: &Core) -> Ulid {
 }
 
 impl Core {
+    /// The WAL, once reads and writes are accepted.
+    pub(crate) fn serving_wal(&self) -> Option<&Arc<Wal>> {
+        self.wal()
+            .filter(|_| !self.replay.is_catching_up.load(Ordering::Acquire))
+    }
+
     /// The ref that names a series to callers.
     pub(crate) fn series_ref(&self, slot: u32, number: u64) -> SeriesRef {
         SeriesRef(u64::from(number as u32 ^ self.salt) << 32 | u64::from(slot))
@@ -472,6 +487,9 @@ impl Core {
         }
         if let Some(obstacle) = &*self.replay.obstacle.lock() {
             return format!("starting: the write-ahead log cannot be replayed yet: {obstacle}");
+        }
+        if self.wal().is_some() {
+            return "starting: applying the deletions that this node missed".to_owned();
         }
         let (done, total) = (&self.replay.bytes_done, &self.replay.bytes_total);
         let (done, total) = (done.load(Ordering::Relaxed), total.load(Ordering::Relaxed));

@@ -2,6 +2,7 @@
 
 pub mod gate;
 pub(crate) mod evaluate;
+mod finest;
 
 use crate::{
     activity::Activity,

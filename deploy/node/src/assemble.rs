@@ -186,7 +186,7 @@ pub async fn assemble_on_bucket(
     router = router.merge(build.views(&local, &reading, membership.as_ref(), receiver.as_ref()));
     let mut ruler = None;
     if role.queries() {
-        let (querier, routes) = build.querier(&local, &reading, membership.as_ref());
+        let (querier, routes) = build.querier(&local, &reading);
         router = router.merge(routes);
         if let Some((membership, receiver)) = membership.as_ref().zip(receiver.clone()) {
             let started = build

@@ -441,7 +441,7 @@ pub struct Settings {
     )]
     pub web_cors_origin: Option<String>,
 
-    /// Enable POST /api/v1/admin/cut and /api/v1/admin/tsdb/{delete_series,clean_tombstones,snapshot}
+    /// Enable POST /api/v1/admin/cut and /api/v1/admin/tsdb/{delete_series,cancel_deletion,clean_tombstones,snapshot}
     #[arg(long = "web.enable-admin-api", env = "NARTHEX_WEB_ENABLE_ADMIN_API", num_args = 0..=1, default_value_t = false, default_missing_value = "true", help_heading = "General")]
     pub web_enable_admin_api: bool,
 

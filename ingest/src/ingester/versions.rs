@@ -10,7 +10,7 @@ impl Ingester {
     /// WAL is replayed.
     pub fn data_versions(&self, tenant: &Tenant, ranges: &[TimeRange]) -> Option<Vec<u64>> {
         let core = &self.core;
-        core.wal()?;
+        core.serving_wal()?;
         let changes: Option<Vec<u64>> = {
             let mut committer = core.committer.lock();
             let id = core.head.index.read().tenant_id(tenant);

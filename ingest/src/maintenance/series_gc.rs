@@ -12,7 +12,7 @@ use crate::{
         millis,
     },
 };
-use model::time::Timestamp;
+use model::{tenant::Tenant, time::Timestamp};
 use std::collections::BTreeMap;
 
 /// Series that are looked at or dropped under one lock, for which pushes wait.
@@ -32,6 +32,15 @@ struct Bounds {
 
 /// Drops idle series. Those that ended go only `after_cut`: one that keeps repeating its last sample would else go and come each round.
 pub(crate) fn drop_idle_series(core: &Core, after_cut: bool) {
+    drop_series(core, after_cut, None);
+}
+
+/// Also drops all of a tenant's series without samples, so that a checkpoint does not hold their labels.
+pub(crate) fn drop_empty_series(core: &Core, tenant: &Tenant) {
+    drop_series(core, false, Some(tenant));
+}
+
+fn drop_series(core: &Core, after_cut: bool, all_of: Option<&Tenant>) {
     let now = core.env.clock.now();
     let mut all_bounds = Vec::new();
     for tenant in &mut core.committer.lock().tenants {
@@ -40,6 +49,7 @@ pub(crate) fn drop_idle_series(core: &Core, after_cut: bool) {
             tenant.ends = Ends::default();
         }
         let ended = match after_cut {
+            _ if all_of == Some(&tenant.tenant) => Timestamp::MAX,
             true => ended_before(core, tenant, now).max(oldest),
             false => oldest,
         };

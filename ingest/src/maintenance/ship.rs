@@ -109,6 +109,12 @@ pub(crate) async fn ship(
     let (mut lanes, mut uploads) = (<[Lane; 2]>::default(), FuturesUnordered::new());
     let (mut failures, mut unsaved) = (Vec::new(), 0);
     refill(&mut lanes);
+    if let Some(check) = core.upload_check.get()
+        && lanes.iter().any(|lane| !lane.waiting.is_empty())
+        && let Either::Left((Err(reason), _)) = future::select(check(), Box::pin(core.closed())).await
+    {
+        return vec![reason];
+    }
     loop {
         for (lane, slots) in lanes.iter_mut().zip([SMALL_TOGETHER, LARGE_TOGETHER]) {
             while lane.running.len() < slots

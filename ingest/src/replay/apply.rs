@@ -173,6 +173,9 @@ impl<'a> Rebuild<'a> {
     }
 
     fn note_block(&mut self, local: &LocalBlock) {
+        if local.block.meta().is_restored {
+            return;
+        }
         let window = block_start(local.range().max);
         let tenant = self.tenant(&local.tenant);
         tenant.cut_until = tenant.cut_until.max(Some(window + BLOCK_RANGE_MS));

@@ -5,7 +5,7 @@
 mod readers;
 mod lazy;
 
-pub(crate) use lazy::{LazyBlock, Summary};
+pub(crate) use lazy::{LazyBlock, RESTORED_HINT, Summary};
 pub(crate) use readers::Pin;
 
 use crate::lock::Mutex;
@@ -601,7 +601,7 @@ impl LocalBlocks {
 /// Whether a block is among the `absorbed`. An image may know it by the name that it had before it was written anew.
 pub(crate) fn is_absorbed(meta: &Summary, absorbed: &HashSet<Ulid>) -> bool {
     let parents = meta.parents.iter().copied();
-    parents.chain([meta.ulid]).any(|ulid| absorbed.contains(&ulid))
+    meta.is_restored || parents.chain([meta.ulid]).any(|ulid| absorbed.contains(&ulid))
 }
 
 /// Whose block it is.

@@ -24,4 +24,5 @@ mod scattered;
 mod series_limits;
 #[path = "../support/mod.rs"]
 mod support;
+mod undo;
 mod weaker;

@@ -6,3 +6,4 @@ mod resolutions;
 pub(crate) mod site;
 mod backup;
 mod model;
+mod cancellation;

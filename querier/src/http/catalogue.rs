@@ -101,8 +101,8 @@ pub(super) enum Answered {
     Raw(&'static str),
     /// 204.
     Nothing,
-    /// 204, or 200 with the envelope when there are warnings.
-    NothingUnlessWarned,
+    /// 204, or 200 with the envelope when there are warnings or data of this shape.
+    NothingOr(Shape),
 }
 
 impl Call {

@@ -104,6 +104,7 @@ fn calls(querier: &Arc<Querier>) -> Router {
     calls.add("/api/v1/notifications/live", absent::notifications_live);
     calls.add("/api/v1/openapi.yaml", openapi::document);
     calls.add("/api/v1/admin/tsdb/delete_series", admin::delete_series);
+    calls.add("/api/v1/admin/tsdb/cancel_deletion", admin::cancel_deletion);
     calls.add("/api/v1/admin/tsdb/deletions", admin::deletions);
     calls.add("/api/v1/admin/tsdb/clean_tombstones", admin::clean_tombstones);
     calls.add("/api/v1/admin/tsdb/snapshot", admin::snapshot);

@@ -198,8 +198,8 @@ fn responses(call: &Call) -> Value {
         Answered::Data(shape) => json!({"200": in_json("Success.", envelope(&shape))}),
         Answered::Raw(media_type) => json!({"200": response("Success.", media_type, schema(&Shape::Text))}),
         Answered::Nothing => json!({"204": empty}),
-        Answered::NothingUnlessWarned => {
-            json!({"204": empty, "200": in_json("Success, with warnings.", envelope(&Shape::Object(&[])))})
+        Answered::NothingOr(shape) => {
+            json!({"204": empty, "200": in_json("Success, with warnings or data.", envelope(&shape))})
         }
     };
     let error = json!({"$ref": "#/components/schemas/Error"});

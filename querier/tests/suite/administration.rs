@@ -136,6 +136,30 @@ async fn mistakes_delete_nothing() {
     let cases = [
         ("delete_series", "no match[] parameter provided"),
         (
+            "delete_series?match[]=up&dryrun=true",
+            "unknown parameter \"dryrun\"; the parameters are match[], start, end, dry_run, purge",
+        ),
+        (
+            "delete_series?match[]=up&dry_run",
+            "invalid parameter \"dry_run\": it must have one value, true or false",
+        ),
+        (
+            "delete_series?match[]=up&dry_run=false&dry_run=true",
+            "invalid parameter \"dry_run\": it must have one value, true or false",
+        ),
+        (
+            "delete_series?match[]=up&dry_run=yes",
+            "invalid parameter \"dry_run\": cannot parse \"yes\" to a bool",
+        ),
+        (
+            "cancel_deletion",
+            "invalid parameter \"id\": the id of one deletion is required",
+        ),
+        (
+            "cancel_deletion?id=7",
+            "invalid parameter \"id\": the tenant has no deletion \"7\"",
+        ),
+        (
             "delete_series?match[]=up{",
             "invalid parameter \"match[]\": 1:4: parse error: unexpected end of input inside braces",
         ),
@@ -188,4 +212,42 @@ async fn errors_say_whether_to_ask_again() {
             assert_eq!(reply.headers.contains_key("retry-after"), code == 503);
         }
     }
+}
+
+#[tokio::test]
+async fn a_dry_run_counts_each_sample_once_and_deletes_nothing() {
+    let notes = Arc::new(Notes::default());
+    let api = api(&notes);
+    let total = async |query: &str| {
+        let result = api
+            .post("/api/v1/query", &format!("query={query}&time=4000000000&dedup=false"))
+            .await;
+        result.data()["result"][0]["value"][1]
+            .as_str()
+            .unwrap()
+            .parse::<u64>()
+            .unwrap()
+    };
+    let series = total("count(count_over_time(up[200y]))").await;
+    let samples = total("sum(count_over_time(up[200y]))").await;
+    let path = "delete_series?match[]=up&match[]=up{job=\"node\"}&dry_run=true".replace('"', "%22");
+    let counted = call(&api, Method::POST, &path).await.data();
+    assert_eq!(
+        (&counted["series"], &counted["samples"]),
+        (&json!(series), &json!(samples))
+    );
+    let nothing = call(&api, Method::POST, "delete_series?match[]=absent&dry_run=1").await;
+    assert_eq!(
+        nothing.data(),
+        json!({"series": 0, "samples": 0, "downsampledWindows": 0})
+    );
+    let (uri, body) = ("/api/v1/admin/tsdb/delete_series?match[]=up", r#"{"dry_run": true}"#);
+    let headers = [("content-type", "application/json"), ("content-length", "17")];
+    let reply = api.call(Method::POST, uri, &headers, body).await;
+    reply.fails(
+        400,
+        "bad_data",
+        "the request body must be application/x-www-form-urlencoded",
+    );
+    assert_eq!(*notes.calls.lock(), [""; 0]);
 }

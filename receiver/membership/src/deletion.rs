@@ -21,11 +21,11 @@ use std::{
 };
 
 /// How long another member may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What one member asks of another, as JSON.
 #[derive(Debug, Serialize, Deserialize)]
-struct Order {
+pub(crate) struct Order {
     tenant: String,
     /// Operator, name and value of each matcher of each selector.
     selectors: Vec<Vec<(String, String, String)>>,
@@ -34,6 +34,12 @@ struct Order {
     /// Whether to delete from the member's bucket too.
     #[serde(default)]
     bucket: bool,
+}
+
+/// The key that only the messages of [`crate::deletions`] have.
+#[derive(Deserialize)]
+struct Tagged {
+    action: Option<String>,
 }
 
 /// What became of it.
@@ -47,7 +53,7 @@ struct Done {
 }
 
 impl Order {
-    fn new(tenant: &Tenant, selectors: &[Vec<Matcher>], range: TimeRange) -> Self {
+    pub(crate) fn new(tenant: &Tenant, selectors: &[Vec<Matcher>], range: TimeRange) -> Self {
         let written = |matcher: &Matcher| {
             let operator = matcher.op.as_str().to_owned();
             (operator, matcher.name.to_string(), matcher.value.to_string())
@@ -80,13 +86,19 @@ impl Order {
 }
 
 /// Answers orders of other members with the deletion of what `own` has, where the operator has `allowed` it.
-/// `with_bucket` extends it to this node's bucket.
+/// `with_bucket` extends it to this node's bucket. Deletions with an id, and their cancellations, go to `with_id`.
 pub(crate) fn answerer(
     own: Arc<dyn Administer>,
     with_bucket: Arc<OnceLock<Arc<dyn Administer>>>,
+    with_id: Arc<OnceLock<Answerer>>,
     allowed: bool,
 ) -> Answerer {
     Arc::new(move |question| {
+        if let Some(respond) = with_id.get()
+            && serde_json::from_slice::<Tagged>(&question).is_ok_and(|tagged| tagged.action.is_some())
+        {
+            return respond(question);
+        }
         let (own, with_bucket) = (own.clone(), with_bucket.get().cloned());
         Box::pin(async move {
             if !allowed {

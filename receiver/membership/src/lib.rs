@@ -13,6 +13,7 @@ pub mod member;
 mod roster;
 pub mod readers;
 pub mod admin;
+pub mod deletions;
 pub mod limits;
 
 pub use member::Membership;

@@ -19,6 +19,7 @@ mod heartbeat;
 mod identity;
 mod lineage;
 mod readiness;
+mod deletion_names;
 mod sharing;
 mod writers;
 mod gossip;
@@ -158,6 +159,10 @@ pub struct Membership {
     deleter: Answerer,
     /// Deletes from this node and then from its bucket.
     bucket_deleter: Arc<OnceLock<Arc<dyn Administer>>>,
+    /// Handles deletions that have an id.
+    deletion_handler: Arc<OnceLock<Answerer>>,
+    /// Whether this data directory has been in a ring with other members.
+    had_peers: bool,
     env: Env,
 }
 
@@ -269,7 +274,13 @@ impl Membership {
             false => Some(open_group(settings, security, env, registry).await?),
         };
         let (own, bucket_deleter) = (Arc::new(Labelled(ingester.clone())), Arc::default());
-        let deleter = deletion::answerer(own, Arc::clone(&bucket_deleter), settings.web_enable_admin_api);
+        let deletion_handler = Arc::default();
+        let deleter = deletion::answerer(
+            own,
+            Arc::clone(&bucket_deleter),
+            Arc::clone(&deletion_handler),
+            settings.web_enable_admin_api,
+        );
         let dir = &settings.data_dir;
         let current = group
             .clone()
@@ -329,6 +340,8 @@ impl Membership {
             served: Arc::default(),
             deleter,
             bucket_deleter,
+            deletion_handler,
+            had_peers,
             env: env.clone(),
         });
         membership.verifier.attach(&membership);
@@ -431,7 +444,15 @@ impl Membership {
         self.bucket_deleter.get_or_init(|| deleter);
     }
 
-    fn has_ring(&self) -> bool {
+    pub(crate) fn serve_deletions(&self, handler: Answerer) {
+        self.deletion_handler.get_or_init(|| handler);
+    }
+
+    pub(crate) fn had_peers(&self) -> bool {
+        self.had_peers
+    }
+
+    pub(crate) fn has_ring(&self) -> bool {
         self.from_file || self.group.is_some()
     }
 

@@ -30,7 +30,8 @@ pub use writer::{
 };
 
 pub(crate) use select::{label_list, outside, select_error};
-pub(crate) use tombstones::{add_interval, is_covered};
+pub use tombstones::add_interval;
+pub(crate) use tombstones::is_covered;
 
 /// Name of the index file in a block.
 pub const INDEX_FILE: &str = "index";

@@ -118,7 +118,7 @@ pub(crate) fn is_covered(range: TimeRange, intervals: &[TimeRange]) -> bool {
 }
 
 /// Adds a non-empty interval to ascending, disjoint ones, and joins those that touch.
-pub(crate) fn add_interval(intervals: &mut Vec<TimeRange>, interval: TimeRange) {
+pub fn add_interval(intervals: &mut Vec<TimeRange>, interval: TimeRange) {
     let start = intervals.partition_point(|held| held.max.saturating_add(1) < interval.min);
     let end = intervals.partition_point(|held| held.min <= interval.max.saturating_add(1));
     let joined = intervals[start..end].iter().fold(interval, |joined, held| {

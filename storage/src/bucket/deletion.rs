@@ -25,6 +25,7 @@ pub use state::{
     Decision, DeletionIndex, DeletionState, StoredDeletion, cancel_deletion, decide_deletion, list_deletion_states,
     read_decision,
 };
+pub(crate) use state::{list_deletion_parts, list_tenant_deletions};
 
 use super::BucketError;
 use crate::block::BlockMeta;
@@ -168,6 +169,14 @@ impl DeletionRequest {
         }
     }
 
+    /// The deletion that the request belongs to, without blocks.
+    pub fn whole(&self) -> Self {
+        let mut whole = self.without_blocks();
+        whole.id = self.deletion_id();
+        whole.terms.iter_mut().for_each(|terms| terms.part_of = None);
+        whole
+    }
+
     /// A request without blocks that extends this deletion under another id.
     pub(crate) fn part(&self, id: Ulid) -> Self {
         let mut part = self.without_blocks();
@@ -202,6 +211,16 @@ impl DeletionRequest {
     /// Whether the samples are to be erased without any delay.
     pub fn is_purge(&self) -> bool {
         self.terms.as_ref().is_some_and(|terms| terms.purge)
+    }
+
+    /// Whether it was requested in a ring.
+    pub fn has_members(&self) -> bool {
+        self.members().next().is_some()
+    }
+
+    /// The ring members that must apply the deletion.
+    pub fn members(&self) -> impl Iterator<Item = &str> {
+        self.terms.iter().flat_map(|terms| &terms.members).map(String::as_str)
     }
 
     /// Whether the ring member with this name must apply the deletion.

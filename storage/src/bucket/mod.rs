@@ -32,7 +32,7 @@ mod presence;
 pub use deletion::{
     BlockDeletions, DELETIONS_DIR, DeletionRequest, list_deletions, record_deletions, remove_intervals, write_deletion,
 };
-pub(crate) use deletion::{CORRECTION_TIME_MS, list_deletion_ids};
+pub(crate) use deletion::{CORRECTION_TIME_MS, list_deletion_ids, list_deletion_parts, list_tenant_deletions};
 pub use deletion::{
     Corrections, Decision, DeletionIndex, DeletionState, StoredDeletion, cancel_deletion, decide_deletion,
     list_deletion_states, read_decision, read_deletion,

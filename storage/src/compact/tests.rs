@@ -5,6 +5,7 @@ mod world;
 mod faults;
 mod derived;
 mod recovery;
+mod cancellation;
 
 use super::*;
 use crate::{

@@ -1,11 +1,12 @@
 //! Creates, cancels and lists the deletion requests of the bucket.
 
-use super::{Gateway, Shared, streams::Streams};
+use super::{Gateway, Shared, streams::Streams, sync::Ledger};
 use crate::{
     block::BlockMeta,
     bucket::{
         BucketError, CORRECTION_TIME_MS, Corrections, DELETIONS_DIR, Decision, DeletionRequest, DeletionState,
-        StoredDeletion, cancel_deletion, list_deletion_states, read_decision, write_deletion,
+        StoredDeletion, cancel_deletion, list_deletion_parts, list_deletions, list_tenant_deletions, read_decision,
+        write_deletion,
     },
 };
 use futures::future::BoxFuture;
@@ -49,6 +50,18 @@ impl Gateway {
         let mut warnings = shared.sync_for_deletion().await?;
         let request = shared.covering(request.without_blocks(), request.requested_range(), |_| true);
         warnings.extend(shared.store(&request.await?).await?);
+        Ok(warnings)
+    }
+
+    /// Like [`Self::store_deletion`] for a deletion whose request another node stores, perhaps in another bucket.
+    pub async fn store_deletion_part(&self, request: &DeletionRequest) -> Result<Vec<String>, String> {
+        let shared = &self.shared;
+        let mut warnings = shared.sync_for_deletion().await?;
+        let part = request.part(shared.new_id(request.created()));
+        let part = shared.covering(part, request.requested_range(), |_| true).await?;
+        if part.has_blocks() {
+            warnings.extend(shared.store(&part).await?);
+        }
         Ok(warnings)
     }
 
@@ -215,8 +228,9 @@ impl Gateway {
     pub async fn deletion_reports(&self, tenant: &Tenant) -> Result<Vec<DeletionReport>, String> {
         let (shared, text) = (&self.shared, |error: BucketError| error.to_string());
         shared.sync_listing().await.map_err(text)?;
-        let mut stored = list_deletion_states(&*shared.bucket).await.map_err(text)?;
-        stored.retain(|stored| stored.request.tenant() == tenant.as_str());
+        let stored = list_tenant_deletions(&*shared.bucket, tenant.as_str())
+            .await
+            .map_err(text)?;
         let (ledger, now) = (shared.syncing.lock().await, shared.env.clock.now());
         let mut reports = BTreeMap::new();
         for stored in stored {
@@ -261,10 +275,20 @@ impl Shared {
     }
 
     async fn parts_of(&self, tenant: &str, id: Ulid) -> Result<Vec<StoredDeletion>, String> {
-        let stored = list_deletion_states(&*self.bucket).await;
-        let mut parts = stored.map_err(|error| error.to_string())?;
-        parts.retain(|part| part.request.deletion_id() == id && part.request.tenant() == tenant);
-        Ok(parts)
+        let parts = list_deletion_parts(&*self.bucket, tenant, id).await;
+        parts.map_err(|error| error.to_string())
+    }
+
+    /// Call when a listing has no block. Forgets those that a purge has removed: it leaves no mark to be seen, and the
+    /// bucket would be taken for an unmounted one.
+    pub(super) async fn forget_purged(&self, ledger: &mut Ledger) {
+        if !ledger.known.is_empty()
+            && let Ok(mut purges) = list_deletions(&*self.bucket).await
+        {
+            purges.retain(|request| request.is_purge());
+            let is_purged = |meta: &BlockMeta| purges.iter().any(|purge| purge.covers(meta));
+            ledger.known.retain(|_, block| !is_purged(&block.meta));
+        }
     }
 
     /// Stores a request that is final at once, if any block may hold matching samples. Returns warnings.
@@ -299,11 +323,11 @@ impl Shared {
         let mut count = requests.iter().filter(|request| request.tenant() == tenant).count();
         if count >= TENANT_REQUESTS_MAX {
             let before = self.env.clock.now().saturating_sub(SPENT_AFTER_MS);
-            let stored = list_deletion_states(&*self.bucket).await;
+            let stored = list_tenant_deletions(&*self.bucket, tenant).await;
             for stored in stored.map_err(|error| error.to_string())? {
                 let request = &stored.request;
                 let is_spent = request.cancellable_until().unwrap_or(request.created()) < before;
-                if request.tenant() == tenant && !request.has_blocks() && is_spent {
+                if !request.has_blocks() && is_spent {
                     stored.remove(&*self.bucket).await.map_err(|error| error.to_string())?;
                     count = count.saturating_sub(usize::from(stored.state != DeletionState::Cancelled));
                 }

@@ -7,9 +7,12 @@ use config::role::Role;
 use ingest::{Ingester, Labelled};
 use membership::ToRingSettings;
 use membership::limits::SeriesMetrics;
-use model::{env::Env, label::Labels};
+use model::{admin::Administer, env::Env, label::Labels};
 use querier::Source;
-use std::{path::Path, sync::Arc};
+use std::{
+    path::Path,
+    sync::{Arc, OnceLock},
+};
 use storage::{
     bucket::{MeteredBucket, ObjectStore},
     gateway::Gateway,
@@ -21,6 +24,8 @@ pub(super) struct Local {
     pub(super) gateway: Option<Arc<Gateway>>,
     pub(super) bucket: Option<Arc<dyn ObjectStore>>,
     pub(super) bucket_shown: String,
+    /// The admin API, once the node has its place in a ring, if the operator has enabled it.
+    pub(super) admin: OnceLock<Arc<dyn Administer>>,
     /// External labels of the head.
     pub(super) external: Labels,
 }
@@ -49,6 +54,7 @@ impl Build<'_> {
             gateway: None,
             bucket: None,
             bucket_shown: String::new(),
+            admin: OnceLock::new(),
             external: labels::visible(settings)?,
         };
         let configured = settings.objstore_config.is_some() || settings.objstore_config_file.is_some();

@@ -11,13 +11,11 @@ use crate::{
 use axum::{Router, middleware};
 use cluster::follow::Follower;
 use config::role::Role;
-use ingest::Labelled;
 use membership::{
     Membership,
-    admin::RingAdmin,
     readers::{self, Ring},
 };
-use model::{admin::Administer, quota::Quota};
+use model::quota::Quota;
 use querier::{
     EndpointSet, EndpointSettings, Fanout, Policy, Querier, Scans,
     cluster::Cluster,
@@ -165,30 +163,14 @@ impl Build<'_> {
         })
     }
 
-    /// What changes data here and at the other members, if the operator has switched it on.
-    fn administer(&self, local: &Local, membership: Option<&Arc<Membership>>) -> Option<Arc<dyn Administer>> {
-        let ingester = local.ingester.clone().filter(|_| self.settings.web_enable_admin_api)?;
-        let mut ingesters: Arc<dyn Administer> = Arc::new(Labelled(ingester));
-        if let Some(membership) = membership {
-            let (security, env) = (self.security.clone(), self.env.clone());
-            ingesters = Arc::new(RingAdmin::new(ingesters, membership.clone(), security, env));
-        }
-        Some(local.gateway.as_ref()?.deleting_after(ingesters))
-    }
-
     /// What answers PromQL.
-    pub(super) fn querier(
-        &mut self,
-        local: &Local,
-        reading: &Reading,
-        membership: Option<&Arc<Membership>>,
-    ) -> (Arc<Querier>, Router) {
+    pub(super) fn querier(&mut self, local: &Local, reading: &Reading) -> (Arc<Querier>, Router) {
         let status = Status::new(
             self.settings,
             &self.env,
             self.metrics.clone(),
             local.ingester.clone(),
-            self.administer(local, membership),
+            local.admin.get().cloned(),
         );
         let status = Arc::new(
             status

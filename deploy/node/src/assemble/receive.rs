@@ -13,7 +13,10 @@ use axum::{
     routing::post,
 };
 use ingest::Labelled;
-use membership::Membership;
+use membership::{
+    Membership,
+    deletions::{DeletionSettings, Deletions},
+};
 use proto::grpc::Routes;
 use receiver::{Receiver, api::otlp, reach::GrpcPeers};
 use std::sync::Arc;
@@ -98,6 +101,18 @@ impl Build<'_> {
         let membership = membership.await?;
         if let Some(gateway) = &local.gateway {
             membership.set_bucket_deleter(gateway.deleting_after(Arc::new(Labelled(ingester.clone()))));
+            let (is_enabled, delay) = (self.settings.web_enable_admin_api, self.settings.compact.delete_delay);
+            let deletions = Deletions::start(
+                (membership.clone(), ingester.clone(), gateway.clone()),
+                DeletionSettings::new(is_enabled, delay, self.settings.store_sync_interval),
+                self.security.clone(),
+                self.env.clone(),
+                self.stop.clone(),
+                &mut self.registry,
+            );
+            if is_enabled {
+                local.admin.get_or_init(|| deletions);
+            }
         }
         let (ring, dir) = (membership.clone(), &self.settings.data_dir);
         self.book.follow_ring(ring, dir, &self.env, self.stop.clone());

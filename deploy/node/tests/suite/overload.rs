@@ -215,7 +215,7 @@ fn requests(route: &str) -> Vec<Request> {
             )]
         }
         "/api/v1/admin/tsdb/delete_series" => vec![post_form(&[("match[]", r#"{path=~".*1/p+"}"#)])],
-        "/api/v1/admin/queries/cancel" => vec![post_form(&[("id", "1")])],
+        "/api/v1/admin/queries/cancel" | "/api/v1/admin/tsdb/cancel_deletion" => vec![post_form(&[("id", "1")])],
         "/api/v1/cluster/ring/{change}" => {
             let limits = r#"{"tenant": "other", "limits": {"active_series_max": 1}}"#;
             vec![post("Content-Type: application/json\r\n", limits)]

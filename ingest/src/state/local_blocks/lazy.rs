@@ -31,6 +31,9 @@ const UNMAPPED_BYTES_MAX: u64 = 8 << 10;
 /// About what an open block takes on the heap.
 const OPEN_BYTES: usize = 24 << 10;
 
+/// The compaction hint of a block that was made from an undo copy.
+pub(crate) const RESTORED_HINT: &str = "narthex-restored";
+
 /// What stays in memory of a block's `meta.json`.
 pub(crate) struct Summary {
     pub(crate) ulid: Ulid,
@@ -43,6 +46,8 @@ pub(crate) struct Summary {
     pub(crate) parents: Box<[Ulid]>,
     /// The size of its chunks and index.
     pub(crate) bytes: u64,
+    /// Whether a cancelled deletion restored it. Neither the WAL nor a checkpoint has its samples.
+    pub(crate) is_restored: bool,
     labels_hash: Option<u64>,
 }
 
@@ -57,6 +62,7 @@ impl Summary {
             series: meta.stats.num_series,
             parents: meta.compaction.parents.iter().map(|parent| parent.ulid).collect(),
             bytes: files.map(|file| file.size_bytes).fold(0, u64::saturating_add),
+            is_restored: meta.compaction.hints.iter().any(|hint| hint == RESTORED_HINT),
             labels_hash: meta.thanos.as_ref().map(|thanos| hash(&thanos.labels)),
         }
     }

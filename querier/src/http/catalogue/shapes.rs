@@ -267,8 +267,19 @@ pub(super) const DELETIONS: Shape = Shape::List(&Shape::Object(&[
     always("selectors", TEXTS),
     always("start", Shape::Number),
     always("end", Shape::Number),
-    always("state", Shape::Words(&["pending", "applied"])),
+    always("state", Shape::Words(&["pending", "applied", "cancelled"])),
+    sometimes("cancellableUntil", Shape::Number),
+    always("purge", Shape::Flag),
     always("pendingBlocks", Shape::Integer),
 ]));
+
+/// The result of a dry run; empty for a deletion.
+pub(super) const AFFECTED: Shape = Shape::Object(&[
+    sometimes("series", Shape::Integer),
+    sometimes("samples", Shape::Integer),
+    sometimes("downsampledWindows", Shape::Integer),
+    sometimes("start", Shape::Number),
+    sometimes("end", Shape::Number),
+]);
 
 pub(super) const SNAPSHOT: Shape = Shape::Object(&[always("name", Shape::Text)]);

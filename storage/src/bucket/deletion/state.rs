@@ -43,6 +43,18 @@ pub enum DeletionState {
 }
 
 impl DeletionRequest {
+    /// Why the deletion cannot be cancelled at `now`, if so. Repeating a cancellation is allowed.
+    pub fn refusal(&self, state: DeletionState, now: Timestamp) -> Option<String> {
+        let reason = match (state, self.cancellable_until()) {
+            (DeletionState::Cancelled, _) => return None,
+            (DeletionState::Undecided, Some(until)) if now < until => return None,
+            _ if self.is_purge() => "it was requested with purge=true",
+            (_, None) => "it was requested without a delete delay",
+            _ => "the delete delay has passed",
+        };
+        Some(format!("deletion {} is final: {reason}", self.deletion_id()))
+    }
+
     /// Describes the deletion at `now`, without counting its pending blocks.
     pub fn report(&self, state: DeletionState, now: Timestamp) -> DeletionReport {
         let mut report = DeletionReport::from(DeletionStatus {
@@ -177,18 +189,6 @@ impl StoredDeletion {
         }))
     }
 
-    /// Why the deletion cannot be cancelled at `now`, if so. Repeating a cancellation is allowed.
-    pub fn refusal(&self, now: Timestamp) -> Option<String> {
-        let reason = match (self.state, self.request.cancellable_until()) {
-            (DeletionState::Cancelled, _) => return None,
-            (DeletionState::Undecided, Some(until)) if now < until => return None,
-            _ if self.request.is_purge() => "it was requested with purge=true",
-            (_, None) => "it was requested without a delete delay",
-            _ => "the delete delay has passed",
-        };
-        Some(format!("deletion {} is final: {reason}", self.request.deletion_id()))
-    }
-
     /// Takes a cancelled request out of the view of readers, if it is still there.
     pub(crate) async fn withdraw(&self, store: &dyn ObjectStore) -> Result<(), BucketError> {
         if !self.is_listed {
@@ -225,14 +225,43 @@ fn encode(path: &Path, object: &impl Serialize) -> Result<PutPayload, BucketErro
 
 /// All requests with their states, cancelled ones included, oldest first. Fails if one is unreadable.
 pub async fn list_deletion_states(store: &dyn ObjectStore) -> Result<Vec<StoredDeletion>, BucketError> {
+    read_states(store, |_| true).await?.into_iter().collect()
+}
+
+/// The same for one tenant, without the unreadable requests.
+pub(crate) async fn list_tenant_deletions(
+    store: &dyn ObjectStore,
+    tenant: &str,
+) -> Result<Vec<StoredDeletion>, BucketError> {
+    let mut stored = read_states(store, |_| true).await?;
+    stored.retain(|read| match read {
+        Ok(stored) => stored.request.tenant() == tenant,
+        Err(error) => !matches!(error, BucketError::Invalid { .. }),
+    });
+    stored.into_iter().collect()
+}
+
+/// The requests that make up the tenant's deletion `id`. Their ids have the same timestamp.
+pub(crate) async fn list_deletion_parts(
+    store: &dyn ObjectStore,
+    tenant: &str,
+    id: Ulid,
+) -> Result<Vec<StoredDeletion>, BucketError> {
+    let stored = read_states(store, |other| other.timestamp_ms() == id.timestamp_ms()).await?;
+    let mut parts = stored.into_iter().collect::<Result<Vec<_>, _>>()?;
+    parts.retain(|part| part.request.deletion_id() == id && part.request.tenant() == tenant);
+    Ok(parts)
+}
+
+async fn read_states(
+    store: &dyn ObjectStore,
+    is_wanted: impl Fn(&Ulid) -> bool,
+) -> Result<Vec<Result<StoredDeletion, BucketError>>, BucketError> {
     let index = DeletionIndex::list(store).await?;
-    let ids = index.requests.union(&index.cancelled);
+    let ids = index.requests.union(&index.cancelled).filter(|id| is_wanted(id));
     let reads: Vec<_> = ids.map(|id| StoredDeletion::read(store, &index, *id)).collect();
-    let stored: Vec<_> = futures::stream::iter(reads)
-        .buffered(READS_IN_FLIGHT)
-        .try_collect()
-        .await?;
-    Ok(stored.into_iter().flatten().collect())
+    let stored: Vec<_> = futures::stream::iter(reads).buffered(READS_IN_FLIGHT).collect().await;
+    Ok(stored.into_iter().filter_map(Result::transpose).collect())
 }
 
 /// The decision about the deletion `id`, if there is one.
@@ -271,12 +300,11 @@ pub async fn cancel_deletion(
     id: Ulid,
     decision: &Decision,
 ) -> Result<Cancellation, BucketError> {
-    let mut parts = list_deletion_states(store).await?;
-    parts.retain(|part| part.request.deletion_id() == id && part.request.tenant() == tenant.as_str());
+    let parts = list_deletion_parts(store, tenant.as_str(), id).await?;
     let Some(first) = parts.first() else {
         return Ok(Cancellation::Unknown);
     };
-    if let Some(reason) = first.refusal(decision.at) {
+    if let Some(reason) = first.request.refusal(first.state, decision.at) {
         return Ok(Cancellation::Refused(reason));
     }
     if decide_deletion(store, id, decision).await?.state != DeletionState::Cancelled {

@@ -117,6 +117,7 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
         &[
             "/api/v1/admin/queries/cancel",
             "/api/v1/admin/tsdb/delete_series",
+            "/api/v1/admin/tsdb/cancel_deletion",
             "/api/v1/admin/tsdb/deletions",
             "/api/v1/admin/tsdb/clean_tombstones",
             "/api/v1/admin/tsdb/snapshot",

@@ -1,0 +1,117 @@
+//! Deletions with an id, which can be cancelled and which a ring member applies late if it missed them.
+
+use super::Ingester;
+use crate::state::deletions::DeletionRecord;
+use futures::future::BoxFuture;
+use model::{
+    admin::{AdminError, Deleted},
+    tenant::Tenant,
+    time::Timestamp,
+};
+use std::sync::{Arc, atomic::Ordering};
+use storage::bucket::{Corrections, DeletionRequest, DeletionState};
+use ulid::Ulid;
+
+impl Ingester {
+    /// Deletes from the head and the local blocks, with an undo copy if the request can be cancelled. Selectors see the
+    /// visible external labels. Repeating the call also deletes what was written since.
+    pub async fn apply_deletion(&self, request: &DeletionRequest) -> Result<Deleted, AdminError> {
+        self.apply_request(request, None).await
+    }
+
+    /// Applies a deletion that was requested earlier, unless it is applied already. Samples that are newer than any that
+    /// existed at the time of the request stay.
+    pub async fn apply_missed_deletion(
+        &self,
+        request: &DeletionRequest,
+        state: DeletionState,
+    ) -> Result<(), AdminError> {
+        self.apply_request(request, Some(state)).await.map(drop)
+    }
+
+    async fn apply_request(
+        &self,
+        request: &DeletionRequest,
+        missed: Option<DeletionState>,
+    ) -> Result<Deleted, AdminError> {
+        let tenant = Tenant::new(request.tenant()).map_err(|error| AdminError::Storage(error.to_string()))?;
+        let visible = self.visible_labels(&tenant);
+        self.maintenance.apply_request(request.clone(), visible, missed).await
+    }
+
+    /// Restores what a deletion removed, except what later deletions cover and `corrections` replace. Returns warnings.
+    pub async fn restore_deletion(
+        &self,
+        request: &DeletionRequest,
+        corrections: Corrections,
+    ) -> Result<Vec<String>, AdminError> {
+        self.maintenance.restore(request.without_blocks(), corrections).await
+    }
+
+    /// Drops the undo copy of a deletion that has become final.
+    pub async fn finalize_deletion(&self, id: Ulid) -> Result<(), AdminError> {
+        let finalize = |record: &mut DeletionRecord| {
+            if record.state == DeletionState::Undecided {
+                (record.state, record.undo) = (DeletionState::Final, Vec::new());
+            }
+        };
+        self.maintenance.amend(id, finalize).await
+    }
+
+    /// Clears [`DeletionRecord::uncovered`].
+    pub async fn note_deletion_covered(&self, id: Ulid) -> Result<(), AdminError> {
+        self.maintenance.amend(id, |record| record.uncovered = None).await
+    }
+
+    /// Removes the records that nothing needs any more. Call it only after a check for missed deletions.
+    pub async fn prune_deletion_records(&self) -> Result<(), AdminError> {
+        self.maintenance.prune_records().await
+    }
+
+    /// The deletions that this node knows, oldest first.
+    pub fn deletion_records(&self) -> Vec<Arc<DeletionRecord>> {
+        self.core.deletions.all()
+    }
+
+    /// The time from which on a deletion without a record was missed. The first call on a data directory sets it.
+    pub fn deletions_since(&self) -> Timestamp {
+        let (log, now) = (&self.core.deletions, self.core.env.clock.now());
+        if log.since().is_none()
+            && let Err(error) = log.raise_since(now)
+        {
+            tracing::warn!(%error, "cannot record since when this node follows deletions");
+        }
+        log.since().unwrap_or(now)
+    }
+
+    /// The newest sample time that the head has taken for the tenant.
+    pub fn newest_of(&self, tenant: &Tenant) -> Option<Timestamp> {
+        let committer = self.core.committer.lock();
+        let state = committer.tenants.iter().find(|state| state.tenant == *tenant);
+        state.map(|state| state.newest)
+    }
+
+    /// While set, the ingester is not ready and refuses reads and writes, but applies deletions.
+    pub fn set_catching_up(&self, is_catching_up: bool) {
+        self.core.replay.is_catching_up.store(is_catching_up, Ordering::Release);
+    }
+
+    /// Refuses the reads that these deletions, or their cancellations, would change.
+    pub fn set_unapplied_deletions(&self, requests: &[DeletionRequest]) {
+        let scope = |request: &DeletionRequest| (request.id(), request.tenant().to_owned(), request.written_range());
+        *self.core.deletions.unapplied.lock() = requests.iter().map(scope).collect();
+    }
+
+    /// Whether the WAL is replayed.
+    pub fn is_replayed(&self) -> bool {
+        self.core.wal().is_some()
+    }
+
+    /// Sets a check that must pass before waiting blocks are uploaded. It must not wait for this ingester.
+    pub fn check_uploads_with(
+        &self,
+        check: impl Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync + 'static,
+    ) {
+        self.core.upload_check.get_or_init(|| Box::new(check));
+    }
+}

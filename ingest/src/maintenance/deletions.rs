@@ -1,0 +1,359 @@
+//! Applies, cancels and finishes deletions that have an id.
+//!
+//! The undo blocks and the record are durable before a sample is removed, so a crash at any point leaves a deletion
+//! that can be repeated or cancelled.
+
+use super::{Maintenance, cut_short, local_retention, rewrite::rewrite, series_gc, undo};
+use crate::{
+    commit::delete,
+    state::{Core, deletions::DeletionRecord},
+    wal::tombstones::Deletion,
+};
+use model::{
+    admin::{AdminError, Deleted},
+    external::rewrite_selectors,
+    label::Labels,
+    tenant::Tenant,
+    time::TimeRange,
+};
+use std::{collections::BTreeSet, fmt::Display, sync::Arc};
+use storage::bucket::{Corrections, DeletionRequest, DeletionState};
+use tokio::sync::watch;
+use ulid::Ulid;
+
+/// A ring member keeps a record for this long, for members that missed the deletion.
+const RECORD_LIFE_MS: i64 = 30 * 24 * 3_600_000;
+
+fn failed<E: Display>(what: &'static str) -> impl Fn(E) -> AdminError {
+    move |error| AdminError::Storage(format!("{what}: {error}"))
+}
+
+/// Keeps a tenant's writes waiting while it lives.
+struct Frozen<'a>(&'a watch::Sender<Option<Tenant>>);
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        self.0.send_replace(None);
+    }
+}
+
+impl Maintenance {
+    /// Runs a commit when no deletion is copying the tenant's head.
+    pub(crate) async fn unless_frozen<T>(&self, tenant: &Tenant, commit: impl FnOnce() -> T) -> T {
+        loop {
+            let mut changes = {
+                // A deletion waits for this guard before it begins.
+                let frozen = self.frozen.borrow();
+                if frozen.as_ref() != Some(tenant) {
+                    return commit();
+                }
+                self.frozen.subscribe()
+            };
+            let _ = changes.changed().await;
+        }
+    }
+
+    fn freeze(&self, tenant: &Tenant) -> Frozen<'_> {
+        self.frozen.send_replace(Some(tenant.clone()));
+        Frozen(&self.frozen)
+    }
+
+    async fn with_core<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Core) -> Result<T, AdminError> + Send + 'static,
+    ) -> Result<T, AdminError> {
+        let core = Arc::clone(&self.core);
+        let done = self.background("delete", move || work(&core)).await;
+        done.ok_or_else(cut_short)?
+    }
+
+    async fn save(&self, record: DeletionRecord) -> Result<(), AdminError> {
+        self.with_core(|core| core.deletions.save(record).map_err(failed("record the deletion")))
+            .await
+    }
+
+    /// Applies a request to series whose external labels are `visible`. `missed` is the state of one that comes late.
+    pub(crate) async fn apply_request(
+        self: &Arc<Self>,
+        request: DeletionRequest,
+        visible: Labels,
+        missed: Option<DeletionState>,
+    ) -> Result<Deleted, AdminError> {
+        let tenant = Tenant::new(request.tenant()).map_err(failed("invalid tenant"))?;
+        let selectors = request.matchers().map_err(failed("invalid selector"))?;
+        let deletion = Deletion {
+            selectors: rewrite_selectors(selectors, &visible),
+            range: missed.map_or(request.requested_range(), |_| request.written_range()),
+            tenant,
+        };
+        let applied = self.in_turn(async move |this| {
+            let state = match request.cancellable_until() {
+                Some(_) => missed.unwrap_or(DeletionState::Undecided),
+                None => DeletionState::Final,
+            };
+            let known = this.core.deletions.get(request.id());
+            let mut record = known.unwrap_or_else(|| DeletionRecord::new(&request, state));
+            if record.state == DeletionState::Cancelled || (missed.is_some() && record.is_applied) {
+                return Ok(Deleted::default());
+            }
+            (record.sequence, record.is_applied) = (this.core.deletions.next_sequence(), false);
+            record.range = (deletion.range.min, deletion.range.max);
+            record.visible = Vec::from_iter(visible.iter().map(|(name, value)| (name.into(), value.into())));
+            if missed.is_some() {
+                let blocks = this.core.blocks.of(&deletion.tenant, deletion.range);
+                let uncovered = record.uncovered.get_or_insert_default();
+                uncovered.extend(blocks.iter().map(|local| local.ulid));
+            }
+            let deleted = this.apply_record(record, deletion.clone()).await;
+            this.note_change(&deletion);
+            deleted
+        });
+        applied.await.map_err(AdminError::Unavailable)?
+    }
+
+    async fn apply_record(&self, mut record: DeletionRecord, deletion: Deletion) -> Result<Deleted, AdminError> {
+        let (id, is_purge) = (record.request.id(), record.request.is_purge());
+        let mut deleted = if record.state == DeletionState::Undecided {
+            let copy = |copy: fn(&Core, &Deletion, Ulid) -> Result<Vec<Ulid>, String>| {
+                let deletion = deletion.clone();
+                self.with_core(move |core| {
+                    let copied = copy(core, &deletion, id).inspect_err(|_| drop(core.deletions.sweep(id)));
+                    copied.map_err(failed("nothing was deleted, because the undo copy cannot be written"))
+                })
+            };
+            let mut blocks = copy(undo::copy_blocks).await?;
+            let frozen = self.freeze(&deletion.tenant);
+            blocks.extend(copy(undo::copy_head).await?);
+            record.undo.extend(blocks.iter().map(|ulid| (*ulid, record.sequence)));
+            self.save(record.clone()).await?;
+            let in_head = self.delete_in_head(&deletion).await?;
+            drop(frozen);
+            self.delete_in_blocks(deletion.clone(), in_head).await?
+        } else {
+            self.delete_everywhere(deletion.clone()).await?
+        };
+        // The bucket's request covers the uploaded blocks.
+        deleted.unreached.clear();
+        if is_purge {
+            deleted.unreached = self.erase_files(&deletion).await?;
+        }
+        if record.state == DeletionState::Undecided || record.request.has_members() {
+            record.is_applied = true;
+            self.save(record).await?;
+        }
+        Ok(deleted)
+    }
+
+    /// Deletes without an undo copy.
+    pub(super) async fn delete_everywhere(&self, deletion: Deletion) -> Result<Deleted, AdminError> {
+        if self.core.deletions.all().iter().any(|record| record.has_undo()) {
+            let deletion = deletion.clone();
+            self.with_core(move |core| undo::erase(core, &deletion).map_err(failed("rewrite an undo block")))
+                .await?;
+        }
+        let in_head = self.delete_in_head(&deletion).await?;
+        self.delete_in_blocks(deletion, in_head).await
+    }
+
+    /// Returns the number of series, and the sequence number of the WAL record.
+    async fn delete_in_head(&self, deletion: &Deletion) -> Result<(u64, u64), AdminError> {
+        let deletion = deletion.clone();
+        self.with_core(move |core| delete::in_head(core, &deletion).ok_or_else(cut_short))
+            .await
+    }
+
+    async fn delete_in_blocks(
+        &self,
+        deletion: Deletion,
+        (series, sequence): (u64, u64),
+    ) -> Result<Deleted, AdminError> {
+        let durable = self.core.wal().ok_or_else(cut_short)?.wait(sequence).await;
+        durable.map_err(|reason| AdminError::Unavailable(reason.to_string()))?;
+        // An upload in progress would publish the samples after their deletion. One that has ended is in the bucket
+        // before the request is made. Failed attempts leave uploads alone, since these free a full disk.
+        self.cancel_bucket_work().await;
+        let in_blocks = self.with_core(move |core| delete::in_blocks(core, &deletion).map_err(AdminError::Storage));
+        let in_blocks = in_blocks.await?;
+        Ok(Deleted {
+            series: series + in_blocks.series,
+            unreached: in_blocks.unreached,
+        })
+    }
+
+    /// Call after the last block, and after a failure too: results cached meanwhile may show half of the deletion.
+    pub(super) fn note_change(&self, deletion: &Deletion) {
+        let mut committer = self.core.committer.lock();
+        let mut tenants = committer.tenants.iter_mut();
+        if let Some(state) = tenants.find(|state| state.tenant == deletion.tenant) {
+            state.changes.record(deletion.range.min);
+        }
+    }
+
+    /// Replaces every file that may still hold deleted samples or their labels. Returns warnings about those it leaves.
+    async fn erase_files(&self, deletion: &Deletion) -> Result<Vec<String>, AdminError> {
+        let (tenant, range) = (deletion.tenant.clone(), deletion.range);
+        let rewritten = self.with_core(move |core| {
+            series_gc::drop_empty_series(core, &tenant);
+            rewrite_blocks(core, &tenant, range).map_err(failed("rewrite a local block"))
+        });
+        let superseded = rewritten.await?;
+        if self.core.blocks.need_log() {
+            let reason = "the WAL holds the only copy of a damaged block; restart the process and repeat the request";
+            return Err(AdminError::Unavailable(reason.to_owned()));
+        }
+        let written = self.write_image(self.core.wal().ok_or_else(cut_short)?).await;
+        written.map_err(failed("write a head checkpoint"))?;
+        self.with_core(move |core| {
+            local_retention::remove(core, &superseded);
+            if let Some(left) = core
+                .blocks
+                .all()
+                .iter()
+                .find(|local| superseded.iter().any(|old| old.ulid == local.ulid))
+            {
+                return Err(AdminError::Storage(format!("cannot delete local block {}", left.ulid)));
+            }
+            let others = [
+                core.settings.dir.join("snapshots"),
+                core.blocks.folder().join("quarantine"),
+            ];
+            let is_used = |dir: &&std::path::PathBuf| core.env.fs.list(dir).is_ok_and(|entries| !entries.is_empty());
+            let warning = |dir: &std::path::PathBuf| {
+                let (dir, node) = (dir.display(), &core.replica);
+                format!("{dir} on {node} was not purged and may hold the samples; delete its contents")
+            };
+            Ok(others.iter().filter(is_used).map(warning).collect())
+        })
+        .await
+    }
+
+    /// Cancels a deletion here, also one that has not arrived yet. Returns warnings.
+    pub(crate) async fn restore(
+        self: &Arc<Self>,
+        request: DeletionRequest,
+        corrections: Corrections,
+    ) -> Result<Vec<String>, AdminError> {
+        let tenant = Tenant::new(request.tenant()).map_err(failed("invalid tenant"))?;
+        let restore = move |core: &Core| {
+            let known = core.deletions.get(request.id());
+            let mut record = known.unwrap_or_else(|| DeletionRecord::new(&request, DeletionState::Undecided));
+            let (save, mut warnings) = (|record| core.deletions.save(record), Vec::new());
+            if record.state == DeletionState::Final {
+                warnings.push(format!("{} has no undo copy of the deletion any more", core.replica));
+            }
+            if record.state != DeletionState::Cancelled {
+                (record.state, record.uncovered) = (DeletionState::Cancelled, None);
+                record.corrections = if record.has_undo() {
+                    corrections
+                } else {
+                    Corrections::default()
+                };
+                save(record.clone()).map_err(failed("record the cancellation"))?;
+            }
+            if record.has_undo() {
+                warnings.extend(undo::restore(core, &tenant, &record).map_err(failed("restore the samples"))?);
+                (record.undo, record.corrections) = Default::default();
+                save(record).map_err(failed("record the cancellation"))?;
+            }
+            Ok(warnings)
+        };
+        let restored = self.in_turn(async move |this| this.with_core(restore).await);
+        restored.await.map_err(AdminError::Unavailable)?
+    }
+
+    /// Changes the record of a deletion, if there is one.
+    pub(crate) async fn amend(
+        self: &Arc<Self>,
+        id: Ulid,
+        change: impl FnOnce(&mut DeletionRecord) + Send + 'static,
+    ) -> Result<(), AdminError> {
+        let amended = self.in_turn(async move |this| match this.core.deletions.get(id) {
+            Some(mut record) => {
+                change(&mut record);
+                this.save(record).await
+            }
+            None => Ok(()),
+        });
+        amended.await.map_err(AdminError::Unavailable)?
+    }
+
+    /// Removes the records that neither a restore nor another member needs.
+    pub(crate) async fn prune_records(self: &Arc<Self>) -> Result<(), AdminError> {
+        if spent_records(&self.core).is_empty() {
+            return Ok(());
+        }
+        let prune = |core: &Core| {
+            let remove = |id: Ulid| {
+                if core
+                    .deletions
+                    .get(id)
+                    .is_some_and(|record| record.request.has_members())
+                {
+                    core.deletions.raise_since(id.timestamp_ms() as i64 + 1)?;
+                }
+                core.deletions.remove(id)
+            };
+            let removed: std::io::Result<()> = spent_records(core).into_iter().try_for_each(remove);
+            removed.map_err(failed("remove a deletion record"))
+        };
+        let pruned = self.in_turn(async move |this| this.with_core(prune).await);
+        pruned.await.map_err(AdminError::Unavailable)?
+    }
+
+    /// Drops all undo blocks, for a node that later purges would not reach. For who has the turn.
+    pub(super) async fn drop_undo_blocks(&self) -> Result<(), AdminError> {
+        for record in self.core.deletions.all().iter().filter(|record| record.has_undo()) {
+            let mut record = DeletionRecord::clone(record);
+            if record.state == DeletionState::Cancelled {
+                let id = record.request.id();
+                return Err(AdminError::Unavailable(format!("deletion {id} is being cancelled")));
+            }
+            (record.state, record.undo) = (DeletionState::Final, Vec::new());
+            self.save(record).await?;
+        }
+        Ok(())
+    }
+}
+
+fn spent_records(core: &Core) -> BTreeSet<Ulid> {
+    let (records, now) = (core.deletions.all(), core.env.clock.now());
+    let sequences = records.iter().flat_map(|record| &record.undo);
+    let oldest_undo = sequences.map(|(_, sequence)| *sequence).min().unwrap_or(u64::MAX);
+    let is_spent = |record: &&Arc<DeletionRecord>| {
+        let is_old = !record.request.has_members() || now.saturating_sub(record.request.created()) > RECORD_LIFE_MS;
+        let is_done = record.state != DeletionState::Undecided && !record.has_undo() && record.uncovered.is_none();
+        is_old && is_done && record.sequence < oldest_undo
+    };
+    records
+        .iter()
+        .filter(is_spent)
+        .map(|record| record.request.id())
+        .collect()
+}
+
+/// Rewrites the tenant's blocks with tombstones, uploaded or not. Returns those to be deleted instead, because the
+/// bucket has a newer version of them.
+fn rewrite_blocks(
+    core: &Core,
+    tenant: &Tenant,
+    range: TimeRange,
+) -> Result<Vec<Arc<crate::state::local_blocks::LocalBlock>>, String> {
+    let mut blocks = core.blocks.of(tenant, range);
+    blocks.retain(|local| local.block.has_tombstones());
+    let (superseded, current): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|local| {
+        let state = local.state();
+        state.shipped.is_some() && (state.superseded || state.elsewhere)
+    });
+    for local in current {
+        rewrite(core, &local)?;
+        // The bucket does not know the new block, so it is uploaded; the compactor merges the two.
+        let blocks = core.blocks.of(tenant, local.range());
+        for successor in blocks
+            .iter()
+            .filter(|new| new.block.meta().parents.contains(&local.ulid))
+        {
+            successor.change(|state| (state.shipped, state.attempted) = (None, false));
+        }
+    }
+    Ok(superseded)
+}

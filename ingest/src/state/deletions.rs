@@ -1,0 +1,212 @@
+//! The deletions that this node has applied, with the undo blocks of those that can be cancelled.
+//!
+//! ```text
+//! deletions/since            deletions before this time are none of this directory's concern
+//! deletions/<id>.json        a record, replaced as a whole
+//! deletions/<id>/<ULID>/     an undo block; it counts once a record names it
+//! ```
+
+use crate::lock::Mutex;
+use model::{
+    env::Fs,
+    label::Labels,
+    time::{TimeRange, Timestamp},
+};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::PathBuf,
+    sync::Arc,
+};
+use storage::{
+    bucket::{Corrections, DeletionRequest, DeletionState},
+    file,
+};
+use ulid::Ulid;
+
+const SINCE_FILE: &str = "since";
+
+/// What a node knows about a deletion.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DeletionRecord {
+    /// The request, without blocks.
+    pub request: DeletionRequest,
+    /// Its state as far as this node knows.
+    pub state: DeletionState,
+    /// Whether the samples are gone from the head and the local blocks.
+    pub is_applied: bool,
+    /// After a late application, the local blocks that the bucket's request may not cover, until that is checked.
+    pub uncovered: Option<BTreeSet<Ulid>>,
+    /// The samples that take precedence, while a cancellation is being carried out.
+    pub corrections: Corrections,
+    /// The position of its last application among those of all deletions.
+    pub(crate) sequence: u64,
+    /// The time range and the external labels of that application.
+    pub(crate) range: (Timestamp, Timestamp),
+    pub(crate) visible: Vec<(String, String)>,
+    /// Each undo block with the position of the application that removed its samples.
+    pub(crate) undo: Vec<(Ulid, u64)>,
+}
+
+impl DeletionRecord {
+    pub(crate) fn new(request: &DeletionRequest, state: DeletionState) -> Self {
+        Self {
+            request: request.without_blocks(),
+            state,
+            is_applied: false,
+            uncovered: None,
+            corrections: Corrections::default(),
+            sequence: 0,
+            range: (0, -1),
+            visible: Vec::new(),
+            undo: Vec::new(),
+        }
+    }
+
+    /// Whether this node holds a copy of deleted samples.
+    pub fn has_undo(&self) -> bool {
+        !self.undo.is_empty()
+    }
+
+    pub(crate) fn range(&self) -> TimeRange {
+        TimeRange::new(self.range.0, self.range.1)
+    }
+
+    pub(crate) fn visible(&self) -> Labels {
+        let pairs = self.visible.iter();
+        pairs.fold(Labels::empty(), |labels, (name, value)| labels.with(name, value))
+    }
+}
+
+/// The records of a data directory. Only the holder of the maintenance lock changes them.
+pub(crate) struct DeletionLog {
+    fs: Arc<dyn Fs>,
+    folder: PathBuf,
+    records: Mutex<BTreeMap<Ulid, Arc<DeletionRecord>>>,
+    since: Mutex<Option<Timestamp>>,
+    /// The id, tenant and time range of each missed deletion or cancellation that cannot be applied.
+    pub(crate) unapplied: Mutex<Vec<(Ulid, String, TimeRange)>>,
+}
+
+impl DeletionLog {
+    /// Reads the records, and removes the undo blocks that a crash left without one.
+    pub(crate) fn open(fs: Arc<dyn Fs>, folder: PathBuf) -> io::Result<Self> {
+        let entries = match fs.list(&folder) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            entries => entries?,
+        };
+        let since = fs.read(&folder.join(SINCE_FILE)).ok();
+        let log = Self {
+            since: Mutex::new(since.and_then(|bytes| String::from_utf8_lossy(&bytes).trim().parse().ok())),
+            records: Mutex::default(),
+            unapplied: Mutex::default(),
+            fs,
+            folder,
+        };
+        let ids = entries.iter().map(|entry| entry.name.trim_end_matches(".json"));
+        for id in BTreeSet::from_iter(ids.filter_map(|id| Ulid::from_string(id).ok())) {
+            let path = log.path(id);
+            match log.fs.read(&path).map(|bytes| serde_json::from_slice(&bytes)) {
+                Ok(Ok(record)) => drop(log.records.lock().insert(id, Arc::new(record))),
+                Ok(Err(error)) => {
+                    tracing::error!(path = %path.display(), %error, "cannot read a deletion record; it cannot be cancelled here");
+                    continue;
+                }
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+            if let Err(error) = log.sweep(id) {
+                tracing::warn!(deletion = %id, %error, "cannot remove unused undo blocks");
+            }
+        }
+        Ok(log)
+    }
+
+    fn path(&self, id: Ulid) -> PathBuf {
+        self.folder.join(format!("{id}.json"))
+    }
+
+    /// The directory of a deletion's undo blocks.
+    pub(crate) fn undo_dir(&self, id: Ulid) -> PathBuf {
+        self.folder.join(id.to_string())
+    }
+
+    /// Creates that directory durably.
+    pub(crate) fn create_undo_dir(&self, id: Ulid) -> io::Result<PathBuf> {
+        self.create_folder()?;
+        self.fs.create_dir(&self.undo_dir(id))?;
+        self.fs.sync_dir(&self.folder)?;
+        Ok(self.undo_dir(id))
+    }
+
+    fn create_folder(&self) -> io::Result<()> {
+        self.fs.create_dir(&self.folder)?;
+        self.folder.parent().map_or(Ok(()), |dir| self.fs.sync_dir(dir))
+    }
+
+    pub(crate) fn get(&self, id: Ulid) -> Option<DeletionRecord> {
+        self.records.lock().get(&id).map(|record| (**record).clone())
+    }
+
+    /// All records, oldest first.
+    pub(crate) fn all(&self) -> Vec<Arc<DeletionRecord>> {
+        self.records.lock().values().cloned().collect()
+    }
+
+    pub(crate) fn next_sequence(&self) -> u64 {
+        let records = self.records.lock();
+        records.values().map(|record| record.sequence).max().unwrap_or(0) + 1
+    }
+
+    /// Stores a record durably, and then removes the undo blocks that it does not name.
+    pub(crate) fn save(&self, record: DeletionRecord) -> io::Result<()> {
+        let id = record.request.id();
+        self.create_folder()?;
+        file::replace(&*self.fs, &self.path(id), &serde_json::to_vec(&record)?)?;
+        self.records.lock().insert(id, Arc::new(record));
+        self.sweep(id)
+    }
+
+    /// Removes the undo blocks of a deletion that its record does not name.
+    pub(crate) fn sweep(&self, id: Ulid) -> io::Result<()> {
+        let dir = self.undo_dir(id);
+        let entries = match self.fs.list(&dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            entries => entries?,
+        };
+        let undo = self.records.lock().get(&id).map(|record| record.undo.clone());
+        let named = BTreeSet::from_iter(undo.into_iter().flatten().map(|(ulid, _)| ulid.to_string()));
+        if named.is_empty() {
+            self.fs.remove_dir(&dir)?;
+            return self.fs.sync_dir(&self.folder);
+        }
+        for entry in entries.iter().filter(|entry| !named.contains(&entry.name)) {
+            self.fs.remove_dir(&dir.join(&entry.name))?;
+        }
+        self.fs.sync_dir(&dir)
+    }
+
+    /// Removes the record of a deletion that has no undo block.
+    pub(crate) fn remove(&self, id: Ulid) -> io::Result<()> {
+        match self.fs.remove_file(&self.path(id)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => self.records.lock().remove(&id),
+        };
+        self.fs.sync_dir(&self.folder)
+    }
+
+    /// The time from which on a deletion without a record was missed.
+    pub(crate) fn since(&self) -> Option<Timestamp> {
+        *self.since.lock()
+    }
+
+    /// Raises [`Self::since`], in memory even if it cannot be stored.
+    pub(crate) fn raise_since(&self, at: Timestamp) -> io::Result<()> {
+        let at = self.since().map_or(at, |since| since.max(at));
+        *self.since.lock() = Some(at);
+        self.create_folder()?;
+        file::replace(&*self.fs, &self.folder.join(SINCE_FILE), format!("{at}\n").as_bytes())
+    }
+}

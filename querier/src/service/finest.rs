@@ -1,0 +1,16 @@
+//! Reads all stored data, whatever its resolution.
+
+use super::Querier;
+use crate::dedup::Reading;
+use model::{
+    select::{Resolution, Select},
+    tenant::Tenant,
+};
+use std::sync::Arc;
+
+impl Querier {
+    /// A tenant's raw samples, and aggregate chunks for the times that have none.
+    pub(crate) fn select_finest(&self, tenant: &Tenant, reading: &Reading) -> Arc<dyn Select> {
+        reading.of(self.select.tenant_at(tenant, Resolution::RAW.with_fallback(i64::MAX)))
+    }
+}

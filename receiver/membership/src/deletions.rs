@@ -1,0 +1,410 @@
+//! Deletions that can be cancelled, on a standalone node and in a ring.
+//!
+//! The node that takes a request applies it to its head, forwards it to the other members and stores it in the bucket.
+//! A cancellation goes the other way: the bucket decides first, and then the heads restore their undo copies. Whoever
+//! misses either finds it later in the bucket or at a peer; see [`catch_up`].
+
+mod messages;
+mod catch_up;
+
+use crate::{deletion::PATIENCE, member::Membership, readers::Ring};
+use cluster::peers::MESSAGE_BYTES_MAX;
+use futures::future::{BoxFuture, join_all};
+use ingest::Ingester;
+use messages::{Message, Outcome};
+use model::{
+    admin::{AdminError, Administer, Cancellation, Deleted, DeletionReceipt, DeletionReport, DeletionStatus},
+    env::Env,
+    matcher::Matcher,
+    select::Select,
+    tenant::Tenant,
+    time::TimeRange,
+};
+use prometheus_client::registry::Registry;
+use proto::grpc::{security::Security, unary::UnaryClient};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+use storage::{
+    bucket::{Corrections, Decision, DeletionRequest, DeletionState, decide_deletion, read_deletion},
+    gateway::Gateway,
+};
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+use ulid::Ulid;
+
+/// How long a repeated request waits to learn whether the earlier attempt is in the bucket.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Settings of [`Deletions`].
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct DeletionSettings {
+    /// Whether this node deletes anything.
+    pub is_enabled: bool,
+    /// How long a deletion can be cancelled.
+    pub delay: Duration,
+    /// How often the bucket is checked for deletions and cancellations that the node missed.
+    pub interval: Duration,
+}
+
+impl DeletionSettings {
+    /// Settings with these values.
+    pub fn new(is_enabled: bool, delay: Duration, interval: Duration) -> Self {
+        Self {
+            is_enabled,
+            delay,
+            interval,
+        }
+    }
+}
+
+/// The admin API of a node that stores samples.
+pub struct Deletions {
+    this: Weak<Self>,
+    env: Env,
+    settings: DeletionSettings,
+    membership: Arc<Membership>,
+    ingester: Arc<Ingester>,
+    gateway: Arc<Gateway>,
+    client: UnaryClient,
+    catch_up: catch_up::State,
+}
+
+impl Deletions {
+    /// Starts to serve and follow deletions until `stop` is cancelled. Call it before the node listens: a ring member
+    /// serves nothing until it has looked for the deletions that it missed.
+    pub fn start(
+        (membership, ingester, gateway): (Arc<Membership>, Arc<Ingester>, Arc<Gateway>),
+        settings: DeletionSettings,
+        security: Security,
+        env: Env,
+        stop: CancellationToken,
+        registry: &mut Registry,
+    ) -> Arc<Self> {
+        let deletions = Arc::new_cyclic(|this| Self {
+            this: this.clone(),
+            client: UnaryClient::new(MESSAGE_BYTES_MAX, security).with_verifier(membership.verifier()),
+            catch_up: catch_up::State::new(registry),
+            env,
+            settings,
+            membership,
+            ingester,
+            gateway,
+        });
+        if deletions.settings.is_enabled {
+            messages::serve(&deletions);
+        }
+        catch_up::start(&deletions, stop);
+        deletions
+    }
+
+    /// The addresses of all other nodes that may hold samples.
+    fn others(&self) -> BTreeSet<String> {
+        let mut addresses = Ring::Own(self.membership.clone()).others();
+        addresses.extend(self.membership.undrained_addresses());
+        addresses
+    }
+
+    async fn within<T>(&self, timeout: Duration, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+        tokio::select! {
+            biased;
+            result = work => result,
+            () = self.env.clock.sleep(timeout) => Err(format!("no response within {timeout:?}")),
+        }
+    }
+
+    /// Runs `work` to its end even if the client disconnects.
+    async fn detached<F, T>(&self, work: impl FnOnce(Arc<Self>) -> F) -> Result<T, AdminError>
+    where
+        F: Future<Output = Result<T, AdminError>> + Send + 'static,
+        T: Send + 'static,
+    {
+        let interrupted = || AdminError::Unavailable("the node is shutting down".to_owned());
+        if let Some(reason) = self.membership.hindrance() {
+            return Err(AdminError::Unavailable(reason.to_owned()));
+        }
+        let (work, (sender, receiver)) = (work(self.this.upgrade().ok_or_else(interrupted)?), oneshot::channel());
+        let task = async move { drop(sender.send(work.await)) };
+        self.env.spawn.task("deletion", Box::pin(task));
+        receiver.await.map_err(|_| interrupted())?
+    }
+
+    /// Sends a message to all others; its argument says whether the receiver may have another bucket.
+    async fn forward(&self, message: impl Fn(bool) -> Message) -> Vec<(String, bool, Result<Outcome, String>)> {
+        let others = self.others();
+        let separate = self.membership.with_other_bucket(others.clone()).await;
+        let send = |address: String| {
+            let is_separate = separate.contains(&address);
+            let message = message(is_separate);
+            async move {
+                let outcome = self.send(&address, &message, PATIENCE).await;
+                (address, is_separate, outcome)
+            }
+        };
+        join_all(others.into_iter().map(send)).await
+    }
+
+    fn new_request(
+        &self,
+        tenant: &Tenant,
+        selectors: &[Vec<Matcher>],
+        range: TimeRange,
+        purge: bool,
+    ) -> DeletionRequest {
+        let (now, rng) = (self.env.clock.now(), &self.env.rng);
+        let id = Ulid::from_parts(
+            now.max(0) as u64,
+            u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64()),
+        );
+        let written_until = self.ingester.newest_of(tenant).map_or(now, |newest| newest.max(now));
+        let members = self.membership.deletion_names(&self.others());
+        let request = DeletionRequest::new(id, tenant, selectors, range).with_members(members, written_until);
+        let delay = i64::try_from(self.settings.delay.as_millis()).unwrap_or(i64::MAX);
+        match (purge, delay) {
+            (true, _) => request.with_purge(),
+            (false, 0) => request,
+            (false, _) => request.with_cancellation_until(now.saturating_add(delay)),
+        }
+    }
+
+    /// An earlier attempt at the same deletion that did not reach the bucket. Its id is kept, because its undo copy has
+    /// the samples.
+    async fn earlier_attempt(&self, request: &DeletionRequest) -> Option<DeletionRequest> {
+        request.cancellable_until()?;
+        let records = self.ingester.deletion_records();
+        let earlier = records.iter().rfind(|record| {
+            let earlier = &record.request;
+            (earlier.tenant(), earlier.selectors()) == (request.tenant(), request.selectors())
+                && earlier.requested_range() == request.requested_range()
+                && record.state == DeletionState::Undecided
+                && earlier.cancellable_until() > Some(request.created())
+        })?;
+        let stored = self.within(LOOKUP_TIMEOUT, self.is_stored(earlier.request.id())).await;
+        (stored != Ok(true)).then(|| earlier.request.clone())
+    }
+
+    async fn is_stored(&self, id: Ulid) -> Result<bool, String> {
+        let stored = read_deletion(&*self.ingester.bucket(), id).await;
+        stored.map(|request| request.is_some()).map_err(text)
+    }
+
+    async fn delete_everywhere(&self, request: DeletionRequest) -> Result<DeletionReceipt, AdminError> {
+        let earlier = self.earlier_attempt(&request).await;
+        let (is_repeated, request) = (earlier.is_some(), earlier.unwrap_or(request));
+        let id = request.id();
+        let mut deleted = self.ingester.apply_deletion(&request).await?;
+        let message = |bucket| Message::Delete {
+            request: request.clone(),
+            bucket,
+        };
+        for (address, is_separate, outcome) in self.forward(message).await {
+            let warnings = &mut deleted.unreached;
+            match outcome {
+                Ok(outcome) => {
+                    // Copies of one series: the most that any member had.
+                    deleted.series = deleted.series.max(outcome.series);
+                    warnings.extend(outcome.unreached);
+                    if is_separate && !outcome.bucket {
+                        warnings.push(format!(
+                            "member {address} may have another bucket, from which it did not delete; send the request \
+                             to that member too"
+                        ));
+                    }
+                    if request.is_purge() && !outcome.recorded {
+                        warnings.push(format!(
+                            "member {address} runs an earlier release, which deleted its copies but cannot purge its \
+                             files; upgrade it and repeat the request"
+                        ));
+                    }
+                }
+                Err(reason) => warnings.push(format!(
+                    "member {address} did not delete its copies: {reason}; it does so when it is available again, \
+                     unless it runs an earlier release or without --web.enable-admin-api: then repeat the request"
+                )),
+            }
+        }
+        let stored = async {
+            // Readers never read a request twice, so it must not be replaced.
+            match is_repeated && self.is_stored(id).await? {
+                true => self.gateway.store_deletion_part(&request).await,
+                false => self.gateway.store_deletion(&request).await,
+            }
+        };
+        deleted.unreached.extend(stored.await.map_err(|reason| {
+            AdminError::Unavailable(format!(
+                "cannot delete from the bucket; repeat the request: {reason} (deletion {id} is applied to the heads)"
+            ))
+        })?);
+        deleted
+            .unreached
+            .extend(self.membership.rival_warning(Some(request.tenant())));
+        deleted.unreached.sort();
+        deleted.unreached.dedup();
+        Ok(DeletionReceipt::new(Some(id.to_string()), deleted))
+    }
+
+    async fn cancel(&self, tenant: &Tenant, id: Ulid, current: &dyn Select) -> Result<Cancellation, AdminError> {
+        let parts = self.gateway.deletion_parts(tenant, id).await.map_err(cannot_cancel)?;
+        let records = self.ingester.deletion_records();
+        let is_wanted = |request: &DeletionRequest| request.id() == id && request.tenant() == tenant.as_str();
+        let (request, state) = match (parts.first(), records.iter().find(|record| is_wanted(&record.request))) {
+            (Some(part), _) => (part.request.whole(), part.state),
+            (None, Some(record)) => (record.request.clone(), record.state),
+            (None, None) => return Ok(Cancellation::Unknown),
+        };
+        if let Some(reason) = request.refusal(state, self.env.clock.now()) {
+            return Ok(Cancellation::Refused(reason));
+        }
+        let ends = parts.iter().map(|part| part.request.written_range().max);
+        let range = TimeRange::new(
+            request.requested_range().min,
+            ends.fold(request.written_range().max, i64::max),
+        );
+        let (corrections, gaps) = match state {
+            DeletionState::Cancelled => Default::default(),
+            _ => {
+                let selectors = request.matchers().map_err(|error| cannot_cancel(text(error)))?;
+                // The samples must come back even if those that are visible now cannot be read.
+                let read = Corrections::read(current, selectors, range).await;
+                read.unwrap_or_else(|error| (Corrections::default(), vec![text(error)]))
+            }
+        };
+        let decision = Decision::cancel(self.env.clock.now(), corrections);
+        let tenant = tenant.clone();
+        let cancelled = self.detached(async move |this| this.cancel_everywhere(&tenant, request, decision).await);
+        let mut cancellation = cancelled.await?;
+        if let (Cancellation::Done(warnings), Some(gap)) = (&mut cancellation, gaps.first()) {
+            warnings.push(format!(
+                "not all samples that were written since the deletion could be compared with the restored ones ({gap}); \
+                 where they differ, the value with the most copies is returned"
+            ));
+        }
+        Ok(cancellation)
+    }
+
+    async fn cancel_everywhere(
+        &self,
+        tenant: &Tenant,
+        request: DeletionRequest,
+        decision: Decision,
+    ) -> Result<Cancellation, AdminError> {
+        let id = request.id();
+        let mut warnings = match self.gateway.cancel_deletion(tenant, id, &decision).await {
+            Ok(Cancellation::Done(warnings)) => warnings,
+            // Only heads have it.
+            Ok(Cancellation::Unknown) => Vec::new(),
+            refused => return refused.map_err(cannot_cancel),
+        };
+        let decided = decide_deletion(&*self.ingester.bucket(), id, &decision).await;
+        let decision = decided.map_err(|error| cannot_cancel(text(error)))?;
+        if let Some(reason) = request.refusal(decision.state, decision.at) {
+            return Ok(Cancellation::Refused(reason));
+        }
+        let message = |bucket| Message::Cancel {
+            request: request.clone(),
+            decision: decision.clone(),
+            bucket,
+        };
+        let own = self.ingester.restore_deletion(&request, decision.corrections.clone());
+        let (own, outcomes) = futures::join!(own, self.forward(message));
+        warnings.extend(own.map_err(|error| {
+            cannot_cancel(format!(
+                "deletion {id} is cancelled, but this node has not restored its samples yet: {error}"
+            ))
+        })?);
+        for (address, _, outcome) in outcomes {
+            warnings.extend(outcome.map(|outcome| outcome.unreached).unwrap_or_else(|reason| {
+                vec![format!(
+                    "member {address} did not restore its copies: {reason}; it does so when it is available again, \
+                     unless it ran an earlier release at the time of the deletion"
+                )]
+            }));
+        }
+        let departed = self.membership.departed_names(request.members(), &self.others());
+        warnings.extend(departed.iter().map(|name| {
+            format!("{name} has left the ring; samples that were only in its head at the deletion are not restored")
+        }));
+        Ok(Cancellation::Done(warnings))
+    }
+}
+
+fn text(error: impl std::fmt::Display) -> String {
+    error.to_string()
+}
+
+fn cannot_cancel(reason: String) -> AdminError {
+    AdminError::Unavailable(format!("cannot cancel the deletion; repeat the request: {reason}"))
+}
+
+impl Administer for Deletions {
+    fn delete_series<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+    ) -> BoxFuture<'a, Result<Deleted, AdminError>> {
+        Box::pin(async move { Ok(self.delete(tenant, selectors, range, false).await?.deleted) })
+    }
+
+    fn delete<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+        purge: bool,
+    ) -> BoxFuture<'a, Result<DeletionReceipt, AdminError>> {
+        let request = self.new_request(tenant, &selectors, range, purge);
+        Box::pin(self.detached(async move |this| this.delete_everywhere(request).await))
+    }
+
+    fn cancel_deletion<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        id: &'a str,
+        current: Arc<dyn Select>,
+    ) -> BoxFuture<'a, Result<Cancellation, AdminError>> {
+        Box::pin(async move {
+            match Ulid::from_string(id) {
+                Ok(id) => self.cancel(tenant, id, &*current).await,
+                Err(_) => Ok(Cancellation::Unknown),
+            }
+        })
+    }
+
+    fn deletions<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Vec<DeletionStatus>, AdminError>> {
+        Box::pin(async move {
+            let reports = self.deletion_reports(tenant).await?.into_iter();
+            Ok(reports
+                .filter(|report| !report.is_cancelled)
+                .map(|report| report.status)
+                .collect())
+        })
+    }
+
+    fn deletion_reports<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Vec<DeletionReport>, AdminError>> {
+        Box::pin(async move {
+            let stored = self.gateway.deletion_reports(tenant).await;
+            let mut reports = stored.map_err(AdminError::Unavailable)?;
+            let known: BTreeSet<String> = reports.iter().map(|report| report.status.id.clone()).collect();
+            for record in self.ingester.deletion_records() {
+                let request = &record.request;
+                if request.tenant() == tenant.as_str() && !known.contains(&request.id().to_string()) {
+                    reports.push(request.report(record.state, self.env.clock.now()));
+                }
+            }
+            reports.sort_by(|a, b| a.status.id.cmp(&b.status.id));
+            Ok(reports)
+        })
+    }
+
+    fn clean_tombstones<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<(), AdminError>> {
+        self.ingester.clean_tombstones(tenant)
+    }
+
+    fn snapshot<'a>(&'a self, tenant: &'a Tenant, skip_head: bool) -> BoxFuture<'a, Result<String, AdminError>> {
+        self.ingester.snapshot(tenant, skip_head)
+    }
+}

@@ -1,0 +1,52 @@
+//! The names by which a deletion request addresses ring members.
+//!
+//! A member of a consensus ring is named by its id, and one of a ring file by its disk, or by its address while its disk
+//! is not known. So a request reaches a member at a new address, and no node of another ring in the same bucket.
+
+use super::Membership;
+use cluster::member::State;
+use std::collections::BTreeSet;
+
+const MEMBER: &str = "member ";
+const DISK: &str = "disk ";
+
+impl Membership {
+    /// The names of all nodes that may hold samples, given the addresses of the others. None for a standalone node.
+    pub(crate) fn deletion_names(&self, others: &BTreeSet<String>) -> BTreeSet<String> {
+        if let Some(document) = self.document() {
+            // A member that was removed while it was down uploads its samples when it returns.
+            let members = document.members.iter();
+            let members = members.filter(|member| member.state != State::Gone || others.contains(&member.address));
+            return members.map(|member| format!("{MEMBER}{}", member.id)).collect();
+        }
+        let disks = self.gossip.disks.read();
+        let name = |address: &String| match disks.disk_of(address) {
+            Some(disk) => format!("{DISK}{disk:016x}"),
+            None => address.clone(),
+        };
+        let own = self.from_file.then(|| format!("{DISK}{:016x}", self.gossip.id()));
+        others.iter().map(name).chain(own).collect()
+    }
+
+    /// The names of this node.
+    pub(crate) fn own_deletion_names(&self) -> Vec<String> {
+        match self.id() {
+            Some(id) => vec![format!("{MEMBER}{id}")],
+            None => {
+                let names = [format!("{DISK}{:016x}", self.gossip.id()), self.address.clone()];
+                names.into_iter().chain(self.alias.lock().clone()).collect()
+            }
+        }
+    }
+
+    /// Those of `names` that are no longer in the ring.
+    pub(crate) fn departed_names<'a>(
+        &self,
+        names: impl Iterator<Item = &'a str>,
+        others: &BTreeSet<String>,
+    ) -> Vec<&'a str> {
+        let present = self.deletion_names(others);
+        let has_left = |name: &&str| !present.contains(*name) && !others.contains(*name);
+        names.filter(has_left).collect()
+    }
+}
