@@ -11,6 +11,7 @@ use super::{
     plan::{Candidate, Job, Kind},
     provenance::Provenance,
     reason::{Cause, EMPTIED, REPLACED_BY, details},
+    replicas::keep_series_labels,
     revision::{add_revision, is_revision},
     settings::{CompactorSettings, Scope},
 };
@@ -269,6 +270,9 @@ impl JobRun<'_> {
         };
         let meta = BlockMeta::new(result.ulid, result.min_time, result.max_time);
         let mut meta = inputs[0].stream(replica_labels).label(meta);
+        if !replica_labels.is_empty() && !self.settings.deduplicates_series_labels {
+            keep_series_labels(&mut meta, replica_labels);
+        }
         meta.compaction.level = result.level;
         meta.compaction.sources = result.sources;
         let parent = |block: &&LiveBlock<'_>| BlockParent {

@@ -48,6 +48,8 @@ pub struct CompactorSettings {
     pub downsample: bool,
     /// Merges HA pairs if set.
     pub deduplication: Option<Deduplication>,
+    /// Whether the replica labels are also looked for among series labels. Thanos looks only at external ones.
+    pub deduplicates_series_labels: bool,
     /// Do nothing while the bucket has recent blocks of another compactor.
     pub stand_down: bool,
     /// Which work to do.
@@ -68,6 +70,7 @@ impl CompactorSettings {
             downsample: true,
             selector: Default::default(),
             deduplication: None,
+            deduplicates_series_labels: true,
             stand_down: false,
             scope: Scope::All,
         }

@@ -246,6 +246,13 @@ fn service(name: &str, line: &mut Line) -> Result<Option<Service>> {
 
 /// Selects Thanos's meaning of the flags that both programs have.
 fn keep_meaning(name: &str, line: &mut Line) {
+    if name == "compact" && line.is_set("deduplication.replica-label") {
+        for (flag, value) in [("deduplication.func", "chain"), ("deduplication.external-only", "true")] {
+            if !line.is_set(flag) {
+                line.set(flag, value);
+            }
+        }
+    }
     if name == "rewrite" {
         if !line.is_set("rewrite.semantics") {
             line.set("rewrite.semantics", "thanos");

@@ -4,11 +4,11 @@ use super::{
     ServerSettings,
     values::{duration, some_time},
 };
-use anyhow::Context;
-use clap::Args;
+use anyhow::{Context, ensure};
+use clap::{Args, ValueEnum};
 use config::{Error, Node, reload};
 use model::{env::Env, external::is_hidden, tenant::Tenant};
-use querier::replica::ReplicaSamples;
+use querier::replica::{ReplicaSamples, by_penalty, by_union};
 use std::{path::PathBuf, time::Duration};
 use storage::compact::{CompactorSettings, Deduplication, Periods, Retention, SeriesRule};
 
@@ -44,6 +44,19 @@ pub struct CompactSettings {
     #[arg(long = "deduplication.replica-label", env = "NARTHEX_DEDUPLICATION_REPLICA_LABEL", value_name = "NAME", value_delimiter = ',', value_parser = replica_label)]
     pub deduplication_replica_labels: Vec<String>,
 
+    /// How the samples of HA replicas are merged; default: gaps
+    #[arg(
+        long = "deduplication.func",
+        env = "NARTHEX_DEDUPLICATION_FUNC",
+        value_name = "NAME",
+        value_enum
+    )]
+    deduplication_func: Option<ReplicaFunc>,
+
+    /// Look for the replica labels only among external labels, and keep series labels of those names
+    #[arg(long = "deduplication.external-only", env = "NARTHEX_DEDUPLICATION_EXTERNAL_ONLY", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
+    deduplication_external_only: bool,
+
     /// Keep samples this long at every resolution, such as 90d; 0s keeps them forever
     #[arg(long = "retention", env = "NARTHEX_RETENTION", value_name = "DURATION", default_value = "0s", value_parser = period)]
     pub retention: Duration,
@@ -77,6 +90,16 @@ pub struct CompactSettings {
         allow_hyphen_values = true
     )]
     pub retention_config: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum ReplicaFunc {
+    /// Fill the gaps of one replica from the others, as queries do
+    Gaps,
+    /// Thanos's penalty algorithm
+    Penalty,
+    /// Keep every timestamp once, as Thanos does by default
+    Chain,
 }
 
 /// Whether `flag` is one of [`CompactSettings`].
@@ -167,8 +190,18 @@ impl ServerSettings {
         settings.downsample = !flags.downsampling_disable;
         settings.deduplication = (!flags.deduplication_replica_labels.is_empty()).then(|| Deduplication {
             labels: flags.deduplication_replica_labels.clone(),
-            merge: |replicas| Box::new(ReplicaSamples::new(replicas)),
+            merge: match flags.deduplication_func {
+                None | Some(ReplicaFunc::Gaps) => |replicas| Box::new(ReplicaSamples::new(replicas)),
+                Some(ReplicaFunc::Penalty) => by_penalty,
+                Some(ReplicaFunc::Chain) => by_union,
+            },
         });
+        settings.deduplicates_series_labels = !flags.deduplication_external_only;
+        ensure!(
+            settings.deduplication.is_some()
+                || (flags.deduplication_func.is_none() && !flags.deduplication_external_only),
+            "--deduplication.func and --deduplication.external-only need --deduplication.replica-label"
+        );
         Ok(settings)
     }
 

@@ -160,7 +160,7 @@ pub(super) const ROWS: &[Row] = &[
         debug.estimated-max-chunk-size", TUNING),
     Row("store compact tools", "block-discovery-strategy block-sync-concurrency block-meta-fetch-concurrency block-files-concurrency downsample.concurrency", TUNING),
 
-    Row("compact", "deduplication.func", Unnecessary("replicas are merged by filling the gaps of one from the others, which suits scrapers and receivers")),
+    Row("compact", "deduplication.func", Custom("The same, with `--deduplication.external-only`; the default is `chain`", values::compactor_dedup)),
     Row("compact", "compact.enable-vertical-compaction?", Refuse(&["true"], "overlapping blocks are always merged; remove the flag")),
     Row("compact", "debug.halt-on-error? debug.accept-malformed-index? compact.skip-block-with-out-of-order-chunks?", Unnecessary("a damaged block is quarantined and kept, and the compactor goes on")),
     Row("compact", "debug.max-compaction-level", Refuse(&["4"], "exclude blocks with `tools bucket mark --marker no-compact`")),

@@ -165,6 +165,8 @@ pub(super) fn query_dedup(line: &mut Line, flag: &Flag) -> Result<()> {
         flag.value == "penalty",
         "remove the flag: copies from receivers are always merged exactly"
     );
+    // Only the compactor uses the native flag of this name.
+    line.is_thanos = true;
     line.set("query.dedup", "penalty");
     Ok(())
 }
@@ -220,6 +222,15 @@ pub(super) fn output(line: &mut Line, flag: &Flag) -> Result<()> {
 
 pub(super) fn marker(line: &mut Line, flag: &Flag) -> Result<()> {
     line.set("marker", flag.value.trim_end_matches("-mark.json"));
+    Ok(())
+}
+
+/// Thanos's two values mark the line as Thanos's, whose replica labels are external labels.
+pub(super) fn compactor_dedup(line: &mut Line, flag: &Flag) -> Result<()> {
+    line.is_thanos |= matches!(&*flag.value, "" | "penalty");
+    if !flag.value.is_empty() {
+        line.set(&flag.name, &flag.value);
+    }
     Ok(())
 }
 
