@@ -101,6 +101,8 @@ struct Planner<'a> {
     lineage: Lineage<'a>,
     /// The blocks whose coarser resolutions are wanted but missing or outdated.
     underived: HashMap<Ulid, (i64, Need)>,
+    /// The raw ones among them that may be downsampled.
+    late: Vec<&'a Candidate>,
     fresh: Vec<&'a Candidate>,
     /// The end of the newest block.
     newest: Timestamp,
@@ -112,6 +114,7 @@ impl<'a> Planner<'a> {
             policy,
             lineage: Lineage::new(live),
             underived: HashMap::new(),
+            late: Vec::new(),
             fresh: live.iter().copied().filter(|block| block.fresh).collect(),
             newest: live.iter().map(|block| block.max_time).max().unwrap_or(i64::MIN),
         };
@@ -119,6 +122,8 @@ impl<'a> Planner<'a> {
             .iter()
             .filter_map(|block| Some((block.ulid, planner.next_resolution(block)?)));
         planner.underived = underived.collect();
+        let is_late = |block: &&Candidate| block.resolution == 0 && planner.downsampling_due(block).is_some();
+        planner.late = live.iter().copied().filter(is_late).collect();
         planner
     }
 
@@ -147,7 +152,16 @@ impl<'a> Planner<'a> {
             0 => self.is_expired_at(0, block),
             resolution => !self.is_kept_at(resolution, block),
         };
-        is_expired && self.downsampling_due(block).is_none() && !self.awaits_decision(block)
+        is_expired && self.downsampling_due(block).is_none() && self.is_needed_for_rebuild(block).is_none()
+    }
+
+    /// Why a block whose coarser resolutions are up to date will be needed to make them anew.
+    fn is_needed_for_rebuild(&self, block: &Candidate) -> Option<Why> {
+        let late = partners(block, &self.late).find(|other| self.has_mergeable_span(&[block, other]));
+        let late = late
+            .filter(|_| self.may_downsample(block))
+            .map(|other| Why::LateSamples(other.ulid));
+        late.or(self.awaits_decision(block).then_some(Why::UndecidedDeletion))
     }
 
     /// Whether a deletion that can still be cancelled would have to be applied to coarser blocks through this one.
@@ -248,11 +262,8 @@ impl<'a> Planner<'a> {
         }
         let is_expired = self.is_expired_at(block.resolution, block);
         let Some((resolution, need)) = self.underived.get(&block.ulid) else {
-            return if is_expired && self.awaits_decision(block) {
-                Err(Why::UndecidedDeletion)
-            } else {
-                Ok(None)
-            };
+            let why = is_expired.then(|| self.is_needed_for_rebuild(block)).flatten();
+            return why.map_or(Ok(None), Err);
         };
         let job = self.lineage.downsampling(block, *resolution, need);
         if !(job.is_rebuild || is_expired || (self.policy.merge && self.is_final(block.max_time))) {

@@ -20,6 +20,8 @@ pub(in crate::compact) enum Why {
     /// Its downsampled blocks are outdated, and downsampling is turned off.
     DownsamplingDisabled,
     NotDownsampled,
+    /// This block overlaps it, and has not been downsampled.
+    LateSamples(Ulid),
     /// A deletion that can still be cancelled covers it.
     UndecidedDeletion,
     /// Such a deletion covers only some inputs of the merge that starts with this block.
@@ -82,6 +84,7 @@ impl fmt::Display for Obstacle {
             Why::MergeAfterDeletion => {
                 f.write_str("is not merged with its neighbours while a deletion can still be cancelled")
             }
+            Why::LateSamples(other) => write!(f, "is needed to downsample the late samples in {}", name(other)),
             Why::NotDownsampled => f.write_str("has yet to be downsampled"),
         }?;
         match self.delays_expiry {

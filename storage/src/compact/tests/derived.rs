@@ -132,6 +132,22 @@ fn windows_are_rebuilt_although_the_raw_block_had_nothing_to_delete() {
 }
 
 #[test]
+fn raw_data_does_not_expire_before_late_samples_have_joined_it() {
+    let mut world = World::new();
+    world.upload_minutes(0);
+    world.compact();
+    // It repeats a sample and adds others, which windows cannot tell apart.
+    world.upload(0, RING, &["m=a"], 11..14, |minute| minute as f64);
+    let raw = world.query("t");
+    (world.settings.retention.default.raw, world.settings.consistency_delay) = (days(1), days(1));
+    assert_eq!(world.compact().expired, 0);
+    world.settings.consistency_delay = days(0);
+    let report = world.compact();
+    assert_eq!((report.compacted, report.expired), (1, 1));
+    world.assert_derived_from(&raw);
+}
+
+#[test]
 fn the_retention_tool_rebuilds_too() {
     let mut world = World::new();
     world.upload_minutes(0);
