@@ -68,7 +68,7 @@ fn flags_are_translated() {
         ("compact --deduplication.func=penalty --deduplication.replica-label=r", "compact --deduplication.func=penalty --deduplication.replica-label=r --deduplication.external-only=true --http.address=0.0.0.0:10902".into()),
         ("compact --deduplication.func=gaps --deduplication.replica-label=r", "compact --deduplication.func=gaps --deduplication.replica-label=r".into()),
         ("tools bucket --objstore.config-file b ls -o wide", "tools bucket ls --objstore.config-file=b --output=table".into()),
-        ("tools bucket rewrite --no-dry-run --delete-blocks", "tools bucket rewrite --no-dry-run --rewrite.semantics=thanos".into()),
+        ("tools bucket rewrite --id=01MASTC0JKGJ9H1CPTP6675MBX --no-dry-run --delete-blocks", "tools bucket rewrite --id=01MASTC0JKGJ9H1CPTP6675MBX --no-dry-run --rewrite.semantics=thanos".into()),
         ("tools bucket replicate --objstore-to.config=b --single-run --compaction-min=3", "tools bucket replicate --objstore-to.config=b --compaction=3 --compaction=4".into()),
     ] {
         assert_eq!(native(thanos), expected);
