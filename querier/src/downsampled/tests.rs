@@ -356,6 +356,22 @@ fn windows_beside_complete_raw_samples_change_nothing() {
 }
 
 #[test]
+fn raw_copies_of_a_series_that_comes_and_goes_count_once() {
+    let minutes = (0..1440).filter(|minute| minute % 200 < 2 + minute / 200 || (600..700).contains(minute));
+    let points = Points::from_iter(minutes.map(|minute| (minute * MINUTE + 7_000, 1.0)));
+    let single = Points::from_iter([0, 200, 400, 401, 402, 900].map(|minute| (minute * MINUTE + 7_000, 1.0)));
+    for (points, resolution) in [&points, &single]
+        .into_iter()
+        .flat_map(|of| [(of, RESOLUTION_5M), (of, HOUR)])
+    {
+        for from in [0, 1, 3] {
+            let chunks = [stored(points, resolution), stored(&points[from..], 0)].concat();
+            assert_eq!(totals(&[chunks])[0], points.len() as f64, "{resolution} {from}");
+        }
+    }
+}
+
+#[test]
 fn a_counter_that_passes_to_a_replica_with_another_base_does_not_jump() {
     let points = counter([10; 120]);
     for base in [-50.0, 0.0, 1e6] {

@@ -28,7 +28,7 @@ trait Value: Clone {
     fn is_reset_since(&self, earlier: &Self) -> bool;
     /// `self + plus - minus`; `None` if they cannot be combined.
     fn shifted(&self, plus: &Self, minus: Option<&Self>) -> Option<Self>;
-    /// The value at `share` of the way to `other`. Histograms keep whole counts, and stay as they are.
+    /// The value at `share` of the way to `other`. Whole counts of a histogram stay whole.
     fn towards(&self, other: &Self, share: f64) -> Self;
 }
 
@@ -76,8 +76,25 @@ impl Value for Arc<Histogram> {
         (!is_negative && sum.zero_count >= 0.0).then(|| Arc::new(sum))
     }
 
-    fn towards(&self, _: &Self, _: f64) -> Self {
-        Arc::clone(self)
+    fn towards(&self, other: &Self, share: f64) -> Self {
+        let (mut between, mut step) = (Histogram::clone(self), Histogram::clone(other));
+        if step.subtract(self).is_err() {
+            return Arc::clone(self);
+        }
+        step.multiply(share);
+        if self.integer {
+            let counts = step.positive_buckets.iter_mut().chain(&mut step.negative_buckets);
+            let truncate = |count: &mut f64| {
+                *count = count.trunc();
+                *count
+            };
+            step.count = counts.chain([&mut step.zero_count]).map(truncate).sum();
+        }
+        if between.add(&step).is_err() {
+            return Arc::clone(self);
+        }
+        (between.integer, between.reset_hint) = (self.integer, ResetHint::Unknown);
+        Arc::new(between)
     }
 }
 
@@ -197,7 +214,7 @@ fn changes<V: Value>(merged: &[Point<V>], replicas: &[Vec<Point<V>>]) -> Vec<Poi
     }
     let mut before = runs[first].1[0].clone();
     for (index, (origin, points)) in runs.iter().enumerate().skip(first) {
-        let after = runs[index..].iter().find(|(origin, _)| *origin == preferred);
+        let after = runs[index..].iter().find(|(other, _)| other < origin);
         before = match *origin == preferred {
             true => points[points.len() - 1].clone(),
             false => apply(index, Some(&before), after.map(|(_, points)| &points[0]))
@@ -214,7 +231,7 @@ struct Fill<'a, V> {
     points: &'a [Point<V>],
     /// All samples of that replica.
     replica: &'a [Point<V>],
-    /// The neighbours, on the preferred replica's base. There is at least one.
+    /// The neighbours, from replicas that are preferred to it. There is at least one.
     before: Option<&'a Point<V>>,
     after: Option<&'a Point<V>>,
     /// The largest increase per millisecond that any replica saw.
@@ -302,12 +319,17 @@ impl<V: Value> Fill<'_, V> {
         let index = self.replica.partition_point(|(at, _)| *at < before.0);
         let (next, mut total) = (&self.replica[index], before.1.clone());
         // Nothing corrects an estimate at the end of a block, where too high a value would look like a reset.
-        let mut previous = match self.replica[..index].last().filter(|_| self.after.is_some()) {
-            Some(last) if !next.1.is_reset_since(&last.1) => {
-                let share = next.0.saturating_sub(before.0) as f64 / next.0.saturating_sub(last.0) as f64;
-                next.1.towards(&last.1, share)
+        let other = self.replica[..index].last().or(self.replica.get(index + 1));
+        let is_growing = |other: &&Point<V>| match other.0 < next.0 {
+            true => !next.1.is_reset_since(&other.1),
+            false => !other.1.is_reset_since(&next.1) && next.0.saturating_sub(before.0) <= NEAR_MS,
+        };
+        let mut previous = match other.filter(|_| self.after.is_some()).filter(is_growing) {
+            Some(other) => {
+                let share = next.0.saturating_sub(before.0) as f64 / next.0.saturating_sub(other.0) as f64;
+                next.1.towards(&other.1, share)
             }
-            _ => next.1.clone(),
+            None => next.1.clone(),
         };
         let mut values = Vec::with_capacity(self.points.len());
         for (_, value) in self.points {

@@ -117,6 +117,9 @@ pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>) -> bool {
         return true;
     }
     let grouped = fine.at_resolution(coarse.resolution);
+    if fine.resolution == 0 && adds_up_to(coarse, &grouped) && (grouped.len() < 3 || is_on_schedule(coarse, fine)) {
+        return true;
+    }
     let counts = coarse.windows.iter().chain(&grouped).map(|window| window.count);
     let schedule = coarse.schedule().map(|schedule| (schedule, fine));
     let schedule = schedule.or_else(|| Some((fine.schedule()?, coarse)));
@@ -161,6 +164,37 @@ pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>) -> bool {
     }
     let is_steady = usual.is_some() || fine.usual_count().is_some();
     mostly(&is_identical) || (is_steady && mostly(&|a, b| could_contain(a, b) || could_contain(b, a)))
+}
+
+/// Whether `raw` samples, grouped into windows, give those of `coarse`, even if a series that comes and goes fills none.
+/// The first and the last may have been read only in part.
+fn adds_up_to(coarse: Run<'_>, raw: &[Window]) -> bool {
+    let mut is_any_identical = false;
+    for (place, own) in raw.iter().enumerate() {
+        let index = coarse.windows.partition_point(|stored| stored.span.max < own.span.min);
+        let Some(stored) = coarse
+            .windows
+            .get(index)
+            .filter(|stored| stored.span.overlaps(own.span))
+        else {
+            return false;
+        };
+        let is_edge = place == 0 || place + 1 == raw.len();
+        if !(is_identical(stored, own) || is_edge && could_contain(stored, own)) {
+            return false;
+        }
+        // The two halves of a constant series' window are identical too.
+        let is_twice = |other: Option<&Window>| other.is_some_and(|other| other.count == 2.0 * stored.count);
+        let is_half = is_twice(coarse.windows[..index].last()) || is_twice(coarse.windows.get(index + 1));
+        is_any_identical |= is_identical(stored, own) && !(is_half && coarse.usual_count() == Some(2.0 * stored.count));
+    }
+    is_any_identical
+}
+
+/// Whether nothing shows that the raw samples of `fine` were scraped at other times than those of `coarse`.
+fn is_on_schedule(coarse: Run<'_>, fine: Run<'_>) -> bool {
+    let schedule = coarse.usual_count().and(coarse.schedule());
+    schedule.is_none_or(|schedule| fine.windows.iter().any(|sample| schedule.has(sample.span.max)))
 }
 
 /// Whether all that two chunks share is that they start with the same window, at a time that neither may record.

@@ -150,17 +150,27 @@ impl Overlapping {
     /// The best cells of each family of one replica.
     fn families(&self, chunks: &[usize], raw: &[Window], range: TimeRange) -> Result<Vec<Vec<Cell>>, ChunkError> {
         let decoded = chunks.iter().map(|index| self.chunks[*index].windows());
-        let decoded = decoded.collect::<Result<Vec<_>, _>>()?;
+        let mut members = decoded.collect::<Result<Vec<_>, _>>()?;
+        // One stretch of raw samples may be a copy, and another backfill.
+        let width = chunks
+            .iter()
+            .map(|index| self.chunks[*index].resolution)
+            .max()
+            .unwrap_or(i64::MAX);
+        let stretches = raw.chunk_by(|a, b| b.span.max.saturating_sub(a.span.max) <= width);
+        members.extend(stretches.map(<[_]>::to_vec));
         let run = |member: usize| Run {
-            windows: &decoded[member],
+            windows: &members[member],
             resolution: self.chunks[chunks[member]].resolution,
         };
-        // The raw samples are the last member.
-        let mut family = Vec::from_iter(0..=chunks.len());
-        for a in (0..chunks.len()).filter(|member| !decoded[*member].is_empty()) {
+        let mut family = Vec::from_iter(0..members.len());
+        for a in (0..chunks.len()).filter(|member| !members[*member].is_empty()) {
             let own = &self.chunks[chunks[a]];
             let later = (a + 1..chunks.len()).take_while(|b| self.chunks[chunks[*b]].span.min <= own.span.max);
-            for b in later.filter(|b| !decoded[*b].is_empty()).chain([chunks.len()]) {
+            for b in later
+                .filter(|b| !members[*b].is_empty())
+                .chain(chunks.len()..members.len())
+            {
                 let (kept, merged) = (family[a], family[b]);
                 let is_copy = match chunks.get(b).map(|index| &self.chunks[*index]) {
                     _ if kept == merged => false,
@@ -168,7 +178,7 @@ impl Overlapping {
                     Some(other) if other.resolution > own.resolution => are_copies(run(b), run(a)),
                     Some(_) => are_copies(run(a), run(b)),
                     None => {
-                        let (windows, resolution) = (within(raw, own.span), 0);
+                        let (windows, resolution) = (within(&members[b], own.span), 0);
                         !windows.is_empty() && are_copies(run(a), Run { windows, resolution })
                     }
                 };
@@ -177,12 +187,14 @@ impl Overlapping {
                 }
             }
         }
+        let stretches = members.iter().zip(&family).skip(chunks.len());
+        let mut raw_by_family = vec![Vec::new(); family.len()];
+        stretches.for_each(|(samples, family)| raw_by_family[*family].extend_from_slice(samples));
         let mut candidates = vec![Vec::new(); family.len()];
-        for (member, windows) in decoded.into_iter().chain([raw.to_vec()]).enumerate() {
-            let chunk = chunks.get(member).copied();
-            let has_raw_copy = chunk.is_some() && family[member] == family[chunks.len()];
+        for (member, windows) in members.into_iter().enumerate() {
+            let (chunk, copy) = (chunks.get(member).copied(), &raw_by_family[family[member]]);
             let windows = windows.into_iter();
-            let windows = windows.filter(|window| !(has_raw_copy && is_cut_off(window, raw, range)));
+            let windows = windows.filter(|window| chunk.is_none() || !is_cut_off(window, copy, range));
             candidates[family[member]].extend(windows.map(|window| {
                 let cell = Cell {
                     chunk,
