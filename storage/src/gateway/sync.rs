@@ -137,6 +137,9 @@ impl Shared {
             ..SyncReport::default()
         };
         let before = served(&self.state());
+        if complete.is_empty() {
+            self.forget_purged(&mut ledger).await;
+        }
         if complete.is_empty() && self.doubts_emptiness(&mut ledger) {
             let mut state = self.sort_out(&ledger, &BTreeMap::new());
             state.is_emptied = true;
