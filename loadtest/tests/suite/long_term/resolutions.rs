@@ -283,7 +283,8 @@ fn merging_ha_replicas_keeps_the_answers_of_deduplication() -> Result<()> {
             "rate(other_total[10m])",
             "histogram_count(rate(latency[10m]))",
         ] {
-            expect(&node, text, minute * MINUTE, 1.0, 0.12)?;
+            // Where a merge sees only one end of a gap, the step between the replicas (82 s) moves to the other end.
+            expect(&node, text, minute * MINUTE, 1.0, 0.16)?;
         }
         expect(&node, "increase(idle_total[10m])", minute * MINUTE, 0.0, 0.0)?;
         answers.extend(query(&node, "alarm * time()", minute * MINUTE)?.0);
