@@ -101,8 +101,8 @@ impl Value for Arc<Histogram> {
 type Point<V> = (Timestamp, V);
 
 /// Removes the false resets and jumps from `merged`, if the `replicas` that it was chosen from are those of a counter.
-/// Returns whether it changed anything.
-pub(super) fn rebase(metric: &str, merged: &mut SampleBuffer, replicas: &[SampleBuffer]) -> bool {
+/// `twin` is a replica that is known to have the base of the first. Returns whether anything changed.
+pub(super) fn rebase(metric: &str, merged: &mut SampleBuffer, replicas: &[SampleBuffer], twin: Option<usize>) -> bool {
     let floats = |samples: &SampleBuffer| {
         let all = samples.timestamps.iter().copied().zip(samples.values.iter().copied());
         Vec::from_iter(all.filter(|(_, value)| value.is_finite()))
@@ -116,10 +116,14 @@ pub(super) fn rebase(metric: &str, merged: &mut SampleBuffer, replicas: &[Sample
     };
     let own = Vec::from_iter(replicas.iter().map(floats));
     let float_changes = match is_counter(metric, &own) {
-        true => changes(&floats(merged), &own),
+        true => changes(&floats(merged), &own, twin),
         false => Vec::new(),
     };
-    let histogram_changes = changes(&histograms(merged), &Vec::from_iter(replicas.iter().map(histograms)));
+    let histogram_changes = changes(
+        &histograms(merged),
+        &Vec::from_iter(replicas.iter().map(histograms)),
+        twin,
+    );
     if float_changes.is_empty() && histogram_changes.is_empty() {
         return false;
     }
@@ -160,7 +164,7 @@ fn is_counter(metric: &str, replicas: &[Vec<Point<f64>>]) -> bool {
 }
 
 /// The new values of the samples that must change, ascending; `None` drops a sample.
-fn changes<V: Value>(merged: &[Point<V>], replicas: &[Vec<Point<V>>]) -> Vec<Point<Option<V>>> {
+fn changes<V: Value>(merged: &[Point<V>], replicas: &[Vec<Point<V>>], twin: Option<usize>) -> Vec<Point<Option<V>>> {
     let mut rest = Vec::from_iter(replicas.iter().map(Vec::as_slice));
     let origin = |(at, value): &Point<V>| {
         for own in &mut rest {
@@ -170,7 +174,10 @@ fn changes<V: Value>(merged: &[Point<V>], replicas: &[Vec<Point<V>>]) -> Vec<Poi
             own.first()
                 .is_some_and(|own| (own.0, own.1.size()) == (*at, value.size()))
         };
-        rest.iter().position(is_origin).unwrap_or(0)
+        rest.iter()
+            .position(is_origin)
+            .filter(|origin| Some(*origin) != twin)
+            .unwrap_or(0)
     };
     let origins = Vec::from_iter(merged.iter().map(origin));
     let Some(&preferred) = origins

@@ -58,7 +58,6 @@ impl ReplicaHistory {
 }
 
 /// Makes the merge that writes `meta` look for the replica labels `names` only among external labels, as Thanos does.
-#[allow(dead_code)]
 pub(super) fn keep_series_labels(meta: &mut BlockMeta, names: &[String]) {
     let mut history = ReplicaHistory::of(meta);
     history.external.extend(names.iter().cloned());

@@ -38,10 +38,10 @@ fn rank_replicas(parts: &[Part], is_disjoint: bool) -> Vec<usize> {
     (0..parts.len()).map(|index| keys.range(..key(index)).count()).collect()
 }
 
-/// Merges the chunks of several HA replicas. `all` are all of them, sorted.
+/// Merges the chunks of several HA replicas. `all` are all of them, sorted. See [`rebase`] for `twin`.
 fn merge_ha(
     metric: &str,
-    replicas: Vec<Vec<Chunk>>,
+    (replicas, twin): (Vec<Vec<Chunk>>, Option<usize>),
     all: Vec<Chunk>,
     merge: ReplicaMerge,
 ) -> Result<Vec<Chunk>, String> {
@@ -54,7 +54,7 @@ fn merge_ha(
     let mut samples = read(&*if is_disjoint { samples_of(all.clone()) } else { merged })?;
     let is_rebased = treats_counters && {
         let own = replicas.into_iter().map(|chunks| read(&*samples_of(chunks)));
-        rebase(metric, &mut samples, &own.collect::<Result<Vec<_>, _>>()?)
+        rebase(metric, &mut samples, &own.collect::<Result<Vec<_>, _>>()?, twin)
     };
     Ok(if is_disjoint && !is_rebased {
         all
@@ -68,12 +68,17 @@ pub(super) fn merge_raw(metric: &str, parts: &[Part], merge: Option<ReplicaMerge
     let all = distinct(parts.iter().flat_map(|part| part.chunks.iter().cloned()).collect());
     if let Some(merge) = merge {
         let mut replicas: BTreeMap<usize, Vec<Chunk>> = BTreeMap::new();
-        for (part, rank) in parts.iter().zip(rank_replicas(parts, is_disjoint(&all))) {
+        let ranks = rank_replicas(parts, is_disjoint(&all));
+        let ranked = || parts.iter().zip(ranks.iter().copied());
+        for (part, rank) in ranked() {
             replicas.entry(rank).or_default().extend_from_slice(&part.chunks);
         }
         let replicas = Vec::from_iter(replicas.into_values().map(distinct));
         if replicas.len() > 1 && !replicas.contains(&all) {
-            return merge_ha(metric, replicas, all, merge);
+            // Blocks that were merged before have the base of the replica that they preferred.
+            let base = ranked().find_map(|(part, rank)| part.base.as_deref().filter(|_| rank == 0));
+            let twin = ranked().find(|(part, _)| base == Some(&part.replica[..]));
+            return merge_ha(metric, (replicas, twin.map(|(_, rank)| rank)), all, merge);
         }
     }
     let (mut merged, mut rest) = (Vec::with_capacity(all.len()), &all[..]);
