@@ -364,7 +364,7 @@ fn raw_copies_of_a_series_that_comes_and_goes_count_once() {
         .into_iter()
         .flat_map(|of| [(of, RESOLUTION_5M), (of, HOUR)])
     {
-        for from in [0, 1, 3] {
+        for from in [0, 2, 5] {
             let chunks = [stored(points, resolution), stored(&points[from..], 0)].concat();
             assert_eq!(totals(&[chunks])[0], points.len() as f64, "{resolution} {from}");
         }
