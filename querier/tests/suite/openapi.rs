@@ -9,8 +9,9 @@ use axum::body::Body;
 use futures::future::BoxFuture;
 use http::{Method, Request, StatusCode};
 use model::{
-    admin::{AdminError, Administer, Deleted},
+    admin::{AdminError, Administer, Cancellation, Deleted},
     matcher::Matcher,
+    select::Select,
     tenant::Tenant,
     time::TimeRange,
 };
@@ -30,6 +31,15 @@ impl Administer for Willing {
         _range: TimeRange,
     ) -> BoxFuture<'a, Result<Deleted, AdminError>> {
         Box::pin(async { Ok(Deleted::default()) })
+    }
+
+    fn cancel_deletion<'a>(
+        &'a self,
+        _tenant: &'a Tenant,
+        _id: &'a str,
+        _current: Arc<dyn Select>,
+    ) -> BoxFuture<'a, Result<Cancellation, AdminError>> {
+        Box::pin(async { Ok(Cancellation::Done(Vec::new())) })
     }
 
     fn clean_tombstones<'a>(&'a self, _tenant: &'a Tenant) -> BoxFuture<'a, Result<(), AdminError>> {
