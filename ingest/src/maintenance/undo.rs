@@ -25,7 +25,7 @@ use model::{
 };
 use roaring::RoaringBitmap;
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     fmt::Display,
     path::PathBuf,
     sync::Arc,
@@ -87,9 +87,9 @@ impl<'a> Copier<'a> {
                     break;
                 }
                 for series in batch {
-                    if !found.contains_key(&series.id) {
+                    if let Entry::Vacant(entry) = found.entry(series.id) {
                         self.charge(&series.labels, size_of_val(&*series.chunks))?;
-                        found.insert(series.id, series);
+                        entry.insert(series);
                     }
                 }
             }
