@@ -174,7 +174,7 @@ async fn a_power_loss_at_any_step_leaves_a_deletion_that_can_be_cancelled() {
             assert!(stop > 20);
             assert_eq!(
                 files_with(&fs, Path::new("/data/deletions"), b"metric"),
-                [Path::new(""); 0]
+                Vec::<PathBuf>::new()
             );
             break;
         }
@@ -243,17 +243,19 @@ async fn no_sample_is_lost_that_arrives_during_the_deletion() {
     let ingester = World::on_disk(dir.path()).open().await;
     let (writer, all) = (Arc::clone(&ingester), samples(0..150));
     let written = all.clone();
-    let writes = tokio::spawn(async move {
+    let writes = async move {
         for sample in written {
             let outcome = writer.push(&batch(&[(series(1), &[sample])]), NOW).await;
             assert_eq!(outcome.unwrap().exceptions, []);
         }
-    });
+    };
     let deletions = [1, 2, 3, 4].map(|number| request(number, "1", TimeRange::ALL));
-    for deletion in &deletions {
-        ingester.apply_deletion(deletion).await.unwrap();
-    }
-    writes.await.unwrap();
+    let deletes = async {
+        for deletion in &deletions {
+            ingester.apply_deletion(deletion).await.unwrap();
+        }
+    };
+    tokio::join!(writes, deletes);
     for deletion in &deletions {
         cancel(&ingester, deletion).await;
     }
@@ -293,11 +295,11 @@ async fn a_purge_leaves_no_byte_in_any_file() {
     }
     let purge = final_request(2, "2|7", seconds(40, 50)).with_purge();
     assert_eq!(ingester.apply_deletion(&purge).await.unwrap().unreached, [""; 0]);
-    assert_eq!(traces(&fs), [Path::new(""); 0]);
+    assert_eq!(traces(&fs), Vec::<PathBuf>::new());
     let ingester = lose_power(&mut world, &mut fs, ingester, 1).await;
     cancel(&ingester, &earlier).await;
     ingester.cut_now().await.unwrap();
-    assert_eq!(traces(&fs), [Path::new(""); 0]);
+    assert_eq!(traces(&fs), Vec::<PathBuf>::new());
     assert_eq!(content(&ingester, TENANT).await, whole());
 }
 

@@ -1,4 +1,8 @@
 //! Dry runs, cancellations and purges of deletions, and members that miss them.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the tests inspect and obstruct real directories"
+)]
 
 use crate::equivalence::deployment::{Deployment, client, cut, eventually};
 use anyhow::{Context as _, Result, ensure};
