@@ -250,7 +250,8 @@ fn backfill_is_added_and_repeated_samples_count_once() {
         ("a part again", minutes(0..240), minutes(62..100)),
         ("one sample again", minutes(0..240), minutes(62..63)),
     ];
-    let shapes: [(&str, fn(i64) -> f64); 3] = [
+    type Shape = fn(i64) -> f64;
+    let shapes: [(&str, Shape); 3] = [
         ("constant", |_| 1.0),
         ("peak", |second| if second == 3660 { 100.0 } else { 1.0 }),
         ("counter", |second| (1000 + second) as f64),
