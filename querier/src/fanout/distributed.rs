@@ -75,7 +75,7 @@ impl TenantFanout {
         let open_local = |source: usize| -> BoxFuture<'_, _> {
             Box::pin(self.open_scan(
                 session(source),
-                local_request(request),
+                local_request(request, skipped.as_ref()),
                 &division.local[&source],
                 work,
                 scans,

@@ -10,14 +10,20 @@ use super::{
     peeked::Peeked,
     resolutions::{self, Skipped},
 };
-use crate::merge::{MergedSet, OnFailure};
+use crate::{
+    merge::{MergedSet, OnFailure},
+    scan::Scans,
+};
 use futures::future::{BoxFuture, join, try_join_all};
 use model::{
     label::Labels,
     matcher::{MatchOp, Matcher},
     select::{BLOCK_ID, Catalog, Origin, SelectError, SelectRequest, Series, SeriesSet, Session},
 };
-use std::collections::HashSet;
+use std::{collections::HashSet, sync::Arc};
+
+/// Samples younger than this are still in the head.
+const NEVER_DOWNSAMPLED_MS: i64 = 90 * 60_000;
 
 /// A read, divided among the sources that responded.
 pub(super) struct Plan {
@@ -90,9 +96,14 @@ pub(super) fn verify(assigned: &[String], read: &[String]) -> Result<(), SelectE
 }
 
 /// `request` for the local data of a source.
-pub(super) fn local_request(request: &SelectRequest) -> SelectRequest {
+pub(super) fn local_request(request: &SelectRequest, skipped: Option<&Skipped>) -> SelectRequest {
+    let skipped = skipped
+        .and_then(|skipped| skipped.get(resolutions::LOCAL))
+        .into_iter()
+        .flatten()
+        .cloned();
     SelectRequest {
-        blocks: vec![Origin::Local.matcher()],
+        blocks: [Origin::Local.matcher()].into_iter().chain(skipped).collect(),
         ..request.clone()
     }
 }
@@ -169,6 +180,9 @@ impl TenantFanout {
         &self,
         request: &SelectRequest,
     ) -> Result<Option<Box<dyn SeriesSet>>, SelectError> {
+        if let Some(set) = self.select_beside_windows(request).await? {
+            return Ok(Some(set));
+        }
         let Some(plan) = self.plan(request).await?.filter(Plan::is_worthwhile) else {
             return Ok(None);
         };
@@ -188,6 +202,40 @@ impl TenantFanout {
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// A read of this process alone that leaves out the local blocks for which windows stand; `None` if there are none.
+    async fn select_beside_windows(&self, request: &SelectRequest) -> Result<Option<Box<dyn SeriesSet>>, SelectError> {
+        let is_old = |scans: &Arc<Scans>| request.range.min < scans.now().saturating_sub(NEVER_DOWNSAMPLED_MS);
+        let may_have_windows = self.resolution.max_ms() > 0 && !request.labels_only && request.blocks.is_empty();
+        if !(may_have_windows && self.is_local() && self.rules.scans.as_ref().is_some_and(is_old)) {
+            return Ok(None);
+        }
+        let mut catalogs = Vec::new();
+        for select in self.selects.iter() {
+            // The plain read reports a failure.
+            catalogs.push(select.catalog(request).await.ok().flatten().unwrap_or_default());
+        }
+        let resolution = self.resolution.for_selector(&request.hints);
+        let skipped = resolutions::choose(&mut Vec::from_iter(&mut catalogs), request.range, resolution);
+        let Some(skipped) = skipped.filter(|skipped| !skipped[resolutions::LOCAL].is_empty()) else {
+            return Ok(None);
+        };
+        let request = SelectRequest {
+            sorted: true,
+            ..request.clone()
+        };
+        let open = |source: usize| match catalogs[source].has_local {
+            true => self.selects[source].select(local_request(&request, Some(&skipped))),
+            false => self.selects[source].select(request.clone()),
+        };
+        let mut failures = self.failures(request.range)?;
+        let sets = self
+            .ask_some(&mut failures, (0..catalogs.len()).collect(), open)
+            .await?;
+        Ok(Some(Box::new(
+            MergedSet::new(sets, request.limit, failures).of_processes(self.near),
+        )))
     }
 
     /// Repeats a failed read if a gateway now reports that it has lost the bucket, and others make up for that.
@@ -218,7 +266,7 @@ impl TenantFanout {
         let is_needed = |source: &usize| division.local.get(source).is_some_and(|blocks| !blocks.is_empty());
         let local = |source: usize| -> BoxFuture<'_, _> {
             match division.local.get(&source) {
-                Some(assigned) => Box::pin(open(source, local_request(request), assigned)),
+                Some(assigned) => Box::pin(open(source, local_request(request, skipped.as_ref()), assigned)),
                 None => Box::pin(open(source, request.clone(), &[])),
             }
         };

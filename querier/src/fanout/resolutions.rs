@@ -2,11 +2,14 @@
 
 use model::{
     matcher::Matcher,
-    select::{Catalog, Lineage, Resolution},
+    select::{BLOCK_ID, Catalog, Lineage, Resolution},
     time::TimeRange,
 };
 use std::collections::{BTreeMap, HashMap};
-use storage::gateway::{choose_resolutions, skip_matcher};
+use storage::gateway::{choose_resolutions, skip_matcher, source_hash};
+
+/// The key in [`Skipped`] of the matchers that leave out local blocks.
+pub(super) const LOCAL: &str = "";
 
 /// By block, the matchers that name the times to skip in it.
 pub(super) type Skipped = HashMap<String, Vec<Matcher>>;
@@ -19,7 +22,26 @@ pub(super) fn choose(catalogs: &mut [&mut Catalog], range: TimeRange, resolution
     let by_id: BTreeMap<&str, &Lineage> = offered().map(|block| (&*block.block.id, block)).collect();
     let blocks = Vec::from_iter(by_id.into_values());
     let mut chosen = Skipped::new();
-    for choice in choose_resolutions(&blocks, range, resolution) {
+    let choices = choose_resolutions(&blocks, range, resolution);
+    // A receiver keeps a block for hours, also after its samples were added to windows that are read in its place.
+    let is_downsampled = |id: &&String| {
+        let source = source_hash(id);
+        let read = choices.iter().map(|choice| blocks[choice.index]);
+        let holders = read.filter(|block| source.is_some_and(|source| block.sources.binary_search(&source).is_ok()));
+        holders
+            .map(|block| block.resolution)
+            .min()
+            .is_some_and(|finest| finest > 0)
+    };
+    let local = catalogs
+        .iter()
+        .flat_map(|catalog| &catalog.local_blocks)
+        .filter(is_downsampled);
+    chosen.insert(
+        LOCAL.to_owned(),
+        local.map(|id| Matcher::not_equal(BLOCK_ID, id)).collect(),
+    );
+    for choice in choices {
         let id = &blocks[choice.index].block.id;
         let matchers = choice.skipped.iter().map(|span| skip_matcher(id, *span));
         chosen.insert(id.clone(), matchers.collect());

@@ -53,6 +53,10 @@ impl Scans {
         })
     }
 
+    pub(crate) fn now(&self) -> model::time::Timestamp {
+        self.env.clock.now()
+    }
+
     async fn compile(&self, read: Read) -> Result<(SelectRequest, Resolution), SelectError> {
         let compiled = self.parse(read.compiles_quickly(), || read.into_request()).await;
         compiled.ok_or_else(malformed)?

@@ -39,7 +39,7 @@ mod versions;
 pub use coverage::LocalData;
 pub(crate) use owners::owners;
 pub use remote::BLOCK_VANISHED;
-pub use resolutions::{Choice, choose_resolutions, skip_matcher};
+pub use resolutions::{Choice, choose_resolutions, skip_matcher, source_hash};
 pub use settings::{GatewaySettings, TimeBound};
 pub use state::{AsideBlock, Hidden};
 pub use sync::SyncReport;

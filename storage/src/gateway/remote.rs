@@ -157,7 +157,7 @@ impl RemoteBlock {
         sources.extend(sources.is_empty().then_some(known.meta.ulid));
         sources.sort_unstable();
         sources.dedup();
-        let hash = |source: &Ulid| xxhash_rust::xxh3::xxh3_64(&source.to_bytes());
+        let hash = super::resolutions::hash_of;
         let block = CatalogBlock {
             id: known.meta.ulid.to_string(),
             stream: visible.stable_hash(),

@@ -46,6 +46,15 @@ pub(super) fn skipped_by(request: &SelectRequest, block: &str) -> Vec<TimeRange>
     skipped
 }
 
+/// How [`Lineage::sources`] names the block with this ULID; `None` if it is not one.
+pub fn source_hash(ulid: &str) -> Option<u64> {
+    ulid.parse().ok().as_ref().map(hash_of)
+}
+
+pub(super) fn hash_of(source: &ulid::Ulid) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(&source.to_bytes())
+}
+
 fn has(block: &Lineage, source: &u64) -> bool {
     block.sources.binary_search(source).is_ok()
 }
