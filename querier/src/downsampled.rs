@@ -82,6 +82,7 @@ pub(crate) fn project(
             projection,
             range_ms: hints.range_ms,
             lookback_ms,
+            is_like_thanos: matches!(join, Replicas::ByChunk(_)),
             coarsest: Resolution::coarsest_for(hints).unwrap_or(lookback_ms),
         },
         held_bytes,
@@ -209,7 +210,8 @@ impl Samples for Downsampled {
         };
         let selector = &self.selector;
         let follows_values = matches!(selector.projection, Projection::Counter | Projection::Average);
-        let is_needed = selector.range_ms == 0 || selector.coarsest < self.resolution || (follows_values && is_mixed());
+        let is_needed = selector.coarsest < self.resolution
+            || (!selector.is_like_thanos && (selector.range_ms == 0 || (follows_values && is_mixed())));
         is_needed.then_some(self)
     }
 

@@ -82,6 +82,8 @@ pub(super) struct Selector {
     pub(super) lookback_ms: i64,
     /// The coarsest resolution at which it holds enough windows.
     pub(super) coarsest: i64,
+    /// Whether results are to be Thanos's, where a window is current from its end for as long as it is wide.
+    pub(super) is_like_thanos: bool,
 }
 
 /// A window or a raw sample.
@@ -205,6 +207,16 @@ impl NarrowReader {
     fn newest(&self, window: TimeRange, out: &mut SampleBuffer) -> Timestamp {
         let (now, count) = (window.max, self.count_until(window.max));
         let (last, next) = (self.points[..count].last(), self.points.get(count));
+        if let Some(last) = last.filter(|_| self.selector.is_like_thanos) {
+            let at = last.span.max;
+            let follows = |next: &Point| next.resolution > 0 && next.span.min <= at.saturating_add(next.resolution);
+            if at >= window.min || now.saturating_sub(at) < last.resolution || next.is_some_and(follows) {
+                last.value.clone().push(at.max(window.min), out);
+            }
+        }
+        if self.selector.is_like_thanos {
+            return now;
+        }
         let is_current = |last: &&Point| match last.resolution {
             0 if last.span.max >= window.min => true,
             0 => !last.value.is_stale() && self.is_continued(count),
