@@ -3,7 +3,7 @@
 //! The bits are taken by their position, eight bytes at a time, from a page of fixed size that the chunk is copied to: there every place
 //! that a position can name exists. So next to nothing is checked on the way. A chunk in which something is wrong, or so odd that it might
 //! be, goes sample by sample through [`XorReader`] instead, which says what it is. A run of samples that keep their distance and their value,
-//! two zero bits each, is found as a whole.
+//! two zero bits each, is found as a whole. Jittered timestamps are decoded without a branch on each interval.
 
 use super::{
     ChunkError,
@@ -33,6 +33,12 @@ const WINDOW_BITS: u32 = 57;
 /// Distances and times within these bounds never add up to an overflow, so that times ascend as long as distances are positive.
 const DELTA_BITS: u32 = 40;
 const TIME_MAX: u64 = 1 << 62;
+
+/// A run of fewer even intervals is a sign of jitter.
+const SHORT_RUN: usize = 8;
+
+/// Jittered samples are checked, and compared with the end of the range, in batches of this size.
+const BATCH: usize = 32;
 
 /// Bytes of a chunk, with some more so that nine of them can be taken anywhere.
 type Page = [u8; PAGE_BYTES + 9];
@@ -213,7 +219,7 @@ fn decode_page<const LAST: bool>(
     (timestamps, values): Columns<'_>,
     newest: Timestamp,
 ) -> Option<(State, usize, bool)> {
-    let (mut state, mut taken) = (begin, 0);
+    let (mut state, mut taken, mut short_runs) = (begin, 0, 0);
     let total = timestamps.len();
     loop {
         // How many samples at the present distance are not too new: their times need no look at each.
@@ -232,8 +238,27 @@ fn decode_page<const LAST: bool>(
         if taken == total || (!LAST && state.position >= PAGE_BITS) {
             return Some((state, total - taken, false));
         }
-        // Others, one by one as long as distances change.
+        // Short runs mean that the timestamps jitter, and that a branch on them would be mispredicted.
+        short_runs = if even < SHORT_RUN { short_runs + 1 } else { 0 };
         loop {
+            while short_runs > 1 && (LAST || state.position < PAGE_BITS - BATCH * SAMPLE_BITS_MAX) {
+                let end = total.min(taken + BATCH);
+                let columns = (&mut timestamps[taken..end], &mut values[taken..end]);
+                let (count, has_jitter);
+                (state, count, has_jitter) = decode_jittered(state, page, columns)?;
+                if state.at > newest {
+                    taken += timestamps[taken..taken + count].partition_point(|&at| at <= newest);
+                    return Some((state, total - taken, true));
+                }
+                taken += count;
+                if taken == total {
+                    return Some((state, 0, false));
+                }
+                next = window(page, state.position);
+                if taken < end || !has_jitter {
+                    break;
+                }
+            }
             state = any_sample(state, page, next)?;
             state.at += state.delta as i64;
             if state.at > newest {
@@ -250,6 +275,68 @@ fn decode_page<const LAST: bool>(
             }
         }
     }
+}
+
+/// Decodes samples whose interval changes by at most eight seconds, without a branch on whether it does. Returns how
+/// many, and whether any interval changed.
+#[inline(always)]
+fn decode_jittered(begin: State, page: &Page, (timestamps, values): Columns<'_>) -> Option<(State, usize, bool)> {
+    let State {
+        mut position,
+        mut at,
+        mut delta,
+        mut value,
+        mut unused,
+        mut trailing,
+    } = begin;
+    let (mut count, mut changes, mut deltas) = (0, 0, 0);
+    // At least 42 bits from `position` on.
+    let mut next = window(page, position);
+    for (time, slot) in timestamps.iter_mut().zip(values) {
+        if next >> 62 == 0b11 {
+            break;
+        }
+        let is_changed = (next as i64 >> 63) as u64;
+        // The 14 bits stand for -8191 to 8192.
+        let change = (((next << 2).wrapping_sub(1 << 50) as i64 >> 50) + 1) as u64 & is_changed;
+        let extra = (is_changed & 15) as usize;
+        let control = next << extra << 1;
+        let mut value_bits = 1;
+        if control >> 63 != 0 {
+            value_bits = 2;
+            if control >> 62 == 0b11 {
+                unused = (control >> 51 & 63).wrapping_neg() as u32 & 63;
+                trailing = unused.checked_sub((control >> 57 & 31) as u32)?;
+                value_bits = 13;
+            }
+            let start = position + extra + 1 + value_bits;
+            let bits = if unused >= 64 - WINDOW_BITS {
+                window(page, start)
+            } else {
+                wide(page, start)
+            };
+            value ^= bits >> (unused & 63) << (trailing & 63);
+            value_bits += 64 - unused as usize;
+        }
+        // The load does not wait for `extra`, so that two samples are in flight.
+        position += 1 + value_bits;
+        next = window(page, position) << extra;
+        position += extra;
+        delta = delta.wrapping_add(change);
+        at = at.wrapping_add(delta as i64);
+        (changes, deltas) = (changes | change, deltas | delta.wrapping_sub(1));
+        (*time, *slot) = (at, f64::from_bits(value));
+        count += 1;
+    }
+    let state = State {
+        position,
+        at,
+        delta,
+        value,
+        unused,
+        trailing,
+    };
+    (deltas >> DELTA_BITS == 0).then_some((state, count, changes != 0))
 }
 
 /// Decodes the values of samples that keep their distance, as long as there are places and the page has such. Gives what stands behind
@@ -314,7 +401,7 @@ fn decode_even<const LAST: bool>(begin: State, page: &Page, values: &mut [f64]) 
 }
 
 /// Reads distance and value of a sample in whatever form; `None` when they are odd.
-#[inline(never)]
+#[inline(always)]
 fn any_sample(mut state: State, page: &Page, window: u64) -> Option<State> {
     if window >> 63 == 0 {
         state.position += 1;

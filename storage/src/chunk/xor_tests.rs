@@ -230,3 +230,35 @@ fn the_range_is_honoured_and_order_checked() {
     let backwards = encode(&[(10, 1), (20, 2), (15, 3)]);
     assert_eq!(decode(&backwards, TimeRange::ALL, &mut out), Err(ChunkError::Order));
 }
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+        cases: 64,
+        ..ProptestConfig::default()
+    })]
+
+    /// Long enough for several pages, with intervals that may turn negative and with changes at the limits of 14 bits.
+    #[test]
+    fn jittered_timestamps_decode_as_one_by_one(
+        interval in prop_oneof![Just(15_000i64), Just(40_000), 1..20i64],
+        steps in proptest::collection::vec(
+            (
+                prop_oneof![30 => Just(0i64), 20 => 3..9i64, 1 => 4095..4098i64, 1 => 8190..8194i64],
+                prop_oneof![4 => Just(0u64), 8 => 0..200u64, 1 => any::<u64>()],
+            ),
+            2..600,
+        ),
+        (first, last) in (0..100i64, 0..700i64),
+        cut in 0..3usize,
+    ) {
+        let mut value = 1f64.to_bits();
+        let sample = |(index, (delay, change)): (usize, (i64, u64))| {
+            value ^= change.rotate_left(30);
+            (index as i64 * interval + delay, value)
+        };
+        let chunk = encode_slowly(&Vec::from_iter(steps.into_iter().enumerate().map(sample)));
+        same_as_one_by_one(&chunk, TimeRange::ALL);
+        same_as_one_by_one(&chunk[..chunk.len() - cut], TimeRange::new(first * interval, (first + last) * interval));
+    }
+}
