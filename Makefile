@@ -15,7 +15,7 @@ RELEASED := 35140cd
 # Tests compile in a quarter of the time so. Cargo keeps our crates apart from those of other verbs, which compile them once more.
 QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 
-.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard protocols speed gate model history crash s3s buckets fuzz parsers soak overload scale repair sim outages rules-differential planted
+.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard panels protocols speed gate model history crash s3s buckets fuzz parsers soak overload scale repair sim outages rules-differential planted
 
 help: ## list the verbs
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
@@ -77,6 +77,9 @@ protocols: build ## CPU and memory of OTLP and text ingestion beside VictoriaMet
 
 dashboard: build ## CPU of refreshing a 24-hour dashboard with the result cache, relative to its first load (two minutes)
 	$(CARGO) run --release -p loadtest --example dashboard
+
+panels: build ## CPU of 22 dashboard queries on one node, a ring and a restarted ring, beside VictoriaMetrics (ten minutes)
+	$(CARGO) run --release -p loadtest -- compare --dashboards --snappy patched --jitter 33 --churn 0.1
 
 rules: build ## CPU and memory of 1,000 rules over 100,000 series beside Prometheus (PROMETHEUS names another than Debian's; ten minutes)
 	$(CARGO) run --release -p loadtest --example rules -- $(PROMETHEUS)

@@ -3,7 +3,9 @@
 pub mod floor;
 pub mod target;
 pub mod compare;
+mod deployment;
 pub(crate) mod cluster;
+pub(crate) mod dashboards;
 pub mod html;
 pub mod suite;
 pub mod markdown;

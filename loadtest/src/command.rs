@@ -76,6 +76,9 @@ struct LoadArguments {
     /// Percentage of the series that is replaced by new ones in each scrape, host by host.
     #[arg(long, value_name = "PERCENT", default_value_t = 0.0)]
     churn: f64,
+    /// Percentage of each host's scrapes that is 3 to 8 ms late.
+    #[arg(long, value_name = "PERCENT", default_value_t = 0.0)]
+    jitter: f64,
     /// Senders that scrape the same targets, as a pair of Prometheus does; the series get a label `replica`.
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     replicas: usize,
@@ -148,7 +151,7 @@ pub struct WriteArguments {
     #[arg(long, default_value_t = 10)]
     retries: u32,
     /// Write recognisable samples and record the fate of each in this file, for `loadtest verify`.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["churn", "replicas", "tenants", "late"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["churn", "jitter", "replicas", "tenants", "late"])]
     ledger: Option<PathBuf>,
     /// Process id of the server, to measure what it uses.
     #[arg(long)]
@@ -269,7 +272,8 @@ impl LoadArguments {
             replicas: self.replicas,
             tenants: self.tenants,
             step,
-        })
+        })?
+        .with_jitter(self.jitter / 100.0)
     }
 
     /// Samples of a whole run, for a progress bar.
@@ -294,6 +298,9 @@ impl LoadArguments {
         }
         if self.churn > 0.0 {
             text += &format!(", {} % replaced each scrape", self.churn);
+        }
+        if self.jitter > 0.0 {
+            text += &format!(", {} % of scrapes late", self.jitter);
         }
         if self.replicas > 1 {
             text += &format!(", {} replicas", self.replicas);

@@ -7,3 +7,4 @@ pub mod wire;
 pub mod template;
 pub mod late;
 pub mod queries;
+pub(crate) mod panels;

@@ -5,6 +5,7 @@ use crate::{
     benchmark::{
         cluster,
         compare::{Extent, Row, contest, contest_thanos, questions_table, table},
+        dashboards,
         html::{page, suite_page},
         markdown::{benchmarks, contents},
         suite,
@@ -62,8 +63,11 @@ pub struct CompareArguments {
     #[arg(long, conflicts_with_all = ["questions", "mixed"])]
     suite: bool,
     /// Measure the cost of queries in replicated rings beside one node, instead of comparing servers.
-    #[arg(long, conflicts_with_all = ["suite", "servers", "rounds", "questions", "mixed", "html", "thanos", "json", "churn", "replicas", "tenants"])]
+    #[arg(long, conflicts_with_all = ["suite", "servers", "rounds", "questions", "mixed", "html", "thanos", "json", "churn", "jitter", "replicas", "tenants"])]
     cluster: bool,
+    /// Measure dashboard queries on one node, on a ring and on that ring after a rolling restart, beside VictoriaMetrics.
+    #[arg(long, conflicts_with_all = ["cluster", "suite", "servers", "rounds", "questions", "mixed", "html", "thanos", "json", "replicas", "tenants", "late"])]
+    dashboards: bool,
     /// Divide the suite's series counts by this, for a smoke test; the figures are then meaningless.
     #[arg(long, value_name = "NUMBER", requires = "suite", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     fraction: u32,
@@ -96,6 +100,14 @@ impl CompareArguments {
             return Ok(true);
         }
         let fleet = self.load.fleet(plan.step, Vec::new())?;
+        if self.dashboards {
+            if let Some(why) = Contestant::VictoriaMetrics.missing(&binaries) {
+                bail!("{why}");
+            }
+            let report = dashboards::run(&self.dir, &plan, &fleet, &binaries)?;
+            println!("{}\n\n{report}", self.load.describe());
+            return Ok(true);
+        }
         let mut rows = Vec::new();
         let mut contestants = self.contestants(&binaries)?;
         if plan.protocol == Protocol::V2 && contestants.contains(&Contestant::Floor) {

@@ -42,6 +42,8 @@ pub struct Fleet {
     shape: Shape,
     /// Scrapes after which a host is replaced; 0 for never.
     life: u64,
+    /// Late scrapes in 1,024.
+    late_scrapes: u64,
 }
 
 impl Fleet {
@@ -70,7 +72,22 @@ impl Fleet {
             population: Population::new(shape.series, shape.labels.clone()),
             shape,
             life,
+            late_scrapes: 0,
         })
+    }
+
+    /// The same, but this share of each host's scrapes is 3 to 8 ms late.
+    pub(crate) fn with_jitter(self, share: f64) -> anyhow::Result<Self> {
+        ensure!(
+            (0.0..=1.0).contains(&share),
+            "jitter is a share of the scrapes, from 0 to 100 %"
+        );
+        ensure!(
+            share == 0.0 || self.shape.step > 8,
+            "jitter needs a step of more than 8 ms"
+        );
+        let late_scrapes = (share * 1024.0).round() as u64;
+        Ok(Self { late_scrapes, ..self })
     }
 
     /// Series that exist at some time within so many scrapes.
@@ -150,6 +167,15 @@ impl Workload for Fleet {
     }
 
     #[inline]
+    fn jitter(&self, series: usize, scrape: u64) -> i64 {
+        if self.late_scrapes == 0 {
+            return 0;
+        }
+        let random = mix(((series / SERIES_PER_HOST) as u64) << 32 ^ scrape);
+        i64::from(random % 1024 < self.late_scrapes) * (3 + (random >> 10) % 6) as i64
+    }
+
+    #[inline]
     fn tenant(&self, series: usize) -> Option<usize> {
         let per_tenant = self.shape.series.div_ceil(self.shape.tenants);
         (self.shape.tenants > 1).then(|| self.base(series) / per_tenant)
@@ -163,6 +189,15 @@ mod tests {
 
     fn shape() -> Shape {
         Shape::plain(5_000, 15_000)
+    }
+
+    #[test]
+    fn jitter_delays_a_share_of_each_hosts_scrapes() {
+        let fleet = Fleet::new(shape()).unwrap().with_jitter(0.25).unwrap();
+        let delays = |series| Vec::from_iter((0..1000).map(|scrape| fleet.jitter(series, scrape)));
+        assert!(delays(0) == delays(SERIES_PER_HOST - 1) && delays(0) != delays(SERIES_PER_HOST));
+        assert_eq!(HashSet::from_iter(delays(0)), HashSet::from([0, 3, 4, 5, 6, 7, 8]));
+        assert!((200..300).contains(&delays(0).iter().filter(|delay| **delay > 0).count()));
     }
 
     #[test]

@@ -27,6 +27,11 @@ pub trait Workload: Sync {
         0
     }
 
+    /// Milliseconds by which one scrape of a series is late.
+    fn jitter(&self, _series: usize, _scrape: u64) -> i64 {
+        0
+    }
+
     /// Number of the tenant that series number `series` belongs to, if there are several. Series of a tenant have numbers
     /// in a row.
     fn tenant(&self, _series: usize) -> Option<usize> {

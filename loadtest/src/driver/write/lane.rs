@@ -92,7 +92,7 @@ impl<W: Workload> Samples<'_, W> {
         for &series in self.part.series {
             let start = self.start + self.workload.delay(series);
             for scrape in self.part.first_scrape..self.part.first_scrape + self.part.scrapes {
-                let timestamp = start + scrape as i64 * self.step;
+                let timestamp = start + scrape as i64 * self.step + self.workload.jitter(series, scrape);
                 set(sample, self.workload.value(series, scrape, timestamp), timestamp);
                 sample += 1;
             }

@@ -1,0 +1,137 @@
+//! What dashboards cost on one node, on a ring, and on a ring whose members have each missed some scrapes.
+//!
+//! All deployments run side by side and take turns, so that a changing machine affects them alike.
+
+use crate::{
+    benchmark::{
+        compare::aligned,
+        deployment::{Deployment, ROUNDS, median},
+        target::{Binaries, Contestant},
+    },
+    driver::write::Plan,
+    workload::{fleet::Fleet, panels::PANELS, population::Workload},
+};
+use anyhow::{Context, ensure};
+use std::{ops::Range, path::Path};
+
+const NAMES: [&str; 4] = ["VictoriaMetrics", "one node", "ring", "restarted ring"];
+
+/// The columns whose ratio is reported.
+const RATIOS: [(usize, usize); 3] = [(1, 0), (2, 0), (3, 2)];
+
+/// Scrapes that a member misses while it restarts.
+const MISSED_SCRAPES: u64 = 2;
+
+/// A request is repeated for about this much CPU time in each round.
+const ROUND_MS: f64 = 200.0;
+
+/// A fleet from a later scrape on.
+struct Later<'a>(&'a Fleet, u64);
+
+impl Workload for Later<'_> {
+    fn series(&self) -> usize {
+        self.0.series()
+    }
+
+    fn labels(&self, series: usize, generation: u64) -> Vec<(String, String)> {
+        self.0.labels(series, generation)
+    }
+
+    fn value(&self, series: usize, scrape: u64, timestamp: i64) -> f64 {
+        self.0.value(series, self.1 + scrape, timestamp)
+    }
+
+    fn generation(&self, series: usize, scrape: u64) -> u64 {
+        self.0.generation(series, self.1 + scrape)
+    }
+
+    fn jitter(&self, series: usize, scrape: u64) -> i64 {
+        self.0.jitter(series, self.1 + scrape)
+    }
+}
+
+fn write_with_rolling_restart(ring: &mut Deployment<'_>, plan: &Plan, fleet: &Fleet) -> anyhow::Result<()> {
+    let write = |ring: &Deployment<'_>, scrapes: Range<u64>| {
+        let plan = Plan {
+            start: plan.start + scrapes.start as i64 * plan.step,
+            scrapes: scrapes.end - scrapes.start,
+            ..plan.clone()
+        };
+        ring.write(0, &plan, &Later(fleet, scrapes.start))
+    };
+    let mut next = plan.scrapes / 2;
+    write(ring, 0..next)?;
+    for member in 0..3 {
+        ring.restart(member, |ring| write(ring, next..next + MISSED_SCRAPES))?;
+        write(ring, next + MISSED_SCRAPES..next + 2 * MISSED_SCRAPES)?;
+        next += 2 * MISSED_SCRAPES;
+    }
+    write(ring, next..plan.scrapes)
+}
+
+/// The CPU time of a request on each deployment.
+fn measure(deployments: &[Deployment<'_>], request: &str) -> anyhow::Result<Vec<f64>> {
+    let expected = deployments[1].query(request)?;
+    let mut repeats = Vec::new();
+    for (index, deployment) in deployments.iter().enumerate() {
+        let found = deployment.query(request)?;
+        let is_same = found.items == expected.items && (found.sum - expected.sum).abs() <= expected.sum.abs() * 1e-9;
+        // VictoriaMetrics defines `rate` and the lookback differently.
+        let name = NAMES[index];
+        ensure!(
+            index == 0 || is_same,
+            "{name}: {found:?}, but one node has {expected:?}"
+        );
+        ensure!(found.items > 0, "{name}: the result is empty");
+        repeats.push((ROUND_MS / deployment.cpu_ms(request, 1)?).clamp(1.0, 50.0) as u32);
+    }
+    let mut rounds = vec![Vec::new(); deployments.len()];
+    for _ in 0..ROUNDS {
+        for ((deployment, repeats), rounds) in deployments.iter().zip(&repeats).zip(&mut rounds) {
+            rounds.push(deployment.cpu_ms(request, *repeats)?);
+        }
+    }
+    Ok(rounds.into_iter().map(median).collect())
+}
+
+/// Runs in temporary directories below `dir`, and returns the report.
+pub(crate) fn run(dir: &Path, plan: &Plan, fleet: &Fleet, binaries: &Binaries) -> anyhow::Result<String> {
+    let needed = 14 * MISSED_SCRAPES;
+    ensure!(
+        plan.scrapes >= needed,
+        "a rolling restart needs at least {needed} scrapes"
+    );
+    let dirs = NAMES.map(|_| tempfile::tempdir_in(dir));
+    let dirs = dirs.into_iter().collect::<Result<Vec<_>, _>>()?;
+    let peer = Contestant::VictoriaMetrics.launch(dirs[0].path(), binaries)?;
+    let peer = peer.with("-search.disableCache").with("-search.latencyOffset=0s");
+    let mut deployments = vec![Deployment::peer(dirs[0].path(), &peer)?];
+    for (dir, nodes) in dirs[1..].iter().zip([1, 3, 3]) {
+        deployments.push(Deployment::narthex(dir.path(), nodes, &[])?);
+    }
+    for deployment in &deployments[..3] {
+        deployment.write(0, plan, fleet)?;
+    }
+    write_with_rolling_restart(&mut deployments[3], plan, fleet)?;
+    deployments[0].servers[0].api().get("/internal/force_flush")?;
+    deployments.iter().try_for_each(Deployment::settle)?;
+
+    let ratios = RATIOS.map(|(of, to)| format!("{} / {}", NAMES[of], NAMES[to]));
+    let header = ["CPU ms"].into_iter().chain(NAMES).map(str::to_owned);
+    let mut table = vec![Vec::from_iter(header.chain(ratios))];
+    let mut row = |name: &str, costs: &[f64]| {
+        let times = costs.iter().map(|cost| format!("{cost:.1}"));
+        let ratios = RATIOS.map(|(of, to)| format!("{:.2}", costs[of] / costs[to]));
+        table.push([name.to_owned()].into_iter().chain(times).chain(ratios).collect());
+    };
+    let mut means = [1.0; NAMES.len()];
+    for (name, form, expression) in PANELS {
+        let costs = measure(&deployments, &form.request(expression, plan)).context(name)?;
+        for (mean, cost) in means.iter_mut().zip(&costs) {
+            *mean *= cost.powf(1.0 / PANELS.len() as f64);
+        }
+        row(name, &costs);
+    }
+    row("geometric mean", &means);
+    Ok(aligned(&table))
+}
