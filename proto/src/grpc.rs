@@ -5,6 +5,7 @@ pub mod network;
 pub mod security;
 pub mod trace_context;
 pub mod unary;
+mod topic;
 pub mod identity;
 pub mod push_client;
 pub mod push_server;

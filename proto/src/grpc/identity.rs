@@ -3,7 +3,7 @@
 //! Addresses outlive their processes. A ring member sends its identity with every response, and the caller's
 //! [`Verifier`] compares it with the ring. A rejected response becomes `UNAVAILABLE` before its body is read.
 
-use super::{causes, raw::Raw, said, unary::Topic};
+use super::{causes, raw::Raw, said, topic::Topic};
 use bytes::Bytes;
 use futures::future::{BoxFuture, poll_fn};
 use http::{HeaderValue, header::CONTENT_TYPE, uri::PathAndQuery};

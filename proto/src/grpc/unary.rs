@@ -17,24 +17,7 @@ use std::{
 };
 use tonic::{Code, Request, Status, body::Body, client::Grpc, codegen::Service, server::NamedService};
 
-/// What a question is about.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Topic {
-    /// The group that agrees on the ring.
-    Ring,
-    /// Series to be deleted wherever there are copies.
-    Deletion,
-}
-
-impl Topic {
-    /// Path of the method.
-    pub(super) const fn path(self) -> &'static str {
-        match self {
-            Topic::Ring => "/narthex.v1.Members/Ask",
-            Topic::Deletion => "/narthex.v1.Members/Delete",
-        }
-    }
-}
+pub use super::topic::Topic;
 
 /// Connections that are kept; more than any ring has members.
 const CHANNELS_MAX: usize = 1_000;

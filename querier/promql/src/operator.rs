@@ -6,6 +6,7 @@
 pub(crate) mod budget;
 pub(crate) mod counts;
 pub(crate) mod column;
+mod encoding;
 mod absent;
 mod accumulate;
 mod aggregate;

@@ -12,6 +12,7 @@ mod body;
 mod bucket;
 mod current;
 mod discovery;
+mod disk_history;
 mod disks;
 mod history;
 mod file_place;

@@ -6,8 +6,8 @@ use crate::{
     function::over_time::{HistogramTotal, Mean},
     operator::{
         column::{Cell, Cells},
+        encoding::{Reader, Writer},
         metric_name,
-        partial::{Reader, Writer},
     },
     value::Point,
 };

@@ -1,8 +1,7 @@
 //! An aggregation that has seen some of its series, and the format in which another process contributes to it.
 //!
-//! All numbers are 64 bits, little-endian, and a text is its length and its bytes. A partial result is: the series and
-//! sample counts, the metadata labels, the notes, and then each group's labels, name flag and totals by step. Totals keep
-//! their rounding errors, so that sums of sums are as exact as one sum.
+//! A partial result is: the series and sample counts, the metadata labels, the notes, and then each group's labels,
+//! name flag and totals by step. Totals keep their rounding errors, so that sums of sums are as exact as one sum.
 
 use crate::{
     annotation::{Annotations, RenderedNote},
@@ -13,6 +12,7 @@ use crate::{
         budget::Budget,
         column::{is_metadata, metadata},
         counts::Counts,
+        encoding::{Reader, Writer, malformed},
         grouping::GroupFinder,
     },
     plan::{Reduction, Selection},
@@ -150,69 +150,5 @@ impl Partial {
             });
         }
         Some(())
-    }
-}
-
-pub(super) fn malformed() -> QueryError {
-    QueryError::Internal("malformed partial aggregation result".into())
-}
-
-#[derive(Default)]
-pub(super) struct Writer(Vec<u8>);
-
-impl Writer {
-    pub(super) fn number(&mut self, number: u64) {
-        self.0.extend(number.to_le_bytes());
-    }
-
-    pub(super) fn float(&mut self, value: f64) {
-        self.number(value.to_bits());
-    }
-
-    pub(super) fn flag(&mut self, flag: bool) {
-        self.0.push(flag.into());
-    }
-
-    fn text(&mut self, text: &str) {
-        self.number(text.len() as u64);
-        self.0.extend(text.as_bytes());
-    }
-
-    pub(super) fn labels(&mut self, labels: &Labels) {
-        self.number(labels.len() as u64);
-        for (name, value) in labels.iter() {
-            self.text(name);
-            self.text(value);
-        }
-    }
-}
-
-pub(super) struct Reader<'a>(&'a [u8]);
-
-impl<'a> Reader<'a> {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub(super) fn number(&mut self) -> Option<u64> {
-        Some(u64::from_le_bytes(self.0.split_off(..8)?.try_into().ok()?))
-    }
-
-    pub(super) fn float(&mut self) -> Option<f64> {
-        self.number().map(f64::from_bits)
-    }
-
-    pub(super) fn flag(&mut self) -> Option<bool> {
-        Some(*self.0.split_off_first()? != 0)
-    }
-
-    fn text(&mut self) -> Option<&'a str> {
-        let len = usize::try_from(self.number()?).ok()?;
-        std::str::from_utf8(self.0.split_off(..len)?).ok()
-    }
-
-    pub(super) fn labels(&mut self) -> Option<Labels> {
-        let pairs = (0..self.number()?).map(|_| Some((self.text()?, self.text()?)));
-        Labels::new(pairs.collect::<Option<Vec<_>>>()?).ok()
     }
 }

@@ -4,7 +4,7 @@
 //! over, or when another disk took its place. A sample may be lost once as many disks are missing as a write quorum has.
 //! A missing disk is *repaired*, and no longer counts, once all members have uploaded what they held when it went missing.
 
-use super::{history::History, repair::Progress};
+use super::disk_history::History;
 use cluster::document::{Document, Thin};
 use model::time::{TimeRange, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -47,6 +47,19 @@ pub(super) struct Disk {
     pub(super) uploaded_thin: Option<Thin>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) history: Option<History>,
+}
+
+/// A member's part in repairs, in its disk record.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Progress {
+    /// When it last noticed that copies may have been missed.
+    pub(super) missed_at: Option<Timestamp>,
+    /// The [damage](Disks::damage) that an operator wants repaired now.
+    pub(super) requested: Option<u64>,
+    /// What it knew when its last finished upload began.
+    pub(super) uploaded: Uploaded,
+    /// Whether its last attempt failed.
+    pub(super) has_failed: bool,
 }
 
 /// What an upload of all of a member's samples makes up for.

@@ -6,7 +6,7 @@
 use super::{
     Membership,
     bucket::Shared,
-    disks::{Uploaded, is_thin_repaired},
+    disks::{Progress, Uploaded, is_thin_repaired},
 };
 use crate::settings::RingSettings;
 use cluster::{
@@ -16,7 +16,6 @@ use cluster::{
 use model::time::{TimeRange, Timestamp};
 use parking_lot::Mutex;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
-use serde::{Deserialize, Serialize};
 use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
@@ -36,19 +35,6 @@ const PROPAGATION: Duration = Duration::from_secs(2);
 
 /// In this time every live member publishes its record again.
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(1500);
-
-/// A member's part in repairs, in its disk record.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Progress {
-    /// When it last noticed that copies may have been missed.
-    pub(super) missed_at: Option<Timestamp>,
-    /// The [damage](super::disks::Disks::damage) that an operator wants repaired now.
-    pub(super) requested: Option<u64>,
-    /// What it knew when its last finished upload began.
-    pub(super) uploaded: Uploaded,
-    /// Whether its last attempt failed.
-    pub(super) has_failed: bool,
-}
 
 /// The repair state of this process.
 pub(super) struct Repair {

@@ -1,0 +1,20 @@
+//! The unary methods that ring members serve for each other.
+
+/// What a request is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Topic {
+    /// The group that agrees on the ring.
+    Ring,
+    /// Series to be deleted wherever there are copies.
+    Deletion,
+}
+
+impl Topic {
+    /// Path of the method.
+    pub(super) const fn path(self) -> &'static str {
+        match self {
+            Topic::Ring => "/narthex.v1.Members/Ask",
+            Topic::Deletion => "/narthex.v1.Members/Delete",
+        }
+    }
+}
