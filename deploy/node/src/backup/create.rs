@@ -78,6 +78,7 @@ impl<'a> Backup<'a> {
                     "block {id}, which the server has just uploaded, is not in the source bucket; name the server's bucket"
                 );
             }
+            listing.find_orphans(self.source).await?;
             // After the blocks, so that every deletion request is known that is older than one of them.
             self.copy_objects(&listing).await?;
             if self.copy_blocks(&listing).await? {

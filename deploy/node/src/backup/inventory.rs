@@ -14,7 +14,7 @@ use storage::{
         BlockListing, BucketError, DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NoCompactMark, block_object, check_files,
         list_block, list_blocks, read_mark, read_meta,
     },
-    compact::QUARANTINE_REASON,
+    compact::{QUARANTINE_REASON, missing_successors},
 };
 use ulid::Ulid;
 
@@ -73,6 +73,8 @@ pub(crate) struct Inventory {
     pub(crate) blocks: BTreeMap<Ulid, Arc<Block>>,
     /// The intact blocks that are not marked for deletion, by resolution and source.
     by_source: HashMap<(i64, Ulid), Vec<Arc<Block>>>,
+    /// See [`Self::find_orphans`].
+    orphans: Vec<Ulid>,
 }
 
 impl Inventory {
@@ -98,10 +100,19 @@ impl Inventory {
         Ok(inventory)
     }
 
-    /// The blocks that are not marked for deletion.
+    /// Counts the blocks as live that are marked as replaced although their successor is lost.
+    pub(crate) async fn find_orphans(&mut self, store: &dyn ObjectStore) -> Result<()> {
+        let mut intact = self.blocks.values().filter_map(|block| block.intact());
+        if intact.any(|meta| !self.holds(meta)) {
+            self.orphans = missing_successors(store).await?;
+        }
+        Ok(())
+    }
+
+    /// The blocks that are not marked for deletion, and the orphans.
     pub(crate) fn live(&self) -> impl Iterator<Item = &Arc<Block>> {
         let blocks = self.blocks.values();
-        blocks.filter(|block| !block.listing.is_marked_for_deletion())
+        blocks.filter(|block| !block.listing.is_marked_for_deletion() || self.orphans.contains(&block.listing.ulid))
     }
 
     /// Whether the block, or a successor at its resolution, is intact and not marked for deletion.

@@ -68,7 +68,8 @@ impl Replicate {
         let selector = self.matcher.as_deref().map(promql::parse::parse_selector).transpose();
         let selector = selector.context("--matcher")?.unwrap_or_default();
         let (source, target) = (self.bucket.open(env)?, bucket::open_document(&text, env)?.store);
-        let listed = Inventory::read(&*source, &Inventory::default()).await?;
+        let mut listed = Inventory::read(&*source, &Inventory::default()).await?;
+        listed.find_orphans(&*source).await?;
         let mut blocks = Vec::from_iter(listed.live());
         let is_live = |id: &Ulid| blocks.iter().any(|block| block.listing.ulid == *id);
         if let Some(id) = self.id.iter().find(|id| !is_live(id)) {

@@ -234,6 +234,19 @@ fn expired_and_damaged_blocks_return_and_old_backups_go() -> Result<()> {
 }
 
 #[test]
+fn a_backup_takes_the_replaced_blocks_whose_successor_is_lost() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups, target] = ["site", "backups", "target"].map(|name| Site::new(dir.path(), name).unwrap());
+    history(8, 1).write(&site.bucket)?;
+    site.run("compact --consistency-delay=0s --downsampling.disable", &[])?;
+    std::fs::remove_dir_all(&site.live_blocks()?[0].0)?;
+    site.run("tools backup --bucket-only", &[&backups.flag("objstore-backup")])?;
+    target.run("tools restore", &[&backups.flag("objstore-backup")])?;
+    assert_eq!(target.live_blocks()?.len(), 4);
+    Ok(())
+}
+
+#[test]
 fn backups_beside_a_running_compactor_lack_no_sample() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let [site, backups] = ["site", "backups"].map(|name| Site::new(dir.path(), name).unwrap());
