@@ -233,6 +233,42 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: warning}
             exp_annotations: {summary: bad keeps failing to compact the bucket, runbook: "docs/runbook.md#narthexcompactionfailing"}
+  - name: NarthexCompactionBlocked
+    interval: 1m
+    input_series:
+      - {series: 'narthex_compact_blocks_blocked{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_compact_blocks_blocked{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexCompactionBlocked, eval_time: 59m}
+      - alertname: NarthexCompactionBlocked
+        eval_time: 61m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad cannot merge, downsample or expire some blocks", runbook: "docs/runbook.md#narthexcompactionblocked"}
+  - name: NarthexCompactedBlockLost
+    interval: 1m
+    input_series:
+      - {series: 'narthex_compact_blocks_restored_total{job="narthex", instance="bad", reason="successor"}', values: 0x9 1x80}
+      - {series: 'narthex_compact_blocks_restored_total{job="narthex", instance="good", reason="successor"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexCompactedBlockLost, eval_time: 8m}
+      - alertname: NarthexCompactedBlockLost
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad found a compacted block missing or damaged", runbook: "docs/runbook.md#narthexcompactedblocklost"}
+  - name: NarthexDeletionFailing
+    interval: 1m
+    input_series:
+      - {series: 'narthex_deletions_failing{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_deletions_failing{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexDeletionFailing, eval_time: 9m}
+      - alertname: NarthexDeletionFailing
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: critical}
+            exp_annotations: {summary: "bad cannot apply a deletion that it missed", runbook: "docs/runbook.md#narthexdeletionfailing"}
   - name: NarthexQueriesFailing
     interval: 1m
     input_series:

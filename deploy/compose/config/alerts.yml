@@ -99,6 +99,20 @@ groups:
         for: 45m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} keeps failing to compact the bucket", runbook: "docs/runbook.md#narthexcompactionfailing"}
+      - alert: NarthexCompactionBlocked
+        expr: narthex_compact_blocks_blocked > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} cannot merge, downsample or expire some blocks", runbook: "docs/runbook.md#narthexcompactionblocked"}
+      - alert: NarthexCompactedBlockLost
+        expr: sum by (job, instance) (increase(narthex_compact_blocks_restored_total{reason="successor"}[1h])) > 0
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} found a compacted block missing or damaged", runbook: "docs/runbook.md#narthexcompactedblocklost"}
+      - alert: NarthexDeletionFailing
+        expr: narthex_deletions_failing > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} cannot apply a deletion that it missed", runbook: "docs/runbook.md#narthexdeletionfailing"}
       - alert: NarthexQueriesFailing
         expr: >-
           sum by (job, instance) (rate(narthex_querier_requests_total{code=~"5.."}[5m]))

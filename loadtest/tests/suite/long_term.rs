@@ -1,4 +1,5 @@
 //! Reading old data through real processes: downsampled blocks and deletions.
+#![expect(clippy::disallowed_methods, reason = "tests use real time, files and processes")]
 
 pub(crate) mod downsampled;
 mod deletion;

@@ -193,7 +193,7 @@ async fn what_nobody_knows_yet_is_missed() {
 #[tokio::test]
 async fn a_read_that_began_before_the_ring_was_known_keeps_its_warning() {
     let lack = "the ring is not known yet";
-    let fanout = Fanout::new(vec![]);
+    let fanout = Fanout::new(vec![]).with_policy(Policy::Partial);
     fanout.set_sources(vec![Source::sole("store", Memory::new().shared())], 0);
     fanout.set_lack(Some(lack));
     let select = fanout.tenant(&Tenant::default());

@@ -398,7 +398,6 @@ impl World {
     }
 
     /// Gives the node the time to list the bucket.
-    #[expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
     fn check(&self) -> Result<()> {
         let check_tenant = |tenant| {
             if !self.model.lacks_raw {
