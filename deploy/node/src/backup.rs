@@ -3,6 +3,7 @@
 pub(crate) mod copy;
 pub(crate) mod inventory;
 pub(crate) mod objects;
+pub(crate) mod deletions;
 pub(crate) mod manifest;
 pub(crate) mod create;
 pub(crate) mod restore;

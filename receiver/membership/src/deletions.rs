@@ -250,7 +250,8 @@ impl Deletions {
         let parts = self.gateway.deletion_parts(tenant, id).await.map_err(cannot_cancel)?;
         let records = self.ingester.deletion_records();
         let is_wanted = |request: &DeletionRequest| request.id() == id && request.tenant() == tenant.as_str();
-        let (request, state) = match (parts.first(), records.iter().find(|record| is_wanted(&record.request))) {
+        let record = records.iter().find(|record| is_wanted(&record.request));
+        let (request, state) = match (parts.first(), record) {
             (Some(part), _) => (part.request.whole(), part.state),
             (None, Some(record)) => (record.request.clone(), record.state),
             (None, None) => return Ok(Cancellation::Unknown),
@@ -273,9 +274,17 @@ impl Deletions {
             }
         };
         let decision = Decision::cancel(self.env.clock.now(), corrections);
+        // In a ring, the members that the request names tell the same.
+        let lacks_undo = record.is_none() && state == DeletionState::Undecided && !request.has_members();
         let tenant = tenant.clone();
         let cancelled = self.detached(async move |this| this.cancel_everywhere(&tenant, request, decision).await);
         let mut cancellation = cancelled.await?;
+        if let (Cancellation::Done(warnings), true) = (&mut cancellation, lacks_undo) {
+            warnings.push(format!(
+                "this node has no undo copy of deletion {id}; samples that were not uploaded at the deletion are \
+                 restored only by the node that took it, from its data directory"
+            ));
+        }
         if let (Cancellation::Done(warnings), Some(gap)) = (&mut cancellation, gaps.first()) {
             warnings.push(format!(
                 "not all samples that were written since the deletion could be compared with the restored ones ({gap}); \

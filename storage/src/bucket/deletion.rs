@@ -213,6 +213,11 @@ impl DeletionRequest {
         self.terms.as_ref().is_some_and(|terms| terms.purge)
     }
 
+    /// False for the requests of earlier releases, and for those that a cancellation stores.
+    pub fn has_terms(&self) -> bool {
+        self.terms.is_some()
+    }
+
     /// Whether it was requested in a ring.
     pub fn has_members(&self) -> bool {
         self.members().next().is_some()
@@ -265,7 +270,7 @@ impl DeletionRequest {
     }
 
     /// Whether the block is covered, pending or not.
-    pub(crate) fn covers(&self, meta: &BlockMeta) -> bool {
+    pub fn covers(&self, meta: &BlockMeta) -> bool {
         self.group_of(meta).is_some()
     }
 

@@ -1,6 +1,6 @@
 //! Creates, cancels and lists the deletion requests of the bucket.
 
-use super::{Gateway, Shared, streams::Streams, sync::Ledger};
+use super::{Gateway, GatewaySettings, Shared, streams::Streams, sync::Ledger};
 use crate::{
     block::BlockMeta,
     bucket::{
@@ -245,6 +245,37 @@ impl Gateway {
         }
         Ok(reports.into_values().collect())
     }
+}
+
+/// A further part of the deletion that consists of `parts`, for those of `copies` that it would have covered if they had
+/// been in the bucket; `None` if there is none. `known` are all blocks of the bucket, and `random` completes the id.
+pub fn part_for_copies(
+    parts: &[&DeletionRequest],
+    copies: &[&BlockMeta],
+    known: &[&BlockMeta],
+    settings: &GatewaySettings,
+    random: u128,
+) -> Result<Option<DeletionRequest>, String> {
+    let Some(first) = parts.first() else { return Ok(None) };
+    let (range, mut span) = (first.requested_range(), None::<TimeRange>);
+    let mut part = first.part(Ulid::from_parts(first.id().timestamp_ms(), random));
+    let selectors = first.matchers().map_err(|error| error.to_string())?;
+    let streams = Streams::new(settings, &settings.replica_labels, known.iter().copied());
+    for meta in copies.iter().filter(|meta| meta.range().overlaps(range)) {
+        let owner = streams.owner(meta).ok();
+        let Some((_, visible)) = owner.filter(|(owner, _)| owner.as_str() == first.tenant()) else {
+            continue;
+        };
+        if !parts.iter().any(|part| part.covers(meta)) && !rewrite_selectors(selectors, &visible).is_empty() {
+            part.cover(meta, visible.iter().map(|(name, _)| name.to_owned()).collect());
+            let (held, before) = (meta.range(), span.unwrap_or(meta.range()));
+            span = Some(TimeRange::new(before.min.min(held.min), before.max.max(held.max)));
+        }
+    }
+    Ok(span.map(|span| {
+        part.narrow(range.intersect(span));
+        part
+    }))
 }
 
 impl Shared {

@@ -37,6 +37,7 @@ mod metrics;
 mod versions;
 
 pub use coverage::LocalData;
+pub use deletions::part_for_copies;
 pub(crate) use owners::owners;
 pub use remote::BLOCK_VANISHED;
 pub use resolutions::{Choice, choose_resolutions, skip_matcher, source_hash};

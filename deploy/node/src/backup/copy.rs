@@ -72,6 +72,24 @@ pub(crate) async fn copy_block(
     Ok(Copied { checksums, meta, id })
 }
 
+/// Whether the files of a block have these checksums.
+pub(crate) async fn has_checksums(
+    store: &dyn ObjectStore,
+    listing: &BlockListing,
+    expected: &Checksums,
+) -> Result<bool> {
+    let mut found = Checksums::new();
+    for (name, bytes) in block_files(listing) {
+        let (path, mut crc32c) = (block_object(listing.ulid, name), 0);
+        for start in (0..bytes).step_by(PART_BYTES as usize) {
+            let part = store.get_range(&path, start..bytes.min(start + PART_BYTES)).await;
+            crc32c = crc32c::crc32c_append(crc32c, &part.with_context(|| format!("read {path}"))?);
+        }
+        found.insert(name.clone(), Checksum { bytes, crc32c });
+    }
+    Ok(found == *expected)
+}
+
 async fn copy_object(
     (source, target): (&dyn ObjectStore, &dyn ObjectStore),
     path: &Path,

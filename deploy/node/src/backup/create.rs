@@ -1,7 +1,7 @@
 //! Makes a backup while the bucket keeps changing, and deletes old backups.
 
 use super::{
-    copy::{BLOCKS_IN_FLIGHT, block_files, copy_block, delete, get_optional, is_not_found, put},
+    copy::{BLOCKS_IN_FLIGHT, block_files, copy_block, delete, get, get_optional, has_checksums, is_not_found, put},
     inventory::{Block, Inventory},
     manifest::{self, CHECKSUMS_DIR, CONTENT_DIR, Entry, MARKER, Manifest},
     objects::{self, OBJECTS_IN_FLIGHT, RULES_DIR},
@@ -10,7 +10,7 @@ use anyhow::{Result, anyhow, bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::{ObjectStore, path::Path};
 use std::{collections::BTreeSet, num::NonZeroUsize};
-use storage::bucket::{delete_block, list_blocks, removed_blocks};
+use storage::bucket::{NO_COMPACT_MARK_FILE, block_object, delete_block, list_blocks, removed_blocks};
 use ulid::Ulid;
 
 /// How often a backup starts over because a compactor removed blocks. What was copied is not copied again.
@@ -125,17 +125,41 @@ impl<'a> Backup<'a> {
                 let bytes = block_files(&block.listing).map(|(_, size)| size).sum();
                 block.whole().map(|meta| Entry::new(meta, bytes))
             };
+            // The mark tells later backups and restores that the copy is as damaged as the original.
+            let quarantine = async || {
+                let path = block_object(id, NO_COMPACT_MARK_FILE);
+                put(target, &path, get(source, &path).await?).await
+            };
             // An earlier copy also stands in for an original that was damaged since.
             let earlier = stored.blocks.get(&id).filter(|_| recorded.contains(&id));
-            if let Some(Ok(entry)) = earlier.map(|block| entry(block)) {
-                return Ok((entry, false));
+            if let Some(earlier) = earlier
+                && let Ok(entry) = entry(earlier)
+            {
+                match (&earlier.quarantine, &block.quarantine) {
+                    (None, Some(reason)) => {
+                        let checksums = manifest::read_checksums(target, id).await;
+                        let checksums = checksums.map_err(|error| anyhow!("{error:#}"))?;
+                        let is_same = has_checksums(source, &block.listing, &checksums).await?;
+                        if is_same {
+                            quarantine().await?;
+                        }
+                        return Ok((entry, false, is_same.then(|| reason.clone())));
+                    }
+                    // The original was restored or released.
+                    (Some(_), None) if block.whole().is_ok() => {}
+                    (damage, _) => return Ok((entry, false, damage.clone())),
+                }
             }
             let entry = entry(block).map_err(|problem| anyhow!(problem))?;
             let copied = copy_block((source, target), &block.listing, None).await?;
             let checksums = serde_json::to_vec(&copied.checksums)?;
             put(target, &manifest::checksums_path(id), checksums.into()).await?;
+            match block.quarantine {
+                Some(_) => quarantine().await?,
+                None => stored.release(target, id).await?,
+            }
             copied.publish(target).await?;
-            anyhow::Ok((entry, true))
+            anyhow::Ok((entry, true, block.quarantine.clone()))
         };
         let copies = listing.live().map(async |block| (block, copy(block).await));
         let mut copies = stream::iter(copies).buffer_unordered(BLOCKS_IN_FLIGHT);
@@ -144,12 +168,11 @@ impl<'a> Backup<'a> {
         while let Some((block, copied)) = copies.next().await {
             let id = block.listing.ulid;
             match copied {
-                Ok((entry, is_new)) => {
+                Ok((entry, is_new, damage)) => {
                     if is_new {
                         self.copied = (self.copied.0 + 1, self.copied.1 + entry.bytes);
                         tracing::info!(block = %id, bytes = entry.bytes, "copied a block");
                     }
-                    let damage = block.quarantine.iter().filter(|_| is_new);
                     problems.extend(damage.map(|reason| format!("block {id} is quarantined: {reason}")));
                     self.manifest.blocks.insert(id, entry);
                 }

@@ -115,6 +115,11 @@ impl Inventory {
         blocks.filter(|block| !block.listing.is_marked_for_deletion() || self.orphans.contains(&block.listing.ulid))
     }
 
+    /// The `meta.json` of each live block that has a valid one.
+    pub(crate) fn metas(&self) -> impl Iterator<Item = &BlockMeta> {
+        self.live().filter_map(|block| block.meta.as_ref().ok())
+    }
+
     /// Whether the block, or a successor at its resolution, is intact and not marked for deletion.
     pub(crate) fn holds(&self, meta: &BlockMeta) -> bool {
         let wanted = sources(meta);

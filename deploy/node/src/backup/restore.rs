@@ -2,16 +2,20 @@
 
 use super::{
     copy::{BLOCKS_IN_FLIGHT, block_files, copy_block, get_optional, put},
+    deletions::{Target, describe, hides_present, in_force, is_older, is_within},
     inventory::Inventory,
     manifest::{Entry, Manifest, read_checksums, read_content},
     objects::{self, Kind},
 };
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use futures::{StreamExt as _, stream};
-use model::time::TimeRange;
+use model::{env::Env, time::TimeRange};
 use object_store::{ObjectStore, path::Path};
-use std::collections::{BTreeMap, BTreeSet};
-use storage::bucket::{DELETIONS_DIR, DeletionRequest, list_deletions};
+use std::collections::BTreeSet;
+use storage::{
+    block::BlockMeta,
+    bucket::{DeletionRequest, DeletionState, StoredDeletion, list_deletion_states},
+};
 use ulid::Ulid;
 
 /// The part of a backup to restore.
@@ -55,6 +59,7 @@ pub(crate) struct Report {
 
 /// One restore.
 pub(crate) struct Restore<'a> {
+    pub(crate) env: &'a Env,
     pub(crate) backup: &'a dyn ObjectStore,
     pub(crate) target: &'a dyn ObjectStore,
     pub(crate) manifest: &'a Manifest,
@@ -71,9 +76,21 @@ impl Restore<'_> {
         blocks.retain(|(_, block)| self.selection.has_block(block));
         let tenants = BTreeSet::from_iter(blocks.iter().map(|(_, block)| self.selection.tenant_of(block)));
         report.tenants.extend(tenants.iter().map(|tenant| (*tenant).to_owned()));
+        let (default, all) = (&self.selection.default_tenant, self.manifest.blocks.values());
+        let unlabeled = all.filter(|block| block.tenant.is_none()).count();
+        if unlabeled > 0 && !self.selection.has_tenant(default) {
+            report.warnings.push(format!(
+                "{unlabeled} blocks have no tenant label and are left out as those of tenant {default}; \
+                 --tenant.default names their tenant"
+            ));
+        }
+        let stored = Inventory::read(self.backup, &Inventory::default()).await?;
+        let present = Inventory::read(self.target, &Inventory::default()).await?;
+        let metas = blocks.iter().filter_map(|(id, _)| stored.blocks.get(id)?.whole().ok());
         // First, so that the target never serves deleted samples.
-        self.restore_deletions(&tenants, &mut report).await?;
-        self.restore_blocks(blocks, &mut report).await?;
+        self.restore_deletions(&tenants, &Vec::from_iter(metas), &present, &mut report)
+            .await?;
+        self.restore_blocks(blocks, &stored, &present, &mut report).await;
         if self.selection.range.is_none() {
             self.restore_rules(&mut report).await?;
         }
@@ -94,72 +111,190 @@ impl Restore<'_> {
         }
     }
 
-    async fn restore_deletions(&self, tenants: &BTreeSet<&str>, report: &mut Report) -> Result<()> {
-        let present = BTreeSet::from_iter(objects::deletions(self.target).await?);
+    /// Restores the requests that concern the selected `blocks`, and extends the target's newer ones to them.
+    async fn restore_deletions(
+        &self,
+        tenants: &BTreeSet<&str>,
+        blocks: &[&BlockMeta],
+        present: &Inventory,
+        report: &mut Report,
+    ) -> Result<()> {
+        let is_everything = self.selection.tenants.is_empty() && self.selection.range.is_none();
+        // The tenant of blocks without a tenant label may not be known here.
+        let is_selected = |request: &DeletionRequest| {
+            is_everything || tenants.contains(request.tenant()) || blocks.iter().any(|meta| request.covers(meta))
+        };
+        // The backup bucket shows the requests of its newest backup.
+        let (newest, current) = (
+            list_deletion_states(self.backup).await?,
+            list_deletion_states(self.target).await?,
+        );
+        let is_cancelled = |stored: &&StoredDeletion| stored.state == DeletionState::Cancelled;
+        let cancelled = newest.iter().chain(&current).filter(is_cancelled);
+        let cancelled = BTreeSet::from_iter(cancelled.map(|stored| stored.request.deletion_id()));
+        let paths = BTreeSet::from_iter(objects::deletions(self.target).await?);
         let (mut requests, mut objects) = (BTreeSet::new(), Vec::new());
         for (kind, path, digest) in self.objects() {
             let (Kind::Deletion(id) | Kind::DeletionState(id)) = kind else {
                 continue;
             };
+            let is_request = kind == Kind::Deletion(id);
             // A cancelled request is stored under another name.
             match serde_json::from_slice::<DeletionRequest>(&read_content(self.backup, digest).await?) {
-                Ok(request) if tenants.contains(request.tenant()) => requests.extend([id, request.deletion_id()]),
-                Err(error) if kind == Kind::Deletion(id) => bail!("parse {path} of the backup: {error}"),
+                Ok(request) if is_selected(&request) => {
+                    requests.extend([id, request.deletion_id()]);
+                    if is_request && !paths.contains(&path) {
+                        if cancelled.contains(&request.deletion_id()) {
+                            let warning = format!("{} was cancelled, and is not restored", describe(&request));
+                            report.warnings.push(warning);
+                            continue;
+                        }
+                        report.warnings.extend(hides_present(&request, present));
+                    }
+                }
+                Err(error) if is_request => bail!("parse {path} of the backup: {error}"),
                 // A decision names no tenant, and may have no request.
-                Err(_) if self.selection.tenants.is_empty() && !tenants.is_empty() => requests.extend([id]),
+                Err(_) if is_everything => requests.extend([id]),
                 _ => {}
             }
-            objects.push((kind == Kind::Deletion(id), id, path, digest));
+            objects.push((is_request, id, path, digest));
         }
-        // A request must not be seen without its cancellation.
+        // A request must not be seen without its decision.
         objects.sort();
-        let is_cancelled = |id: Ulid| present.contains(&Path::from(format!("{DELETIONS_DIR}/{id}.cancelled")));
+        let mut added = BTreeSet::new();
         for (is_request, id, path, digest) in objects {
-            if requests.contains(&id) && !present.contains(&path) && !is_cancelled(id) {
+            if requests.contains(&id) && !paths.contains(&path) {
                 self.write(&path, digest).await?;
                 report.deletions += usize::from(is_request);
+                added.extend(is_request.then_some(id));
             }
         }
-        let mut later = BTreeMap::new();
-        for store in [self.backup, self.target] {
-            let all = list_deletions(store).await?.into_iter();
-            later.extend(all.map(|request| (request.id(), request)));
-        }
-        for (id, request) in later {
-            if tenants.contains(request.tenant()) && !requests.contains(&id) {
-                let effect = match present.contains(&Path::from(format!("{DELETIONS_DIR}/{id}.json"))) {
-                    true => "It stays in force, but may not cover the restored blocks",
-                    false => "The restored blocks have those samples",
-                };
+        self.cover_leftovers(&added, blocks, present, report).await?;
+        let (newest, current) = (in_force(&newest), in_force(&current));
+        for (id, parts) in newest {
+            let is_absent = !requests.contains(&id) && !current.contains_key(&id) && !cancelled.contains(&id);
+            if is_absent && !blocks.is_empty() && is_selected(parts[0]) {
                 report.warnings.push(format!(
-                    "deletion request {id} of tenant {} ({}) is newer than the backup. {effect}; repeat it to be sure \
-                     that they are deleted",
-                    request.tenant(),
-                    request.selector_texts().join(", "),
+                    "{} is newer than the backup. The restored blocks have those samples; repeat it to delete them",
+                    describe(parts[0])
+                ));
+            }
+        }
+        let later = current.into_iter().filter(|(id, _)| !requests.contains(id));
+        self.extend_deletions(later.map(|(_, parts)| parts), blocks, present, report)
+            .await
+    }
+
+    fn destination<'a>(&'a self, present: &'a Inventory) -> Target<'a> {
+        Target {
+            env: self.env,
+            store: self.target,
+            present,
+            default_tenant: &self.selection.default_tenant,
+        }
+    }
+
+    /// Extends the `added` requests to the target's blocks from older backups that have no successor in this one.
+    async fn cover_leftovers(
+        &self,
+        added: &BTreeSet<Ulid>,
+        blocks: &[&BlockMeta],
+        present: &Inventory,
+        report: &mut Report,
+    ) -> Result<()> {
+        let sources = BTreeSet::from_iter(blocks.iter().flat_map(|meta| &meta.compaction.sources));
+        let is_leftover = |meta: &&BlockMeta| {
+            let is_replaced = meta.compaction.sources.iter().any(|source| sources.contains(source));
+            !is_replaced && !self.manifest.blocks.contains_key(&meta.ulid)
+        };
+        let leftovers = Vec::from_iter(present.metas().filter(is_leftover));
+        if added.is_empty() || leftovers.is_empty() {
+            return Ok(());
+        }
+        let mut earlier = BTreeSet::new();
+        for id in Manifest::ids(self.backup).await? {
+            // Without it, its blocks get a warning.
+            if id < self.manifest.id
+                && let Ok(manifest) = Manifest::read(self.backup, id).await
+            {
+                earlier.extend(manifest.blocks.into_keys());
+            }
+        }
+        let (target, mut stored) = (self.destination(present), list_deletion_states(self.target).await?);
+        stored.retain(|stored| stored.state == DeletionState::Final);
+        for (_, parts) in in_force(&stored).into_iter().filter(|(id, _)| added.contains(id)) {
+            let is_affected = |meta: &&BlockMeta| is_older(meta, parts[0]) && is_within(meta, &parts);
+            let affected = leftovers.iter().copied().filter(is_affected);
+            let (copies, others): (Vec<_>, Vec<_>) = affected.partition(|meta| earlier.contains(&meta.ulid));
+            let (extension, rest) = (target.plan(&parts, &copies)?, target.plan(&parts, &others)?);
+            target.extend(&extension).await?;
+            if extension.is_partial || rest.is_partial || rest.covered > 0 {
+                report.warnings.push(format!(
+                    "{} does not cover all older blocks of the bucket; repeat it to delete their samples",
+                    describe(parts[0])
                 ));
             }
         }
         Ok(())
     }
 
-    async fn restore_blocks(&self, mut blocks: Vec<(&Ulid, &Entry)>, report: &mut Report) -> Result<()> {
-        let stored = Inventory::read(self.backup, &Inventory::default()).await?;
-        let present = Inventory::read(self.target, &Inventory::default()).await?;
+    /// Extends the target's deletions that the backup lacks to the blocks that will be restored.
+    async fn extend_deletions(
+        &self,
+        deletions: impl Iterator<Item = Vec<&DeletionRequest>>,
+        blocks: &[&BlockMeta],
+        present: &Inventory,
+        report: &mut Report,
+    ) -> Result<()> {
+        let target = self.destination(present);
+        let missing = Vec::from_iter(blocks.iter().copied().filter(|meta| !present.holds(meta)));
+        for parts in deletions {
+            let (extension, name) = (target.plan(&parts, &missing)?, describe(parts[0]));
+            let is_newer = parts[0].id().timestamp_ms() > self.manifest.id.timestamp_ms();
+            if is_newer && !self.dry_run {
+                target.extend(&extension).await?;
+            }
+            let is_covered = |meta: &&BlockMeta| parts.iter().any(|part| part.is_pending_for(meta));
+            if extension.is_partial || (!is_newer && extension.covered > 0) {
+                report.warnings.push(format!(
+                    "{name} is not in the backup, and does not cover all restored blocks; repeat it to delete their samples"
+                ));
+            } else if extension.covered > 0 || missing.iter().any(is_covered) {
+                report.warnings.push(format!(
+                    "{name} is not in the backup, and applies to the restored blocks too; to get its samples back, \
+                     restore into an empty bucket, or cancel it if it is not final"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    async fn restore_blocks(
+        &self,
+        mut blocks: Vec<(&Ulid, &Entry)>,
+        stored: &Inventory,
+        present: &Inventory,
+        report: &mut Report,
+    ) {
         // A compactor on the target would otherwise downsample again what is about to arrive.
         blocks.sort_by_key(|(_, block)| -block.resolution);
         let restores = blocks.into_iter().map(async |(id, block)| {
-            let restored = self.restore_block(*id, &stored, &present).await;
+            let restored = self.restore_block(*id, stored, present).await;
             (id, block, restored)
         });
         let mut restores = stream::iter(restores).buffered(BLOCKS_IN_FLIGHT);
         while let Some((id, block, restored)) = restores.next().await {
             match restored {
-                Ok(true) => report.blocks.push(block.clone()),
+                Ok(true) => {
+                    report.blocks.push(block.clone());
+                    let damage = stored.blocks.get(id).and_then(|block| block.quarantine.as_ref());
+                    let failure = |reason| format!("block {id} was damaged when it was backed up: {reason}");
+                    report.failures.extend(damage.map(failure));
+                }
                 Ok(false) => report.present += 1,
                 Err(error) => report.failures.push(format!("block {id}: {error:#}")),
             }
         }
-        Ok(())
     }
 
     /// Returns `false` if the target has its samples already.

@@ -5,7 +5,7 @@ use super::{
     server::{Credentials, call, server},
 };
 use crate::{
-    backup::{create, manifest::Limits},
+    backup::{create, deletions::describe, manifest::Limits},
     ops::{banner::say, views::flush::Flushed},
     settings::bucket,
 };
@@ -16,6 +16,7 @@ use model::env::Env;
 use object_store::ObjectStore;
 use serde_json::Value;
 use std::{num::NonZeroUsize, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
+use storage::bucket::{DeletionState, list_deletion_states};
 use ulid::Ulid;
 
 /// Longer than the server waits for its members.
@@ -93,6 +94,17 @@ impl Backup {
             manifest.id,
             manifest.blocks.len(),
         ));
+        // An unreadable request is no reason to fail: it is copied as it is.
+        for stored in list_deletion_states(&*target).await.unwrap_or_default() {
+            let (request, now) = (&stored.request, env.clock.now());
+            let is_open = stored.state == DeletionState::Undecided && request.refusal(stored.state, now).is_none();
+            if is_open && request.id() == request.deletion_id() {
+                tracing::warn!(
+                    "{} can still be cancelled, but the backup lacks the deleted samples that were not uploaded yet",
+                    describe(request)
+                );
+            }
+        }
         if !manifest.problems.is_empty() {
             bail!("the backup is incomplete:\n{}", manifest.problems.join("\n"));
         }

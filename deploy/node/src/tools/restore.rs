@@ -87,6 +87,7 @@ impl Restore {
             "the bucket to restore into is a backup bucket; name the bucket that Narthex uses"
         );
         let restore = restore::Restore {
+            env,
             backup: &*backup,
             target: &*target,
             manifest: &manifest,

@@ -3,7 +3,8 @@
 use super::bucket::Location;
 use crate::{
     backup::{
-        copy::{copy_block, get, put},
+        copy::{copy_block, get, get_optional, put},
+        deletions::{Target, describe, hides_present, in_force, is_older, is_within},
         inventory::{Block, Inventory},
         objects::{self, Kind},
     },
@@ -13,7 +14,7 @@ use crate::{
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use config::{Secret, reload};
-use model::{env::Env, matcher::Matcher};
+use model::{env::Env, external::TENANT_LABEL, matcher::Matcher, tenant::DEFAULT_TENANT};
 use object_store::ObjectStore;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +24,9 @@ use std::{
 };
 use storage::{
     block::BlockMeta,
-    bucket::{upload_block, upload_block_with_labels},
+    bucket::{
+        DeletionRequest, DeletionState, list_deletion_states, removed_blocks, upload_block, upload_block_with_labels,
+    },
 };
 use ulid::Ulid;
 
@@ -76,14 +79,21 @@ impl Replicate {
             bail!("block {id} is not in the bucket, or is marked for deletion");
         }
         blocks.retain(|block| self.id.is_empty() || self.id.contains(&block.listing.ulid));
-        // First, so that the target never serves deleted samples; and a cancellation before its request.
-        let known = BTreeSet::from_iter(objects::deletions(&*target).await?);
-        let mut deletions = objects::deletions(&*source).await?;
-        deletions.sort_by_key(|path| matches!(Kind::of(path.as_ref()), Some(Kind::Deletion(_))));
-        for path in deletions.iter().filter(|path| !known.contains(path)) {
-            put(&*target, path, get(&*source, path).await?).await?;
-        }
         let present = Inventory::read(&*target, &Inventory::default()).await?;
+        let metas = blocks.iter().filter_map(|block| block.whole().ok());
+        let selected = Vec::from_iter(metas.filter(|meta| self.selects(meta, &selector)));
+        if selected.is_empty() {
+            tracing::warn!("the source bucket has no block that is selected");
+        }
+        let destination = Target {
+            env,
+            store: &*target,
+            present: &present,
+            default_tenant: DEFAULT_TENANT,
+        };
+        // First, so that the target never serves deleted samples.
+        let in_source = self.copy_deletions(&*source, &destination, &selected).await?;
+        extend_deletions(&*source, &destination, &selected, &in_source).await?;
         let (mut copied, mut failed) = (0, 0);
         for block in blocks {
             let id = block.listing.ulid;
@@ -109,6 +119,53 @@ impl Replicate {
         })
     }
 
+    /// Copies the requests that the target lacks. With `--matcher` or `--id` it leaves out those of other tenants, whose
+    /// selectors are none of the target's business. Returns the ids of the source's deletions.
+    async fn copy_deletions(
+        &self,
+        source: &dyn ObjectStore,
+        target: &Target<'_>,
+        selected: &[&BlockMeta],
+    ) -> anyhow::Result<BTreeSet<Ulid>> {
+        let known = BTreeSet::from_iter(objects::deletions(target.store).await?);
+        let mut paths = objects::deletions(source).await?;
+        let stored = list_deletion_states(source).await?;
+        let blocks = || selected.iter().copied().chain(target.present.metas());
+        let labels = blocks().filter_map(|meta| meta.thanos.as_ref()?.labels.get(TENANT_LABEL));
+        let tenants = BTreeSet::from_iter(labels.map(String::as_str));
+        let is_wanted = |request: &DeletionRequest| {
+            (self.matcher.is_none() && self.id.is_empty())
+                || tenants.contains(request.tenant())
+                || blocks().any(|meta| request.covers(meta))
+        };
+        let requests = || stored.iter().map(|stored| &*stored.request);
+        let id_of = |path: &object_store::path::Path| match Kind::of(path.as_ref()) {
+            Some(Kind::Deletion(id) | Kind::DeletionState(id)) => Some(id),
+            _ => None,
+        };
+        let wanted = requests().filter(|request| is_wanted(request));
+        let mut wanted = BTreeSet::from_iter(wanted.flat_map(|request| [request.id(), request.deletion_id()]));
+        wanted.extend(known.iter().filter_map(id_of));
+        paths.retain(|path| !known.contains(path) && id_of(path).is_some_and(|id| wanted.contains(&id)));
+        // A request must not be seen without its cancellation.
+        let is_request = |path: &object_store::path::Path| matches!(Kind::of(path.as_ref()), Some(Kind::Deletion(_)));
+        paths.sort_by_key(is_request);
+        let known = BTreeSet::from_iter(known.iter().filter_map(id_of));
+        for path in paths {
+            // A cancellation may have removed it.
+            let Some(content) = get_optional(source, &path).await? else {
+                continue;
+            };
+            put(target.store, &path, content).await?;
+            let new = id_of(&path).filter(|id| is_request(&path) && !known.contains(id));
+            let request = requests().find(|request| Some(request.id()) == new);
+            if let Some(warning) = request.and_then(|request| hides_present(request, target.present)) {
+                tracing::warn!("{warning}");
+            }
+        }
+        Ok(requests().map(DeletionRequest::deletion_id).collect())
+    }
+
     fn selects(&self, meta: &BlockMeta, selector: &[Matcher]) -> bool {
         let value = |name: &str| meta.thanos.as_ref()?.labels.get(name).map(String::as_str);
         let resolution = Duration::from_millis(meta.resolution().unsigned_abs());
@@ -118,6 +175,52 @@ impl Replicate {
                 .iter()
                 .all(|matcher| matcher.matches(value(&matcher.name).unwrap_or("")))
     }
+}
+
+/// Extends the target's final deletions to the copies of blocks that were emptied in either bucket. Warns of deletions
+/// that the source lacks and that do not cover what it is about to deliver.
+async fn extend_deletions(
+    source: &dyn ObjectStore,
+    target: &Target<'_>,
+    selected: &[&BlockMeta],
+    in_source: &BTreeSet<Ulid>,
+) -> anyhow::Result<()> {
+    let stored = list_deletion_states(target.store).await?;
+    if stored.is_empty() {
+        return Ok(());
+    }
+    let mut removed = removed_blocks(source).await?;
+    removed.extend(removed_blocks(target.store).await?);
+    let is_removed = |meta: &&BlockMeta| removed.contains(meta.compaction.sources.first().unwrap_or(&meta.ulid));
+    let missing = Vec::from_iter(selected.iter().copied().filter(|meta| !target.present.holds(meta)));
+    let copies = Vec::from_iter(missing.iter().copied().chain(target.present.metas()).filter(is_removed));
+    // Nothing is emptied earlier, and a cancellation in the source would not reach a part that only the target has.
+    let finals = stored.iter().filter(|stored| stored.state == DeletionState::Final);
+    let finals = BTreeSet::from_iter(finals.map(|stored| stored.request.deletion_id()));
+    for (id, parts) in in_force(&stored) {
+        let is_emptied = |meta: &&BlockMeta| {
+            finals.contains(&id) && is_removed(meta) && is_older(meta, parts[0]) && is_within(meta, &parts)
+        };
+        let emptied = Vec::from_iter(copies.iter().copied().filter(is_emptied));
+        let is_doubtful = |meta: &&BlockMeta| !in_source.contains(&id) && is_older(meta, parts[0]) && !is_emptied(meta);
+        let doubtful = Vec::from_iter(missing.iter().copied().filter(is_doubtful));
+        let (extension, rest) = (target.plan(&parts, &emptied)?, target.plan(&parts, &doubtful)?);
+        target.extend(&extension).await?;
+        if extension.covered > 0 {
+            say(format_args!(
+                "{}: extended to {} blocks",
+                describe(parts[0]),
+                extension.covered
+            ));
+        }
+        if extension.is_partial || rest.is_partial || rest.covered > 0 {
+            tracing::warn!(
+                "{} does not cover all copies of older blocks; repeat it on the target to delete their samples",
+                describe(parts[0])
+            );
+        }
+    }
+    Ok(())
 }
 
 async fn replicate_block(

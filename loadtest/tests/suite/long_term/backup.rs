@@ -3,9 +3,9 @@
 use super::site::{Site, damage, get, post, server_flag, write};
 use crate::{
     compaction::history,
-    equivalence::deployment::{Deployment, client, eventually},
+    equivalence::deployment::{Deployment, client, cut, eventually},
 };
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use loadtest::{clock::now_ms, process::Server};
 use serde_json::{Value, json};
 
@@ -30,6 +30,129 @@ fn expect_count(server: &Server, tenant: &str, expected: Option<&str>) -> Result
 fn assert_fails(result: Result<String>, part: &str) {
     let text = format!("{:#}", result.unwrap_err());
     assert!(text.contains(part), "{text}");
+}
+
+/// Deletes the metric `m` of the tenant `main`, and returns the id of the deletion.
+fn delete(server: &Server, parameters: &str) -> Result<String> {
+    let path = format!("/api/v1/admin/tsdb/delete_series?match[]=m{parameters}");
+    post(server, "main", &path, "text/plain", "")?;
+    let listed = get(server, "main", "admin/tsdb/deletions")?;
+    let newest = listed.as_array().and_then(|all| all.last()?["id"].as_str());
+    Ok(newest.context("no deletion")?.to_owned())
+}
+
+fn cancel(server: &Server, id: &str) -> Result<()> {
+    let path = format!("/api/v1/admin/tsdb/cancel_deletion?id={id}");
+    post(server, "main", &path, "text/plain", "")
+}
+
+/// Uploads four blocks with one sample of `m` each, which the compactor merges into one.
+fn upload_four_blocks(server: &Server) -> Result<()> {
+    let start = (now_ms() / DAY - 3) * DAY;
+    write(server, "main", "m", &[0, 1, 2, 3].map(|n| (start + n * DAY / 12, 1.0)))?;
+    cut(server)
+}
+
+#[test]
+fn purged_samples_do_not_return_from_a_backup_or_a_replica() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups, copy, other] = ["a", "b", "c", "d"].map(|name| Site::new(dir.path(), name).unwrap());
+    let (node, to) = (site.launch()?.start()?, backups.flag("objstore-backup"));
+    upload_four_blocks(&node)?;
+    write(&node, "acme", "m", &[(now_ms(), 1.0)])?;
+    site.run("tools backup", &[&to, &server_flag(&node)])?;
+    site.run("tools bucket replicate", &[&copy.flag("objstore-to")])?;
+    let standby = Site::new(dir.path(), "e")?;
+    standby.run("tools restore", &[&to])?;
+    site.run("compact", &NO_DELAYS)?;
+    delete(&node, "&purge=true")?;
+    site.run("compact", &NO_DELAYS)?;
+    assert_eq!(site.live_blocks()?.len(), 1);
+    write(&node, "main", "m", &[((now_ms() / DAY - 3) * DAY + DAY / 12, 5.0)])?;
+    cut(&node)?;
+    node.kill()?;
+
+    let report = site.run("tools bucket replicate", &[&copy.flag("objstore-to")])?;
+    assert!(report.contains("extended to 3 blocks"), "{report}");
+    let manifest = std::fs::read_dir(backups.bucket.join("narthex-backup/manifests"))?.next();
+    let older = format!(
+        "--backup={}",
+        &manifest.context("no backup")??.file_name().to_string_lossy()[..26]
+    );
+    site.run("tools backup", &[&to, "--bucket-only"])?;
+    standby.run("tools restore", &[&to])?;
+    let report = site.run("tools restore", &[&to, &older])?;
+    assert!(report.contains("applies to the restored blocks too"), "{report}");
+    for site in [&site, &copy, &standby] {
+        let node = site.launch()?.start()?;
+        expect_count(&node, "acme", Some("1"))?;
+        expect_count(&node, "main", Some("1"))?;
+    }
+    let only_acme = [&*other.flag("objstore-to"), "--matcher={tenant_id=\"acme\"}"];
+    site.run("tools bucket replicate", &only_acme)?;
+    assert!(other.live_blocks()?.len() == 1 && !other.bucket.join("narthex-deletions").exists());
+    Ok(())
+}
+
+#[test]
+fn a_restore_keeps_a_pending_deletion_and_leaves_out_a_cancelled_one() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups, first, second] = ["a", "b", "c", "d"].map(|name| Site::new(dir.path(), name).unwrap());
+    let (node, to) = (site.launch()?.start()?, backups.flag("objstore-backup"));
+    upload_four_blocks(&node)?;
+    node.kill()?;
+    // Like a sidecar's blocks, which belong to the default tenant of the node.
+    for (block, mut meta) in site.live_blocks()? {
+        meta["thanos"]["labels"] = json!({"cluster": "x"});
+        std::fs::remove_file(block.join("meta.json"))?;
+        std::fs::write(block.join("meta.json"), meta.to_string())?;
+    }
+    site.run("tools bucket replicate", &[&first.flag("objstore-to")])?;
+    let node = first.launch()?.start()?;
+    let id = delete(&node, "")?;
+    let report = first.run("tools backup", &[&to, &server_flag(&node)])?;
+    assert!(report.contains("can still be cancelled"), "{report}");
+    let older = report
+        .split_once("backup ")
+        .map(|(_, rest)| format!("--backup={}", &rest[..26]));
+    let report = site.run("tools restore", &[&to])?;
+    assert!(report.contains("from 4 blocks that were there before"), "{report}");
+
+    second.run("tools restore", &[&to])?;
+    let restored = second.launch()?.start()?;
+    assert_eq!(get(&restored, "main", "admin/tsdb/deletions")?[0]["pendingBlocks"], 4);
+    expect_count(&restored, "main", None)?;
+    assert_fails(cancel(&restored, &id).map(|()| String::new()), "has no undo copy");
+    expect_count(&restored, "main", Some("4"))?;
+
+    cancel(&node, &id)?;
+    first.run("tools backup", &[&to, "--bucket-only"])?;
+    let third = Site::new(dir.path(), "e")?;
+    let report = third.run("tools restore", &[&to, &older.context("no backup id")?])?;
+    assert!(report.contains("was cancelled, and is not restored"), "{report}");
+    expect_count(&third.launch()?.start()?, "main", Some("4"))
+}
+
+#[test]
+fn a_backup_is_incomplete_while_it_has_no_intact_copy_of_a_quarantined_block() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, intact, early, late] = ["a", "b", "c", "d"].map(|name| Site::new(dir.path(), name).unwrap());
+    history(8, 1).write(&site.bucket)?;
+    let back_up = |to: &Site| site.run("tools backup --bucket-only", &[&to.flag("objstore-backup")]);
+    back_up(&intact)?;
+    damage(&site.live_blocks()?[0].0)?;
+    back_up(&early)?;
+    assert_fails(site.run("compact", &NO_DELAYS), "1 quarantined");
+    for backups in [&early, &early, &late, &late] {
+        assert_fails(back_up(backups), "is quarantined");
+    }
+    let empty = Site::new(dir.path(), "e")?;
+    let restored = empty.run("tools restore", &[&early.flag("objstore-backup")]);
+    assert_fails(restored, "was damaged when it was backed up");
+    back_up(&intact)?;
+    site.run("tools restore", &[&intact.flag("objstore-backup")])?;
+    back_up(&early)?;
+    early.run("tools bucket verify --deep", &[]).map(drop)
 }
 
 #[test]

@@ -1,0 +1,125 @@
+//! Keeps deletions in force when blocks from another bucket arrive.
+//!
+//! A request names each block by one source. It does not cover copies of the other blocks that one was compacted from,
+//! so these get a further part of the request.
+
+use super::inventory::Inventory;
+use anyhow::{Result, anyhow};
+use model::{env::Env, tenant::Tenant};
+use object_store::ObjectStore;
+use std::collections::BTreeMap;
+use storage::{
+    block::BlockMeta,
+    bucket::{DELETIONS_DIR, DeletionRequest, DeletionState, StoredDeletion, write_deletion},
+    gateway::{GatewaySettings, part_for_copies},
+};
+use ulid::Ulid;
+
+/// The requests of each deletion that is not cancelled, by the deletion's id.
+pub(crate) fn in_force(stored: &[StoredDeletion]) -> BTreeMap<Ulid, Vec<&DeletionRequest>> {
+    let mut deletions = BTreeMap::<_, Vec<_>>::new();
+    for stored in stored.iter().filter(|stored| stored.state != DeletionState::Cancelled) {
+        let parts = deletions.entry(stored.request.deletion_id()).or_default();
+        parts.push(&*stored.request);
+    }
+    deletions
+}
+
+/// Whether every upload that the block was made of is older than the request.
+pub(crate) fn is_older(meta: &BlockMeta, request: &DeletionRequest) -> bool {
+    let newest = meta.compaction.sources.iter().max().unwrap_or(&meta.ulid);
+    newest.timestamp_ms() <= request.id().timestamp_ms()
+}
+
+/// Whether the block reaches into the time range of the blocks that a deletion covers.
+pub(crate) fn is_within(meta: &BlockMeta, parts: &[&DeletionRequest]) -> bool {
+    let overlaps = |part: &&DeletionRequest| part.has_blocks() && part.range().overlaps(meta.range());
+    parts.iter().any(overlaps)
+}
+
+/// Names a deletion in a message.
+pub(crate) fn describe(request: &DeletionRequest) -> String {
+    let (id, selectors) = (request.deletion_id(), request.selector_texts().join(", "));
+    format!("deletion request {id} of tenant {} ({selectors})", request.tenant())
+}
+
+/// A warning for a request that is new to a bucket, deletes from its blocks, and may have been cancelled there.
+pub(crate) fn hides_present(request: &DeletionRequest, present: &Inventory) -> Option<String> {
+    request.cancellable_until()?;
+    let count = present.metas().filter(|meta| request.is_pending_for(meta)).count();
+    (count > 0).then(|| {
+        format!(
+            "{} is new to the target bucket, and deletes samples from {count} blocks that were there before. If it was \
+             cancelled, remove {DELETIONS_DIR}/{}.json from the target before its compactor runs",
+            describe(request),
+            request.id()
+        )
+    })
+}
+
+/// The bucket that blocks are copied to.
+pub(crate) struct Target<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) store: &'a dyn ObjectStore,
+    pub(crate) present: &'a Inventory,
+    /// The tenant of blocks without a tenant label.
+    pub(crate) default_tenant: &'a str,
+}
+
+/// What it takes for a deletion to cover more blocks.
+#[derive(Default)]
+pub(crate) struct Extension {
+    part: Option<DeletionRequest>,
+    /// The number of blocks that it adds.
+    pub(crate) covered: usize,
+    /// Whether some blocks may keep deleted samples nevertheless.
+    pub(crate) is_partial: bool,
+}
+
+impl Target<'_> {
+    /// Plans to extend the deletion that consists of `parts` to `blocks`, which hold only samples from before it.
+    pub(crate) fn plan(&self, parts: &[&DeletionRequest], blocks: &[&BlockMeta]) -> Result<Extension> {
+        if blocks.is_empty() {
+            return Ok(Extension::default());
+        }
+        let known = Vec::from_iter(self.present.metas().chain(blocks.iter().copied()));
+        let mut settings = GatewaySettings::new("");
+        // The node that took the request knew whose blocks those without a tenant label are.
+        let is_unlabeled = |meta: &&&BlockMeta| {
+            let thanos = meta.thanos.as_ref();
+            thanos.is_none_or(|thanos| !thanos.labels.contains_key(&settings.tenant_label))
+        };
+        let covers = |part: &&&DeletionRequest| known.iter().filter(is_unlabeled).any(|meta| part.covers(meta));
+        let owner = parts.iter().find(covers).map(|part| part.tenant());
+        settings.default_tenant = Tenant::new(owner.unwrap_or(self.default_tenant))?;
+        let random = u128::from(self.env.rng.next_u64()) << 64 | u128::from(self.env.rng.next_u64());
+        let plan = |blocks: &[&BlockMeta]| {
+            part_for_copies(parts, blocks, &known, &settings, random).map_err(|reason| anyhow!(reason))
+        };
+        let Some(all) = plan(blocks)? else {
+            return Ok(Extension::default());
+        };
+        // A block shares its coverage with those made from it, and they may have samples that were written since.
+        let newer = Vec::from_iter(self.present.metas().filter(|meta| !is_older(meta, &all)));
+        let is_shared = |meta: &BlockMeta| {
+            let first = meta.compaction.sources.first().unwrap_or(&meta.ulid);
+            newer.iter().any(|newer| newer.compaction.sources.contains(first))
+        };
+        // A request without terms may stand for a value that a cancellation has replaced, and spares the replacement.
+        let is_safe = |meta: &&BlockMeta| parts.iter().all(|part| part.has_terms()) && !is_shared(meta);
+        let wanted = blocks.iter().copied().filter(|meta| all.covers(meta));
+        let (safe, others): (Vec<_>, Vec<_>) = wanted.partition(is_safe);
+        Ok(Extension {
+            part: plan(&safe)?,
+            covered: safe.len(),
+            is_partial: !others.is_empty(),
+        })
+    }
+
+    pub(crate) async fn extend(&self, extension: &Extension) -> Result<()> {
+        match &extension.part {
+            Some(part) => Ok(write_deletion(self.store, part).await?),
+            None => Ok(()),
+        }
+    }
+}
