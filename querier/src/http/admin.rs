@@ -34,6 +34,9 @@ pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, asked: As
     refuse_unread(&asked, "/api/v1/admin/tsdb/delete_series")?;
     let (is_dry_run, purge) = (switch(&asked, "dry_run")?, switch(&asked, "purge")?);
     let range = asked.range()?;
+    if range.is_empty() {
+        return Err(ApiError::parameter("end", "it must not be before start"));
+    }
     let selectors = selectors(&querier, &asked).await?;
     if is_dry_run {
         return Ok(count(&querier, &asked, selectors, range).await?.into_response());

@@ -140,6 +140,10 @@ async fn mistakes_delete_nothing() {
             "unknown parameter \"dryrun\"; the parameters are match[], start, end, dry_run, purge",
         ),
         (
+            "delete_series?match[]=up&start=2&end=1",
+            "invalid parameter \"end\": it must not be before start",
+        ),
+        (
             "delete_series?match[]=up&dry_run",
             "invalid parameter \"dry_run\": it must have one value, true or false",
         ),

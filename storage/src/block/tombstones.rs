@@ -117,8 +117,11 @@ pub(crate) fn is_covered(range: TimeRange, intervals: &[TimeRange]) -> bool {
     intervals.iter().any(covers)
 }
 
-/// Adds a non-empty interval to ascending, disjoint ones, and joins those that touch.
+/// Adds an interval to ascending, disjoint ones, and joins those that touch. An empty one is ignored.
 pub fn add_interval(intervals: &mut Vec<TimeRange>, interval: TimeRange) {
+    if interval.is_empty() {
+        return;
+    }
     let start = intervals.partition_point(|held| held.max.saturating_add(1) < interval.min);
     let end = intervals.partition_point(|held| held.min <= interval.max.saturating_add(1));
     let joined = intervals[start..end].iter().fold(interval, |joined, held| {

@@ -326,7 +326,8 @@ impl DeletionRequest {
     }
 
     fn group_of(&self, meta: &BlockMeta) -> Option<&BlockGroup> {
-        if !meta.range().overlaps(self.range()) {
+        // Earlier releases stored requests that end before they start.
+        if self.range().is_empty() || !meta.range().overlaps(self.range()) {
             return None;
         }
         let covers = |group: &&BlockGroup| lineage(meta).any(|source| group.sources.contains(source));

@@ -25,6 +25,9 @@ const REQUEST: &str = "json";
 const DECISION: &str = "decision";
 const CANCELLED: &str = "cancelled";
 
+/// How often a decision is put with a condition before it is put without. A put also fails while a rival one is running.
+const CONDITIONAL_PUTS: usize = 3;
+
 fn path_of(id: Ulid, extension: &str) -> Path {
     Path::from(format!("{DELETIONS_DIR}/{id}.{extension}"))
 }
@@ -278,18 +281,19 @@ pub async fn decide_deletion(store: &dyn ObjectStore, id: Ulid, decision: &Decis
     }
     let path = path_of(id, DECISION);
     let payload = encode(&path, decision)?;
-    match store.put_opts(&path, payload.clone(), PutMode::Create.into()).await {
-        Ok(_) | Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => {}
-        // Some services refuse the condition.
-        Err(_) => {
-            if read_decision(store, id).await?.is_none() {
-                let put = store.put(&path, payload).await;
-                put.map_err(BucketError::store(format!("write {path}")))?;
-            }
+    let missing = || BucketError::invalid(&path, "the object is missing after it was written");
+    for _ in 0..CONDITIONAL_PUTS {
+        // The error does not tell a lost race from a service that refuses the condition; the object does.
+        let put = store.put_opts(&path, payload.clone(), PutMode::Create.into()).await;
+        match read_decision(store, id).await? {
+            Some(stored) => return Ok(stored),
+            None if put.is_ok() => return Err(missing()),
+            None => {}
         }
     }
-    let stored = read_decision(store, id).await?;
-    stored.ok_or_else(|| BucketError::invalid(&path, "the object is missing after it was written"))
+    let put = store.put(&path, payload).await;
+    put.map_err(BucketError::store(format!("write {path}")))?;
+    read_decision(store, id).await?.ok_or_else(missing)
 }
 
 /// Cancels the tenant's deletion `id` in the bucket. Readers return the samples from their next sync on. Repeating the
