@@ -6,14 +6,14 @@
 use super::{
     Membership,
     bucket::Shared,
-    disks::{Progress, Uploaded, is_thin_repaired},
+    disks::{Progress, is_thin_repaired},
 };
 use crate::settings::RingSettings;
 use cluster::{
     document::{Document, Thin},
     member::State,
 };
-use model::time::{TimeRange, Timestamp};
+use model::time::TimeRange;
 use parking_lot::Mutex;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use std::{sync::Arc, time::Duration};
