@@ -32,8 +32,17 @@ pub(crate) enum Replicas<'a> {
     ByChunk(&'a dyn Fn(Vec<Chunk>, ReadChunks) -> Box<dyn Samples>),
 }
 
-/// Is told the resolution of each aggregate chunk that contributes to a result.
-pub(crate) type OnUse = Arc<dyn Fn(i64) + Send + Sync>;
+/// What a read of downsampled data has met.
+#[derive(Clone, Copy)]
+pub(crate) struct Usage {
+    /// The coarsest resolution that contributed.
+    pub(crate) resolution: i64,
+    /// Whether the count and sum of a window may be wrong.
+    pub(crate) is_uncertain: bool,
+}
+
+/// Is told of each read of a series with aggregate chunks.
+pub(crate) type OnUse = Arc<dyn Fn(Usage) + Send + Sync>;
 
 /// The samples for a selector with these `hints` that reads `range`, from the replicas of one series.
 pub(crate) fn project(
@@ -156,7 +165,10 @@ impl Samples for View {
         let (resolved, mut raw) = (source.resolved()?, SampleBuffer::default());
         source.raw.read(range, &mut raw)?;
         let used = resolved.spans().filter(|(span, _)| span.overlaps(range));
-        (source.on_use)(used.map(|(_, resolution)| resolution).max().unwrap_or(0));
+        (source.on_use)(Usage {
+            resolution: used.map(|(_, resolution)| resolution).max().unwrap_or(0),
+            is_uncertain: resolved.uncertain().iter().any(|span| span.overlaps(range)),
+        });
         let read = resolved.read((*projection, *spacing), &raw, range, buffer);
         read.map_err(corrupt)
     }

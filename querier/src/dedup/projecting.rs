@@ -2,7 +2,7 @@
 
 use super::{gap_fill::join_replicas, penalty::PenaltySamples};
 use crate::{
-    downsampled::{OnUse, Replicas, project},
+    downsampled::{OnUse, Replicas, Usage, project},
     settings::Dedup,
 };
 use futures::future::BoxFuture;
@@ -13,8 +13,9 @@ use model::{
 };
 use std::sync::{
     Arc,
-    atomic::{AtomicI64, Ordering},
+    atomic::{AtomicBool, AtomicI64, Ordering},
 };
+use storage::downsample::Projection;
 
 /// How one query reads downsampled data, and what it has met.
 pub(crate) struct Downsampling {
@@ -22,6 +23,8 @@ pub(crate) struct Downsampling {
     lookback_ms: i64,
     /// The coarsest resolution that was read in place of the preferred one; 0 if there was none.
     fallback_ms: AtomicI64,
+    /// Whether a value depends on a count or sum that may be wrong.
+    is_uncertain: AtomicBool,
 }
 
 impl Downsampling {
@@ -30,6 +33,7 @@ impl Downsampling {
             resolution,
             lookback_ms,
             fallback_ms: AtomicI64::new(0),
+            is_uncertain: AtomicBool::new(false),
         })
     }
 
@@ -45,6 +49,13 @@ impl Downsampling {
         ))
     }
 
+    /// Tells the user that overlapping data could not be combined exactly.
+    pub(crate) fn warning(&self) -> Option<String> {
+        let text = "counts, sums and averages in this result may be inexact: downsampled windows overlap other data, \
+                    such as backfill, that may repeat some of their samples";
+        self.is_uncertain.load(Ordering::Relaxed).then(|| text.to_owned())
+    }
+
     /// Joins the replicas of a series.
     pub(super) fn join(
         self: &Arc<Self>,
@@ -57,9 +68,16 @@ impl Downsampling {
             return join(replicas);
         }
         let (this, preferred) = (Arc::clone(self), self.resolution.for_selector(hints).preferred_ms());
-        let on_use: OnUse = Arc::new(move |resolution| {
-            if resolution > preferred {
-                this.fallback_ms.fetch_max(resolution, Ordering::Relaxed);
+        let needs_sums = matches!(
+            Projection::of(&hints.function),
+            Projection::Count | Projection::Sum | Projection::Average
+        );
+        let on_use: OnUse = Arc::new(move |usage: Usage| {
+            if usage.resolution > preferred {
+                this.fallback_ms.fetch_max(usage.resolution, Ordering::Relaxed);
+            }
+            if usage.is_uncertain && needs_sums {
+                this.is_uncertain.store(true, Ordering::Relaxed);
             }
         });
         let penalty = |chunks, read| Box::new(PenaltySamples::of_chunks(chunks, read, hints)) as Box<dyn Samples>;

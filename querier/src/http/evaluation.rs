@@ -117,6 +117,7 @@ impl<'a> Evaluation<'a> {
         let mut evaluated = evaluated?;
         let result = &mut evaluated.result;
         result.infos.extend(downsampling.notice());
+        result.warnings.extend(downsampling.warning());
         querier.metrics.samples.inc_by(result.stats.total_queryable_samples);
         self.read
             .0

@@ -4,13 +4,13 @@ use super::{
     error::CompactError,
     input::{Input, LocalBlock, View},
     replicas::{ReplicaHistory, are_distinct_series, metric_name},
-    series::{Part, check_chunk, merge_aggregates, merge_raw},
+    series::{Merged, Part, Relations, check_chunk, merge_aggregates, merge_raw},
     settings::Deduplication,
 };
 use crate::{
     block::{BlockMeta, BlockWriter},
     bucket::remove_intervals,
-    downsample::{Backfill, downsample},
+    downsample::{Backfill, downsample, record_gaps},
     index::ChunkRef,
     merge::SeriesMerge,
 };
@@ -55,6 +55,33 @@ struct Entry {
     replica: Vec<String>,
     chunks: Vec<ChunkRef>,
     removed: Vec<TimeRange>,
+}
+
+/// The series that a merge could not make exact: how many there are, and the first.
+#[derive(Default)]
+struct Inexact {
+    counters: Option<(u64, Labels)>,
+    windows: Option<(u64, Labels, TimeRange)>,
+}
+
+impl Inexact {
+    fn add(&mut self, labels: &Labels, merged: &Merged) {
+        if merged.bases_differ {
+            self.counters.get_or_insert_with(|| (0, labels.clone())).0 += 1;
+        }
+        if let Some(window) = merged.uncertain {
+            self.windows.get_or_insert_with(|| (0, labels.clone(), window)).0 += 1;
+        }
+    }
+
+    fn log(&self, block: ulid::Ulid) {
+        if let Some((series, example)) = &self.counters {
+            tracing::warn!(%block, series, %example, "merged HA replicas count from different bases; if one is down across the end of a block, rate can show a false reset or jump there");
+        }
+        if let Some((series, example, window)) = &self.windows {
+            tracing::warn!(%block, series, %example, window_start_ms = window.min, "overlapping windows may repeat only some samples; their merged counts and sums may be inexact");
+        }
+    }
 }
 
 /// The ids of the series of an input that are still to be read.
@@ -152,7 +179,9 @@ impl Attempt<'_> {
             bases.push((!earlier.is_empty()).then(|| earlier.into()));
         }
         history.store(&mut meta);
-        Backfill::record(&Vec::from_iter(self.inputs.iter().map(|block| &block.meta)), &mut meta);
+        let metas = Vec::from_iter(self.inputs.iter().map(|block| &block.meta));
+        Backfill::record(&metas, &mut meta);
+        record_gaps(&metas, &mut meta);
         (meta, bases)
     }
 
@@ -175,8 +204,12 @@ impl Attempt<'_> {
         let mut ids = ids.collect::<Result<Vec<Ids>, _>>()?;
         let (meta, bases) = self.describe(&inputs);
         let mut writer = BlockWriter::create(Arc::clone(&self.fs), &self.dir, meta, symbols)?;
-        let may_repeat = self.relabel.is_some() || self.deduplication.is_some() || self.inputs_overlap();
-        let related = self.related_inputs();
+        let relations = Relations {
+            may_repeat: self.relabel.is_some() || self.deduplication.is_some() || self.inputs_overlap(),
+            related: self.related_inputs(),
+            has_backfill: self.overlaps_backfill(),
+        };
+        let mut inexact = Inexact::default();
         let mut merge: Option<SeriesMerge<Entry>> = None;
         loop {
             self.check_cancelled()?;
@@ -192,7 +225,8 @@ impl Attempt<'_> {
                 let advance =
                     |input: usize, last: &Labels| self.next(input, &views[input], &mut ids[input], Some(last));
                 let Some((labels, entries)) = merge.next(advance)? else {
-                    return Ok(if distinct.is_empty() { writer.finish()? } else { None });
+                    let written = if distinct.is_empty() { writer.finish()? } else { None };
+                    return Ok(written.inspect(|meta| inexact.log(meta.ulid)));
                 };
                 let mut parts = Vec::with_capacity(entries.len());
                 for entry in entries {
@@ -213,10 +247,11 @@ impl Attempt<'_> {
                 if !distinct.is_empty() {
                     continue;
                 }
-                let chunks = self.merge(&labels, &parts, may_repeat, &related);
-                let chunks =
-                    chunks.map_err(|reason| self.blame(&labels, &parts, CompactError::Verification(reason)))?;
-                let added = writer.add_series(&labels, &chunks);
+                let merged = self.merge(&labels, &parts, &relations);
+                let merged =
+                    merged.map_err(|reason| self.blame(&labels, &parts, CompactError::Verification(reason)))?;
+                inexact.add(&labels, &merged);
+                let added = writer.add_series(&labels, &merged.chunks);
                 added.map_err(|error| self.blame(&labels, &parts, error.into()))?;
             }
         }
@@ -233,6 +268,16 @@ impl Attempt<'_> {
         let mut ranges: Vec<TimeRange> = self.inputs.iter().map(|block| block.meta.range()).collect();
         ranges.sort_by_key(|range| range.min);
         !ranges.is_sorted_by(|a, b| a.max < b.min)
+    }
+
+    /// Whether an input lies in a time in which another has had backfill added.
+    fn overlaps_backfill(&self) -> bool {
+        let metas = || self.inputs.iter().map(|block| &block.meta);
+        metas().any(|meta| {
+            let is_met =
+                |late: &Backfill| metas().any(|other| other.ulid != meta.ulid && other.range().overlaps(late.span()));
+            Backfill::of(meta).iter().any(is_met)
+        })
     }
 
     /// The pairs of inputs that have a source block in common.
@@ -384,26 +429,20 @@ impl Attempt<'_> {
         }
     }
 
-    fn merge(
-        &self,
-        labels: &Labels,
-        parts: &[Part],
-        may_repeat: bool,
-        related: &[(usize, usize)],
-    ) -> Result<Vec<Chunk>, String> {
+    fn merge(&self, labels: &Labels, parts: &[Part], relations: &Relations) -> Result<Merged, String> {
         let (from, to) = (self.inputs[0].meta.resolution(), self.meta.resolution());
-        let merged = match from {
+        let mut merged = match from {
             0 => merge_raw(
                 metric_name(labels),
                 parts,
                 self.deduplication.as_ref().map(|pairs| pairs.merge),
             )?,
-            _ => merge_aggregates(parts, from, may_repeat, related)?,
+            _ => merge_aggregates(parts, from, relations)?,
         };
-        match to > from {
-            true => downsample(&merged, to).map_err(|error| error.to_string()),
-            false => Ok(merged),
+        if to > from {
+            merged.chunks = downsample(&merged.chunks, to).map_err(|error| error.to_string())?;
         }
+        Ok(merged)
     }
 
     /// Attributes a failure to the input that has an undecodable chunk, if there is one.

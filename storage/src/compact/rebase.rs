@@ -22,6 +22,12 @@ const NEAR_MS: i64 = 300_000;
 /// Where neither replica spans a switch, a step of up to this many times the steepest increase is taken to be real.
 const BURST_FACTOR: f64 = 10.0;
 
+/// Blocks begin and end at multiples of this.
+const BLOCK_MS: i64 = super::plan::RANGES[0];
+
+/// At how many times the bases of two replicas are compared.
+const BASE_CHECKS: usize = 8;
+
 /// A counter's value.
 trait Value: Clone {
     fn size(&self) -> f64;
@@ -100,39 +106,112 @@ impl Value for Arc<Histogram> {
 
 type Point<V> = (Timestamp, V);
 
+fn floats(samples: &SampleBuffer) -> Vec<Point<f64>> {
+    let all = samples.timestamps.iter().copied().zip(samples.values.iter().copied());
+    all.filter(|(_, value)| value.is_finite()).collect()
+}
+
+fn histograms(samples: &SampleBuffer) -> Vec<Point<Arc<Histogram>>> {
+    let is_counter =
+        |sample: &&HistogramSample| !is_stale(sample.histogram.sum) && sample.histogram.reset_hint != ResetHint::Gauge;
+    let all = samples.histograms.iter().filter(is_counter);
+    all.map(|sample| (sample.at, Arc::clone(&sample.histogram))).collect()
+}
+
+/// What [`rebase`] did and saw.
+#[derive(Default)]
+pub(super) struct Rebased {
+    pub(super) is_changed: bool,
+    /// Whether the replicas count from different bases.
+    pub(super) bases_differ: bool,
+}
+
 /// Removes the false resets and jumps from `merged`, if the `replicas` that it was chosen from are those of a counter.
-/// `twin` is a replica that is known to have the base of the first. Returns whether anything changed.
-pub(super) fn rebase(metric: &str, merged: &mut SampleBuffer, replicas: &[SampleBuffer], twin: Option<usize>) -> bool {
-    let floats = |samples: &SampleBuffer| {
-        let all = samples.timestamps.iter().copied().zip(samples.values.iter().copied());
-        Vec::from_iter(all.filter(|(_, value)| value.is_finite()))
+/// `twin` is a replica that is known to have the base of the first.
+pub(super) fn rebase(
+    metric: &str,
+    merged: &mut SampleBuffer,
+    replicas: &[SampleBuffer],
+    twin: Option<usize>,
+) -> Rebased {
+    let own_floats = Some(Vec::from_iter(replicas.iter().map(floats))).filter(|own| is_counter(metric, own));
+    let own_histograms = Vec::from_iter(replicas.iter().map(histograms));
+    let float_changes = own_floats.as_ref().map(|own| changes(&floats(merged), own, twin));
+    let histogram_changes = changes(&histograms(merged), &own_histograms, twin);
+    Rebased {
+        is_changed: apply(merged, &float_changes.unwrap_or_default(), &histogram_changes),
+        bases_differ: own_floats.is_some_and(|own| bases_differ(&own)) || bases_differ(&own_histograms),
+    }
+}
+
+/// Shifts the blocks of a counter that an earlier merge took wholly from a replica with another base. Returns whether
+/// there were any.
+pub(super) fn rebase_blocks(merged: &mut SampleBuffer) -> bool {
+    let (float_changes, histogram_changes) = (block_changes(&floats(merged)), block_changes(&histograms(merged)));
+    apply(merged, &float_changes, &histogram_changes)
+}
+
+fn bases_differ<V: Value>(replicas: &[Vec<Point<V>>]) -> bool {
+    let Some((first, others)) = replicas.split_first() else {
+        return false;
     };
-    let histograms = |samples: &SampleBuffer| {
-        let is_counter = |sample: &&HistogramSample| {
-            !is_stale(sample.histogram.sum) && sample.histogram.reset_hint != ResetHint::Gauge
+    others.iter().any(|other| {
+        let anchors = first.iter().step_by(first.len() / BASE_CHECKS + 1);
+        let mut verdicts = anchors.filter_map(|anchor| has_base_of(other, anchor)).peekable();
+        verdicts.peek().is_some() && !verdicts.any(|is_same| is_same)
+    })
+}
+
+/// Such blocks show as a growing counter that steps away at one block boundary and back at a later one. A single step is
+/// left alone, since it may be real.
+fn block_changes<V: Value>(points: &[Point<V>]) -> Vec<Point<Option<V>>> {
+    let rise = |from: usize, to: usize| points[to].1.size() - points[from].1.size();
+    let elapsed = |from: usize, to: usize| points[to].0.saturating_sub(points[from].0);
+    let is_boundary = |to: &usize| points[to - 1].0.div_euclid(BLOCK_MS) != points[*to].0.div_euclid(BLOCK_MS);
+    let inner = || (1..points.len()).filter(|to| !is_boundary(to));
+    let slopes = inner().map(|to| rise(to - 1, to) / elapsed(to - 1, to) as f64);
+    let steepest = slopes.fold(0.0, f64::max);
+    let continues = |from, to| (0.0..=BURST_FACTOR * steepest * elapsed(from, to) as f64).contains(&rise(from, to));
+    let is_step = |to: &usize| is_boundary(to) && elapsed(to - 1, *to) <= NEAR_MS && !continues(to - 1, *to);
+    let steps = Vec::from_iter((1..points.len()).filter(is_step));
+    let grows = |start: usize, end: usize| {
+        let count = |sign: f64| (start + 1..end).filter(|to| rise(to - 1, *to) * sign > 0.0).count();
+        count(1.0) >= 10 && count(-1.0) * 50 <= count(1.0)
+    };
+    let (mut changes, mut rest) = (Vec::new(), &steps[..]);
+    while let [start, end, ..] = *rest {
+        let is_return = (rise(start - 1, start) < 0.0) != (rise(end - 1, end) < 0.0) && continues(start - 1, end);
+        let fill = Fill {
+            points: &points[start..end],
+            replica: &points[start..end],
+            before: Some(&points[start - 1]),
+            after: Some(&points[end]),
+            steepest,
         };
-        let all = samples.histograms.iter().filter(is_counter);
-        Vec::from_iter(all.map(|sample| (sample.at, Arc::clone(&sample.histogram))))
-    };
-    let own = Vec::from_iter(replicas.iter().map(floats));
-    let float_changes = match is_counter(metric, &own) {
-        true => changes(&floats(merged), &own, twin),
-        false => Vec::new(),
-    };
-    let histogram_changes = changes(
-        &histograms(merged),
-        &Vec::from_iter(replicas.iter().map(histograms)),
-        twin,
-    );
+        let is_foreign = is_return && grows(start, end) && grows(0, points.len());
+        let values = is_foreign.then(|| fill.continue_from(&points[start - 1])).flatten();
+        rest = &rest[if values.is_some() { 2 } else { 1 }..];
+        let times = fill.points.iter().map(|(at, _)| *at);
+        changes.extend(times.zip(values.into_iter().flatten().map(Some)));
+    }
+    changes
+}
+
+/// Returns whether there was anything to change.
+fn apply(
+    merged: &mut SampleBuffer,
+    float_changes: &[Point<Option<f64>>],
+    histogram_changes: &[Point<Option<Arc<Histogram>>>],
+) -> bool {
     if float_changes.is_empty() && histogram_changes.is_empty() {
         return false;
     }
     let old = std::mem::take(merged);
     for (at, value) in old.timestamps.into_iter().zip(old.values) {
-        changed(&float_changes, at, value).inspect(|value| merged.push_float(at, *value));
+        changed(float_changes, at, value).inspect(|value| merged.push_float(at, *value));
     }
     for mut sample in old.histograms {
-        if let Some(histogram) = changed(&histogram_changes, sample.at, sample.histogram) {
+        if let Some(histogram) = changed(histogram_changes, sample.at, sample.histogram) {
             sample.histogram = histogram;
             sample.forget_reset();
             merged.histograms.push(sample);
@@ -233,6 +312,23 @@ fn changes<V: Value>(merged: &[Point<V>], replicas: &[Vec<Point<V>>], twin: Opti
     changes
 }
 
+/// A replica's samples from `min` to `max`, and those that skew may have moved out of that time.
+fn around<V>(replica: &[Point<V>], min: Timestamp, max: Timestamp) -> &[Point<V>] {
+    let start = replica.partition_point(|(at, _)| *at < min);
+    let end = replica.partition_point(|(at, _)| *at <= max) + SKEW_SAMPLES;
+    &replica[start.saturating_sub(SKEW_SAMPLES)..end.min(replica.len())]
+}
+
+/// Whether a replica had the value of `anchor` at about its time. `None` if it has no samples on both sides.
+fn has_base_of<V: Value>(replica: &[Point<V>], (at, value): &Point<V>) -> Option<bool> {
+    let near = around(replica, *at, *at).iter();
+    let near = Vec::from_iter(near.filter(|(time, _)| time.abs_diff(*at) <= NEAR_MS.unsigned_abs()));
+    let (first, last) = (near.first()?, near.last()?);
+    let is_reset = near.windows(2).any(|pair| pair[1].1.size() < pair[0].1.size());
+    let is_between = (first.1.size()..=last.1.size()).contains(&value.size());
+    (first.0 <= *at && *at <= last.0 && !is_reset).then_some(is_between)
+}
+
 /// Consecutive samples of a replica other than the preferred one.
 struct Fill<'a, V> {
     points: &'a [Point<V>],
@@ -249,7 +345,7 @@ impl<V: Value> Fill<'_, V> {
     /// What to store for each point.
     fn values(&self) -> Vec<Option<V>> {
         let (first, last) = (&self.points[0], &self.points[self.points.len() - 1]);
-        let verdicts = [self.before, self.after].map(|anchor| self.has_base_of(anchor?));
+        let verdicts = [self.before, self.after].map(|anchor| has_base_of(self.replica, anchor?));
         let is_same_base = match (verdicts[0].or(verdicts[1]), self.before, self.after) {
             (Some(is_same), ..) => is_same,
             (None, Some(before), _) => self.is_plausible(before, first),
@@ -265,7 +361,7 @@ impl<V: Value> Fill<'_, V> {
         let mut values = Vec::from_iter(values.into_iter().map(Some));
         // Samples at the ends may be out of order with their neighbours, through skew or a faster count.
         let has_reset = |min: Timestamp, max: Timestamp| {
-            let mut near = self.around(min, max).windows(2);
+            let mut near = around(self.replica, min, max).windows(2);
             near.any(|pair| pair[1].1.is_reset_since(&pair[0].1))
         };
         let limit = if is_shifted { values.len() } else { SKEW_SAMPLES };
@@ -291,23 +387,6 @@ impl<V: Value> Fill<'_, V> {
             }
         }
         values
-    }
-
-    /// The replica's samples from `min` to `max`, and those that skew may have moved out of that time.
-    fn around(&self, min: Timestamp, max: Timestamp) -> &[Point<V>] {
-        let start = self.replica.partition_point(|(at, _)| *at < min);
-        let end = self.replica.partition_point(|(at, _)| *at <= max) + SKEW_SAMPLES;
-        &self.replica[start.saturating_sub(SKEW_SAMPLES)..end.min(self.replica.len())]
-    }
-
-    /// Whether the replica had the value of `anchor` at about its time. `None` if it has no samples on both sides.
-    fn has_base_of(&self, (at, value): &Point<V>) -> Option<bool> {
-        let near = self.around(*at, *at).iter();
-        let near = Vec::from_iter(near.filter(|(time, _)| time.abs_diff(*at) <= NEAR_MS.unsigned_abs()));
-        let (first, last) = (near.first()?, near.last()?);
-        let is_reset = near.windows(2).any(|pair| pair[1].1.size() < pair[0].1.size());
-        let is_between = (first.1.size()..=last.1.size()).contains(&value.size());
-        (first.0 <= *at && *at <= last.0 && !is_reset).then_some(is_between)
     }
 
     /// Whether one counter can have gone from `earlier` to `later`, with or without a reset.
@@ -375,5 +454,59 @@ impl<V: Value> Fill<'_, V> {
         }
         values.reverse();
         Some(values)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One sample a minute for four blocks, from the block's number and the minute.
+    fn blocks(value: impl Fn(i64, f64) -> f64) -> SampleBuffer {
+        let mut samples = SampleBuffer::default();
+        (0..480).for_each(|minute| samples.push_float(minute * 60_000 + 5_000, value(minute / 120, minute as f64)));
+        samples
+    }
+
+    #[test]
+    fn blocks_from_another_base_are_shifted_between_their_neighbours() {
+        for foreign in [1..2, 1..3] {
+            for (base, speed) in [(1e6, 1.0), (-5e3, 1.0), (-1e4, 1.0), (1e6, 1.1)] {
+                let mut samples = blocks(|block, minute| match foreign.contains(&block) {
+                    true => 1e4 + base + minute * speed,
+                    false => 1e4 + minute,
+                });
+                assert!(rebase_blocks(&mut samples));
+                let mut errors = (0..480)
+                    .zip(&samples.values)
+                    .map(|(minute, value)| value - f64::from(minute));
+                assert!(
+                    samples.values.is_sorted() && errors.all(|start| (start - 1e4).abs() <= 1.0),
+                    "{base} {speed}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn real_steps_at_block_boundaries_are_kept() {
+        let shapes: [fn(i64, f64) -> f64; 4] = [
+            |block, minute| minute + if block >= 1 { 1e6 } else { 0.0 },
+            |_, minute| minute % 120.0,
+            |block, _| if block == 1 { 3.0 } else { 5.0 },
+            |block, minute| minute % 2.0 + if block == 1 { 1e3 } else { 0.0 },
+        ];
+        for (index, shape) in shapes.into_iter().enumerate() {
+            assert!(!rebase_blocks(&mut blocks(shape)), "{index}");
+        }
+    }
+
+    #[test]
+    fn different_bases_are_reported_without_a_gap() {
+        for (base, expected) in [(0.0, false), (0.5, false), (1e3, true)] {
+            let replicas = [0.0, base].map(|base| blocks(|_, minute| base + minute));
+            let rebased = rebase("jobs_total", &mut blocks(|_, minute| minute), &replicas, None);
+            assert_eq!((rebased.is_changed, rebased.bases_differ), (false, expected), "{base}");
+        }
     }
 }

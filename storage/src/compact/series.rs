@@ -1,6 +1,9 @@
 //! Merges the chunks that several blocks have of one series. Chunks that overlap no other pass through unchanged.
 
-use super::{rebase::rebase, settings::ReplicaMerge};
+use super::{
+    rebase::{Rebased, rebase, rebase_blocks},
+    settings::ReplicaMerge,
+};
 use crate::{
     chunk::{
         ChunkSamples,
@@ -29,6 +32,35 @@ pub(super) struct Part {
     pub(super) chunks: Vec<Chunk>,
 }
 
+/// The chunks of a merged series.
+pub(super) struct Merged {
+    pub(super) chunks: Vec<Chunk>,
+    /// Whether it is a counter whose HA replicas count from different bases.
+    pub(super) bases_differ: bool,
+    /// The first window whose count and sum may be wrong.
+    pub(super) uncertain: Option<TimeRange>,
+}
+
+impl From<Vec<Chunk>> for Merged {
+    fn from(chunks: Vec<Chunk>) -> Self {
+        Self {
+            chunks,
+            bases_differ: false,
+            uncertain: None,
+        }
+    }
+}
+
+/// What the inputs of a merge of windows can have in common.
+pub(super) struct Relations {
+    /// Whether two parts can contain the same raw sample.
+    pub(super) may_repeat: bool,
+    /// The pairs of inputs that have a source block in common.
+    pub(super) related: Vec<(usize, usize)>,
+    /// Whether one input overlaps the backfill that was added to another.
+    pub(super) has_backfill: bool,
+}
+
 /// Ranks the replica of each part, from 0. Consecutive blocks that were merged with different preferred replicas count
 /// as different replicas, since their counters may have different bases.
 fn rank_replicas(parts: &[Part], is_disjoint: bool) -> Vec<usize> {
@@ -44,27 +76,38 @@ fn merge_ha(
     (replicas, twin): (Vec<Vec<Chunk>>, Option<usize>),
     all: Vec<Chunk>,
     merge: ReplicaMerge,
-) -> Result<Vec<Chunk>, String> {
+) -> Result<Merged, String> {
     let merged = merge(replicas.iter().cloned().map(samples_of).collect());
-    // Only deduplication that looks at each window treats counters differently from other series.
-    let (treats_counters, is_disjoint) = (merged.windowed().is_some(), is_disjoint(&all));
+    let (treats_counters, is_disjoint) = (treats_counters(merge), is_disjoint(&all));
     if is_disjoint && !treats_counters {
-        return Ok(all);
+        return Ok(all.into());
     }
     let mut samples = read(&*if is_disjoint { samples_of(all.clone()) } else { merged })?;
-    let is_rebased = treats_counters && {
+    let mut rebased = Rebased::default();
+    if treats_counters {
         let own = replicas.into_iter().map(|chunks| read(&*samples_of(chunks)));
-        rebase(metric, &mut samples, &own.collect::<Result<Vec<_>, _>>()?, twin)
-    };
-    Ok(if is_disjoint && !is_rebased {
-        all
-    } else {
-        encode_samples(&samples)
+        rebased = rebase(metric, &mut samples, &own.collect::<Result<Vec<_>, _>>()?, twin);
+        rebased.is_changed |= rebase_blocks(&mut samples);
+    }
+    Ok(Merged {
+        chunks: if is_disjoint && !rebased.is_changed {
+            all
+        } else {
+            encode_samples(&samples)
+        },
+        bases_differ: rebased.bases_differ,
+        uncertain: None,
     })
 }
 
+/// Only deduplication that looks at each window treats counters differently from other series.
+fn treats_counters(merge: ReplicaMerge) -> bool {
+    let pair = vec![samples_of(Vec::new()), samples_of(Vec::new())];
+    merge(pair).windowed().is_some()
+}
+
 /// Merges raw parts into sorted chunks that do not overlap. Copies merge exactly as they do in a query.
-pub(super) fn merge_raw(metric: &str, parts: &[Part], merge: Option<ReplicaMerge>) -> Result<Vec<Chunk>, String> {
+pub(super) fn merge_raw(metric: &str, parts: &[Part], merge: Option<ReplicaMerge>) -> Result<Merged, String> {
     let all = distinct(parts.iter().flat_map(|part| part.chunks.iter().cloned()).collect());
     if let Some(merge) = merge {
         let mut replicas: BTreeMap<usize, Vec<Chunk>> = BTreeMap::new();
@@ -93,25 +136,26 @@ pub(super) fn merge_raw(metric: &str, parts: &[Part], merge: Option<ReplicaMerge
         }
         rest = &rest[count..];
     }
-    Ok(merged)
+    if parts.len() > 1 && parts.iter().any(|part| part.base.is_some()) && merge.is_some_and(treats_counters) {
+        let mut samples = read(&*samples_of(merged.clone()))?;
+        if rebase_blocks(&mut samples) {
+            merged = encode_samples(&samples);
+        }
+    }
+    Ok(merged.into())
 }
 
-/// Merges downsampled parts. `may_repeat` is whether two of them can contain the same raw sample, and `related` lists
-/// the pairs of inputs that have a source block in common.
-pub(super) fn merge_aggregates(
-    parts: &[Part],
-    resolution: i64,
-    may_repeat: bool,
-    related: &[(usize, usize)],
-) -> Result<Vec<Chunk>, String> {
+/// Merges downsampled parts.
+pub(super) fn merge_aggregates(parts: &[Part], resolution: i64, relations: &Relations) -> Result<Merged, String> {
     let mut all: Vec<Chunk> = parts.iter().flat_map(|part| part.chunks.clone()).collect();
     all.sort_by_key(|chunk| chunk.min_time);
-    if is_disjoint(&all) && !(may_repeat && parts.len() > 1) {
-        return Ok(all);
+    if is_disjoint(&all) && !(relations.may_repeat && parts.len() > 1) {
+        return Ok(all.into());
     }
     let merge = || {
         let mut windows = Overlapping::default();
-        related.iter().for_each(|(a, b)| windows.relate(*a, *b));
+        windows.set_backfill(relations.has_backfill);
+        relations.related.iter().for_each(|(a, b)| windows.relate(*a, *b));
         for (part, replica) in parts.iter().zip(rank_replicas(parts, false)) {
             // Some versions of Thanos left raw chunks in downsampled blocks.
             match part.chunks.iter().all(|chunk| chunk.encoding == ENCODING_AGGREGATE) {
@@ -120,7 +164,11 @@ pub(super) fn merge_aggregates(
             }
         }
         windows.set_resolution(resolution);
-        windows.resolve(TimeRange::ALL)?.to_chunks(resolution)
+        let resolved = windows.resolve(TimeRange::ALL)?;
+        resolved.to_chunks(resolution).map(|chunks| Merged {
+            uncertain: resolved.uncertain().first().copied(),
+            ..chunks.into()
+        })
     };
     merge().map_err(|error| error.to_string())
 }

@@ -52,7 +52,7 @@ impl Run<'_> {
     }
 
     /// The number of samples in a window, if most windows agree on it to within one.
-    fn usual_count(&self) -> Option<f64> {
+    pub(super) fn usual_count(&self) -> Option<f64> {
         let mut counts = Vec::from_iter(self.windows.iter().map(|window| window.count));
         counts.sort_by(f64::total_cmp);
         let median = counts[counts.len() / 2];
@@ -77,7 +77,7 @@ impl Run<'_> {
         schedules.find(|schedule| schedule.has(last))
     }
 
-    fn at_resolution(&self, resolution: i64) -> Vec<Window> {
+    pub(super) fn at_resolution(&self, resolution: i64) -> Vec<Window> {
         let mut grouped: Vec<Window> = Vec::new();
         for window in self.windows {
             match grouped.last_mut() {
@@ -99,7 +99,7 @@ fn is_identical(a: &Window, b: &Window) -> bool {
 }
 
 /// Whether `a` has a value beyond those of `b`. Unknown extremes are NaN and exceed nothing.
-fn exceeds(a: &Window, b: &Window) -> bool {
+pub(super) fn exceeds(a: &Window, b: &Window) -> bool {
     a.min < b.min || a.max > b.max
 }
 
@@ -112,7 +112,8 @@ fn could_contain(whole: &Window, part: &Window) -> bool {
 }
 
 /// Whether two runs hold the same samples where they overlap. `coarse` is not raw, and not finer than `fine`.
-pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>) -> bool {
+/// `has_backfill` is whether backfill has been added to one of them, so that its ends no longer show all schedules.
+pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>, has_backfill: bool) -> bool {
     if coarse.ends().into_iter().flatten().any(|at| fine.has_sample_at(at)) && !starts_by_default(coarse, fine) {
         return true;
     }
@@ -151,7 +152,7 @@ pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>) -> bool {
     let varies = averages
         .iter()
         .any(|average| !is_close(*average, averages[0], *average));
-    if crowded.iter().any(is_telling) || (mostly(&is_identical) && varies) || mostly(&was_added) {
+    if crowded.iter().any(is_telling) || (mostly(&is_identical) && (varies || has_backfill)) || mostly(&was_added) {
         return true;
     }
     if let Some((schedule, other)) = schedule {

@@ -11,12 +11,15 @@ mod histograms;
 mod part;
 mod counter;
 mod copies;
+mod uncertain;
 mod overlap;
 mod rewrite;
 mod backfill;
+mod gaps;
 
 pub(crate) use backfill::Backfill;
 pub use counter::Spacing;
+pub(crate) use gaps::{gaps_of, record_gaps};
 pub use overlap::{Overlapping, Resolved};
 pub use part::Projection;
 

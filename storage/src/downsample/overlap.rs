@@ -11,6 +11,7 @@ use super::{
     copies::{Run, are_copies},
     counter::{self, Spacing},
     part::{AggregateChunk, Piece, Projection, Window, read_raw},
+    uncertain,
 };
 use crate::chunk::ChunkError;
 use model::{
@@ -34,6 +35,7 @@ pub struct Overlapping {
     raw: Vec<Vec<Window>>,
     /// Pairs of origins that are known to share samples.
     related: Vec<(usize, usize)>,
+    has_backfill: bool,
 }
 
 /// A window or a raw sample that may become part of the result.
@@ -64,6 +66,11 @@ impl Overlapping {
         self.related.extend([(a, b), (b, a)]);
     }
 
+    /// States that backfill has already been added to some of the windows, so another copy of it may be among the others.
+    pub(crate) fn set_backfill(&mut self, has_backfill: bool) {
+        self.has_backfill = has_backfill;
+    }
+
     /// States the resolution of all chunks, which is otherwise inferred and can be ambiguous for short ones.
     pub(crate) fn set_resolution(&mut self, resolution: i64) {
         self.chunks.iter_mut().for_each(|chunk| chunk.resolution = resolution);
@@ -88,6 +95,7 @@ impl Overlapping {
     pub fn resolve(mut self, range: TimeRange) -> Result<Resolved, ChunkError> {
         self.chunks.sort_by_key(|chunk| chunk.span.min);
         let (mut pieces, mut amended, mut start) = (Vec::<Piece>::new(), Vec::new(), 0);
+        let mut uncertain = Vec::new();
         while let Some(first) = self.chunks.get(start) {
             let (mut end, mut span) = (start + 1, first.span);
             while let Some(chunk) = self.chunks.get(end).filter(|chunk| chunk.span.min <= span.max) {
@@ -100,7 +108,7 @@ impl Overlapping {
                 continue;
             }
             let mut previous = None;
-            for cell in self.resolve_group(group, span, range)? {
+            for cell in self.resolve_group(group, (span, range), &mut uncertain)? {
                 let (chunk, mut span) = (cell.chunk, cell.window.span);
                 if let Some(lead) = cell.lead.filter(|lead| lead.span.min >= span.min) {
                     span.min = lead.span.max + 1;
@@ -116,7 +124,12 @@ impl Overlapping {
                 amended.extend(cell.is_amended.then_some(cell.window));
             }
         }
+        // Finer data outside the range may not have been read.
+        uncertain.retain(|span| span.intersect(range) == *span);
+        uncertain.sort_by_key(|span| span.min);
+        uncertain.dedup();
         Ok(Resolved {
+            uncertain,
             chunks: self.chunks,
             pieces,
             amended,
@@ -124,14 +137,19 @@ impl Overlapping {
     }
 
     /// The ascending, disjoint cells for chunks that overlap, which together cover `span`.
-    fn resolve_group(&self, group: Range<usize>, span: TimeRange, range: TimeRange) -> Result<Vec<Cell>, ChunkError> {
+    fn resolve_group(
+        &self,
+        group: Range<usize>,
+        (span, range): (TimeRange, TimeRange),
+        uncertain: &mut Vec<TimeRange>,
+    ) -> Result<Vec<Cell>, ChunkError> {
         let replicas = self.chunks[group.clone()].iter().map(|chunk| chunk.replica + 1);
         let (replicas, mut candidates) = (replicas.fold(self.raw.len(), usize::max), Vec::new());
         for replica in 0..replicas {
             let own = group.clone().filter(|index| self.chunks[*index].replica == replica);
             let raw = self.raw.get(replica).map_or(&[][..], |raw| within(raw, span));
-            let families = self.families(&Vec::from_iter(own), raw, range)?;
-            let cells = self.add_up(families);
+            let families = self.families(&Vec::from_iter(own), raw, range, uncertain)?;
+            let cells = self.add_up(families, uncertain);
             if replicas == 1 {
                 return Ok(cells);
             }
@@ -148,7 +166,13 @@ impl Overlapping {
     }
 
     /// The best cells of each family of one replica.
-    fn families(&self, chunks: &[usize], raw: &[Window], range: TimeRange) -> Result<Vec<Vec<Cell>>, ChunkError> {
+    fn families(
+        &self,
+        chunks: &[usize],
+        raw: &[Window],
+        range: TimeRange,
+        uncertain: &mut Vec<TimeRange>,
+    ) -> Result<Vec<Vec<Cell>>, ChunkError> {
         let decoded = chunks.iter().map(|index| self.chunks[*index].windows());
         let mut members = decoded.collect::<Result<Vec<_>, _>>()?;
         // One stretch of raw samples may be a copy, and another backfill.
@@ -175,11 +199,11 @@ impl Overlapping {
                 let is_copy = match chunks.get(b).map(|index| &self.chunks[*index]) {
                     _ if kept == merged => false,
                     Some(other) if self.related.contains(&(own.origin, other.origin)) => true,
-                    Some(other) if other.resolution > own.resolution => are_copies(run(b), run(a)),
-                    Some(_) => are_copies(run(a), run(b)),
+                    Some(other) if other.resolution > own.resolution => are_copies(run(b), run(a), self.has_backfill),
+                    Some(_) => are_copies(run(a), run(b), self.has_backfill),
                     None => {
                         let (windows, resolution) = (within(&members[b], own.span), 0);
-                        !windows.is_empty() && are_copies(run(a), Run { windows, resolution })
+                        !windows.is_empty() && are_copies(run(a), Run { windows, resolution }, false)
                     }
                 };
                 if is_copy {
@@ -208,6 +232,11 @@ impl Overlapping {
         candidates.retain(|family| !family.is_empty());
         let best = |family| {
             let (mut chosen, others) = schedule(family);
+            let coarsest = chosen.iter().chain(&others).map(|cell| self.resolution(cell)).max();
+            if let Some(resolution) = coarsest.filter(|coarsest| *coarsest > 0 && !others.is_empty()) {
+                let [chosen, others] = [&chosen, &others].map(|cells| windows_of(cells));
+                uncertain.extend(uncertain::after_choice(&chosen, &others, resolution));
+            }
             others
                 .iter()
                 .for_each(|other| keep_extremes(&mut chosen, &other.window));
@@ -216,13 +245,18 @@ impl Overlapping {
         Ok(candidates.into_iter().map(best).collect())
     }
 
+    fn resolution(&self, cell: &Cell) -> i64 {
+        cell.chunk.map_or(0, |chunk| self.chunks[chunk].resolution)
+    }
+
     /// Adds each cell to the window in which it ends, if there is one that is at least as wide.
-    fn add_up(&self, mut families: Vec<Vec<Cell>>) -> Vec<Cell> {
+    fn add_up(&self, mut families: Vec<Vec<Cell>>, uncertain: &mut Vec<TimeRange>) -> Vec<Cell> {
         if families.len() == 1 {
             return families.remove(0);
         }
-        let resolution = |cell: &Cell| cell.chunk.map_or(0, |chunk| self.chunks[chunk].resolution);
-        let mut cells = families.concat();
+        let resolution = |cell: &Cell| self.resolution(cell);
+        let (mut cells, mut shared) = (families.concat(), Vec::new());
+        let fullest = cells.iter().map(|cell| cell.window.count).fold(0.0, f64::max);
         // Of two windows of a counter that end together, the one with the larger values has the later samples.
         let average = |cell: &Cell| cell.window.sum / cell.window.count;
         cells.sort_by(|a, b| {
@@ -234,8 +268,10 @@ impl Overlapping {
             let span = cell.window.span;
             if let Some(later) = sums.last_mut().filter(|later| later.window.span.min <= span.max) {
                 let start = later.window.span.min;
+                let may_share = uncertain::may_share_samples(&later.window, &cell.window);
                 if resolution(later) >= resolution(&cell) && later.window.add(&cell.window) {
                     later.is_amended = true;
+                    shared.extend(may_share.then_some(span));
                     if span.min < start {
                         let (chunk, span) = (cell.chunk, TimeRange::new(span.min, start - 1));
                         later.lead = later.lead.or(Some(Piece { chunk, span }));
@@ -251,8 +287,19 @@ impl Overlapping {
             sums.push(cell);
         }
         sums.reverse();
+        if !shared.is_empty() {
+            let run = Run {
+                windows: &windows_of(&sums),
+                resolution: sums.iter().map(resolution).max().unwrap_or(0),
+            };
+            uncertain.extend(uncertain::after_addition(run, &shared, fullest));
+        }
         sums
     }
+}
+
+fn windows_of(cells: &[Cell]) -> Vec<Window> {
+    cells.iter().map(|cell| cell.window.clone()).collect()
 }
 
 /// Those of the ascending `windows` that end in `span`.
@@ -323,9 +370,15 @@ pub struct Resolved {
     pub(super) pieces: Vec<Piece>,
     /// The windows that differ from what their chunk has, ascending.
     amended: Vec<Window>,
+    uncertain: Vec<TimeRange>,
 }
 
 impl Resolved {
+    /// The windows whose count and sum may be wrong, because overlapping data may share only some samples. Ascending.
+    pub fn uncertain(&self) -> &[TimeRange] {
+        &self.uncertain
+    }
+
     /// The time spans that windows stand for, ascending, each with its resolution.
     pub fn spans(&self) -> impl Iterator<Item = (TimeRange, i64)> {
         let describe = |piece: &Piece| Some((piece.span, self.chunks[piece.chunk?].resolution));

@@ -1,4 +1,5 @@
 use super::*;
+use crate::block::{BlockMeta, BlockParent};
 use crate::chunk::{
     aggregate::{RESOLUTION_1H, RESOLUTION_5M},
     encode_samples,
@@ -274,6 +275,53 @@ fn backfill_is_added_and_repeated_samples_count_once() {
             }
         }
     }
+}
+
+#[test]
+fn a_window_that_is_partly_repeated_is_uncertain() {
+    let stored = || (0..62).chain(98..240);
+    for (late, expected) in [
+        (62..98, &[][..]),
+        (50..110, &[]),
+        (0..30, &[]),
+        (61..99, &[60, 95]),
+        (62..110, &[60]),
+    ] {
+        let mut all = Overlapping::default();
+        for (origin, minutes) in [Vec::from_iter(stored()), Vec::from_iter(late.clone())]
+            .into_iter()
+            .enumerate()
+        {
+            let raw = floats(
+                minutes
+                    .into_iter()
+                    .map(|minute| (minute * 60_000 + 7000, minute as f64)),
+            );
+            all.add_origin(0, origin, &downsample(&raw, RESOLUTION_5M).unwrap());
+        }
+        let resolved = all.resolve(TimeRange::ALL).unwrap();
+        let found = Vec::from_iter(resolved.uncertain().iter().map(|window| window.min / 60_000));
+        assert_eq!(found, expected, "{late:?}");
+    }
+}
+
+#[test]
+fn gaps_are_kept_through_later_merges() {
+    let block = |min: i64, max: i64| BlockMeta::new(ulid::Ulid::nil(), min * RESOLUTION_1H, max * RESOLUTION_1H);
+    let hours = |meta: &BlockMeta| {
+        let gaps = gaps_of(meta).into_iter();
+        Vec::from_iter(gaps.map(|gap| (gap.min / RESOLUTION_1H, (gap.max + 1) / RESOLUTION_1H)))
+    };
+    let (mut first, mut second, mut foreign) = (block(0, 8), block(0, 48), block(0, 8));
+    record_gaps(&[&block(0, 2), &block(6, 8)], &mut first);
+    record_gaps(&[&first, &block(2, 4), &block(8, 48)], &mut second);
+    let parent = |meta: BlockMeta| BlockParent {
+        ulid: meta.ulid,
+        min_time: meta.min_time,
+        max_time: meta.max_time,
+    };
+    foreign.compaction.parents = [block(0, 2), block(4, 8)].map(parent).into();
+    assert_eq!([&first, &second, &foreign].map(hours), [[(2, 6)], [(4, 6)], [(2, 4)]]);
 }
 
 #[test]

@@ -166,6 +166,8 @@ impl RemoteBlock {
         let mut lineage = Lineage::new(block, known.meta.resolution(), sources.iter().map(hash).collect());
         let backfill = |late: &Backfill| (late.span(), late.sources.iter().map(hash).collect());
         lineage.backfill = Backfill::of(&known.meta).iter().map(backfill).collect();
+        let gaps = crate::downsample::gaps_of(&known.meta);
+        lineage.backfill.extend(gaps.into_iter().map(|gap| (gap, Vec::new())));
         Self {
             sources,
             lineage,

@@ -59,6 +59,16 @@ fn has(block: &Lineage, source: &u64) -> bool {
     block.sources.binary_search(source).is_ok()
 }
 
+/// The times that a block has data for. An entry of [`Lineage::backfill`] without sources is a gap between them.
+fn spans(block: &Lineage) -> Vec<TimeRange> {
+    let mut gaps = Vec::new();
+    let entries = block.backfill.iter();
+    for (gap, _) in entries.filter(|(span, sources)| sources.is_empty() && !span.is_empty()) {
+        add_interval(&mut gaps, *gap);
+    }
+    outside(block.block.range, &gaps)
+}
+
 /// The indexes of the blocks that may be read for `range`, whatever other blocks there are. A block is left out if
 /// levels that the query prefers hold all its sources.
 pub(super) fn candidates(blocks: &[&Lineage], range: TimeRange, resolution: Resolution) -> Vec<usize> {
@@ -94,8 +104,8 @@ pub(super) fn candidates(blocks: &[&Lineage], range: TimeRange, resolution: Reso
 
 /// The blocks to read for `range`, in the order of `blocks`.
 ///
-/// A finer block covers its time span in each coarser block with which it shares a source. Backfill is the exception:
-/// where a coarser block has added it to other windows, it takes finer blocks of both to cover that time.
+/// A finer block covers its time span, less its gaps, in each coarser block with which it shares a source. Backfill is
+/// the exception: where a coarser block has added it to other windows, it takes finer blocks of both to cover that time.
 pub fn choose_resolutions(blocks: &[&Lineage], range: TimeRange, resolution: Resolution) -> Vec<Choice> {
     let coarsest = blocks.iter().map(|block| block.resolution).max().unwrap_or(0);
     let choice = |index| Choice {
@@ -116,7 +126,8 @@ pub fn choose_resolutions(blocks: &[&Lineage], range: TimeRange, resolution: Res
         let uncovered = uncovered_backfill(coarse, &Vec::from_iter(finer.iter().map(block)));
         for other in &finer {
             let span = whole_windows(block(other).block.range, coarse.resolution);
-            for covered in outside(span, &uncovered) {
+            let held = spans(block(other)).into_iter();
+            for covered in held.flat_map(|held| outside(whole_windows(held, coarse.resolution), &uncovered)) {
                 add_interval(&mut choices[place].skipped, covered);
             }
             // There the windows stand for the samples of the finer block too.
@@ -144,7 +155,7 @@ pub fn choose_resolutions(blocks: &[&Lineage], range: TimeRange, resolution: Res
 /// The times in which `coarse` has added backfill to other windows, and the `finer` blocks lack one of the two.
 fn uncovered_backfill(coarse: &Lineage, finer: &[&Lineage]) -> Vec<TimeRange> {
     let mut uncovered = Vec::new();
-    for (span, late) in &coarse.backfill {
+    for (span, late) in coarse.backfill.iter().filter(|(_, late)| !late.is_empty()) {
         let holders = finer.iter().filter(|block| block.block.range.overlaps(*span));
         let mut held = holders
             .flat_map(|block| &block.sources)
@@ -173,7 +184,8 @@ mod tests {
         )
     }
 
-    /// `LEVEL HOURS SOURCES`, then `+HOURS:SOURCES` for backfill or `other` for a second stream. Sources are letters.
+    /// `LEVEL HOURS SOURCES`, then `+HOURS:SOURCES` for backfill, `+HOURS:` for a gap or `other` for a second stream.
+    /// Sources are letters.
     fn block(text: &str) -> Lineage {
         let words = Vec::from_iter(text.split(' '));
         let sources = |letters: &str| Vec::from_iter(letters.bytes().map(u64::from));
@@ -212,6 +224,8 @@ mod tests {
                 "raw 1-60 z without 1-48, 5m 0-60 az without 48-60"),
             ("backfill beside its raw neighbours", "raw 48-96 bz, 5m 0-96 abz +50-51:z", "50-51", default, "raw 48-96 bz"),
             ("more backfill", "raw 1-2 yz, 5m 0-48 az +1-2:z", "1-2", default, "raw 1-2 yz, 5m 0-48 az"),
+            ("merged across expired data", "raw 0-96 bz +2-48:, 5m 0-96 abz +2-4:", "0-96", default,
+                "raw 0-96 bz, 5m 0-96 abz without 0-2 without 48-96"),
             ("a late sample in raw data", "raw 0-48 az, 5m 0-48 a", "0-9", five_minutes, "raw 0-48 az"),
             ("a late block", "raw 0-48 a, raw 2-4 z, 5m 0-48 a", "0-9", five_minutes, "raw 2-4 z, 5m 0-48 a"),
             ("a preferred level", "raw 0-48 a, 5m 0-48 a, 1h 0-48 a, raw 48-50 b", "0-50", one_hour, "1h 0-48 a, raw 48-50 b"),

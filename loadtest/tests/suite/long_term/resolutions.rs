@@ -5,13 +5,16 @@ use crate::interop::fleet::{Node, TIMEOUT, bucket, eventually};
 use anyhow::{Result, ensure};
 use loadtest::{
     api::{Api, seconds},
-    http::form,
+    http::{Client, form},
+    probe::{Probe, compress},
+    wire::Protocol,
 };
 use model::{
     histogram::{Histogram, Span},
     label::Labels,
-    sample::{HistogramSample, STALE_NAN, SampleBuffer},
+    sample::{FloatSample, HistogramSample, STALE_NAN, SampleBuffer},
 };
+use proto::remote_write::encode::{Points, V1Encoder};
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -94,13 +97,20 @@ fn write(
     Ok(())
 }
 
-/// The sorted values of an instant query `at` milliseconds after the start, and whether it read windows.
-fn query(node: &Node, query: &str, at: i64) -> Result<(Vec<f64>, bool)> {
+/// The response to an instant query `at` milliseconds after the start.
+fn response(node: &Node, query: &str, at: i64) -> Result<Value> {
     let path = format!(
         "/api/v1/query?{}",
         form(&[("query", query), ("time", &seconds(START + at))])
     );
-    let body: Value = serde_json::from_slice(&Api::new(&node.launch.url, &[], TIMEOUT).get(&path)?.body)?;
+    Ok(serde_json::from_slice(
+        &Api::new(&node.launch.url, &[], TIMEOUT).get(&path)?.body,
+    )?)
+}
+
+/// The sorted values of an instant query without warnings, and whether it read windows.
+fn query(node: &Node, query: &str, at: i64) -> Result<(Vec<f64>, bool)> {
+    let body = response(node, query, at)?;
     ensure!(
         body["status"] == "success" && body["warnings"].is_null(),
         "{query}: {body}"
@@ -227,6 +237,110 @@ fn backfill_counts_once_before_and_after_it_is_added_to_the_windows() -> Result<
         expect(&node, "sum_over_time(load[12h])", 720 * MINUTE, 819.0, 0.0)?;
         expect(&node, "rate(ticks_total[2h])", 150 * MINUTE, 1.0, 0.01)?;
     }
+    Ok(())
+}
+
+/// The constant series `up`, scraped `offset` milliseconds into each minute.
+fn constant(minutes: impl Iterator<Item = i64>, offset: i64) -> Result<Series> {
+    let mut series = Series::new();
+    for minute in minutes {
+        add(&mut series, "up", minute * MINUTE + offset, 1.0)?;
+    }
+    Ok(series)
+}
+
+/// Four hours of `up` with a gap, of which only windows are left.
+fn write_expired(dir: &Path, bucket: &str, label: (&str, &str)) -> Result<()> {
+    let stored = constant((0..240).filter(|minute| !GAP.contains(minute)), 5_000)?;
+    write(dir, (&[1], 0), 0..240, label, &stored)?;
+    compact(bucket, &["--retention.resolution-raw=1d", "--delete-delay=0s"])
+}
+
+// Constant samples on another schedule cannot be recognised in the windows, so only the lineage tells that they are there.
+#[test]
+fn a_local_block_is_left_out_once_its_samples_are_in_the_windows() -> Result<()> {
+    let (dir, bucket) = bucket()?;
+    write_expired(dir.path(), &bucket, ("tenant_id", "default-tenant"))?;
+    let node = Node::narthex(None)?.start(&[&bucket, "--store.sync-interval=1s"])?;
+    let sample = |minute| FloatSample {
+        at: START + minute * MINUTE + 27_000,
+        value: 1.0,
+        start: 0,
+    };
+    let mut encoder = V1Encoder::default();
+    let points = Points {
+        floats: &Vec::from_iter(GAP.map(sample)),
+        ..Points::default()
+    };
+    encoder.series([("__name__", "up")], points);
+    let written = Probe::new(&node.write).send(Protocol::V1.headers(), &compress(&encoder.finish()))?;
+    let cut = Client::new(&node.launch.url, &[], TIMEOUT).post("/api/v1/admin/cut", "", &[])?;
+    ensure!(
+        written.status < 300 && cut.status < 300,
+        "{} {}",
+        written.text(),
+        cut.text()
+    );
+    eventually(|| expect(&node, "count_over_time(up[5h])", 4 * HOUR, 240.0, 0.0))?;
+
+    compact(&bucket, &["--retention.resolution-raw=1d"])?;
+    let querier = Node::narthex(Some("query"))?.start(&[&node.endpoint()])?;
+    for node in [&node, &querier] {
+        // The first read of the new windows must be right; seconds later the receiver stops serving the block itself.
+        eventually(|| {
+            let (_, reads_windows) = query(node, "count_over_time(up[10m])", 85 * MINUTE)?;
+            ensure!(reads_windows, "{} has not seen the windows", node.launch.name);
+            Ok(())
+        })?;
+        expect(node, "count_over_time(up[5h])", 4 * HOUR, 240.0, 0.0)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn copies_of_backfill_that_are_compacted_one_by_one_count_once() -> Result<()> {
+    let (dir, bucket) = bucket()?;
+    write_expired(dir.path(), &bucket, ZONE)?;
+    for source in [2, 3] {
+        write(dir.path(), (&[source], 0), GAP, ZONE, &constant(GAP, 27_000)?)?;
+        compact(&bucket, &["--retention.resolution-raw=1d", "--delete-delay=0s"])?;
+    }
+    let node = Node::narthex(None)?.start(&[&bucket])?;
+    eventually(|| expect(&node, "count_over_time(up[5h])", 4 * HOUR, 240.0, 0.0))
+}
+
+#[test]
+fn backfill_that_repeats_part_of_a_window_causes_a_warning() -> Result<()> {
+    let (dir, bucket) = bucket()?;
+    write_expired(dir.path(), &bucket, ZONE)?;
+    write(dir.path(), (&[2], 0), 61..110, ZONE, &constant(61..110, 5_000)?)?;
+    let node = Node::narthex(None)?.start(&[&bucket])?;
+    eventually(|| {
+        let body = response(&node, "count_over_time(up[5h])", 4 * HOUR)?;
+        ensure!(body["warnings"].to_string().contains("may be inexact"), "{body}");
+        Ok(())
+    })?;
+    expect(&node, "max_over_time(up[5h])", 4 * HOUR, 1.0, 0.0)?;
+    expect(&node, "count_over_time(up[170m])", 4 * HOUR, 170.0, 0.0)
+}
+
+#[test]
+fn a_raw_block_that_is_merged_across_expired_data_does_not_hide_its_windows() -> Result<()> {
+    let (dir, bucket) = bucket()?;
+    write(
+        dir.path(),
+        (&[1, 2], 5 * MINUTE),
+        120..480,
+        ZONE,
+        &constant(120..480, 5_000)?,
+    )?;
+    write(dir.path(), (&[2], 0), 360..480, ZONE, &constant(360..480, 5_000)?)?;
+    write(dir.path(), (&[3], 0), 0..120, ZONE, &constant(0..120, 5_000)?)?;
+    compact(&bucket, &["--delete-delay=0s"])?;
+    let node = Node::narthex(None)?.start(&[&bucket])?;
+    eventually(|| expect(&node, "count_over_time(up[8h])", 8 * HOUR, 480.0, 0.0))?;
+    let found = query(&node, "count_over_time(up[7m])", 7 * HOUR)?;
+    ensure!(found == (vec![7.0], false), "{found:?}");
     Ok(())
 }
 

@@ -1,0 +1,61 @@
+//! Finds the windows whose count and sum may be wrong after overlaps were resolved.
+//!
+//! Overlapping windows are either [copies](super::copies) or added up. If they share only some samples, neither is
+//! right, and the aggregates do not say which samples those are.
+
+use super::{
+    copies::{Run, exceeds},
+    part::Window,
+};
+use crate::chunk::windows::window_of;
+use model::time::TimeRange;
+
+/// Those of the ascending, disjoint `windows` that overlap `span`.
+fn overlapping(windows: &[Window], span: TimeRange) -> &[Window] {
+    let rest = &windows[windows.partition_point(|window| window.span.max < span.min)..];
+    &rest[..rest.partition_point(|window| window.span.min <= span.max)]
+}
+
+fn total(windows: &[Window]) -> Option<Window> {
+    let mut total = windows.first()?.clone();
+    windows[1..].iter().for_each(|window| total.add_numbers(window));
+    Some(total)
+}
+
+/// The windows in which a copy that was passed over may have samples that the `chosen` ones lack: it differs from them,
+/// and they leave room for more. `chosen` is ascending and not empty.
+pub(super) fn after_choice(chosen: &[Window], copies: &[Window], resolution: i64) -> Vec<TimeRange> {
+    let run = |windows| Run { windows, resolution };
+    let grouped = run(chosen).at_resolution(resolution);
+    let fullest = grouped.iter().map(|window| window.count).fold(0.0, f64::max);
+    let full = run(&grouped).usual_count().unwrap_or(fullest);
+    let may_have_more = |copy: &&Window| {
+        let Some(own) = total(overlapping(chosen, copy.span)) else {
+            return true;
+        };
+        let size = own.sum.abs().max(own.count * own.min.abs().max(own.max.abs()));
+        let differs = own.count != copy.count || (own.sum - copy.sum).abs() > size * 1e-9;
+        let has_room = overlapping(&grouped, copy.span).iter().any(|own| own.count < full);
+        exceeds(copy, &own) || (differs && has_room)
+    };
+    let windows = copies.iter().filter(may_have_more);
+    windows.map(|copy| window_of(copy.span.max, resolution)).collect()
+}
+
+/// Whether two windows can have a sample in common, judged by their values.
+pub(super) fn may_share_samples(a: &Window, b: &Window) -> bool {
+    a.min <= b.max && b.min <= a.max
+}
+
+/// Which of the `sums` at the times `shared` may count a sample twice. Parts that fill a window complete each other, and
+/// more samples than that have a schedule of their own, unless they are a constant window again. `fullest` is the
+/// largest count among the parts.
+pub(super) fn after_addition(sums: Run<'_>, shared: &[TimeRange], fullest: f64) -> Vec<TimeRange> {
+    let usual = sums.usual_count();
+    let is_uncertain = |sum: &&Window| {
+        usual.is_some_and(|usual| sum.count < usual.min(fullest))
+            || (sum.min == sum.max && fullest > 1.0 && sum.count == 2.0 * fullest)
+    };
+    let windows = shared.iter().flat_map(|span| overlapping(sums.windows, *span));
+    windows.filter(is_uncertain).map(|sum| sum.span).collect()
+}
