@@ -6,14 +6,15 @@ use super::{
     provenance::Provenance,
     reason::{Cause, Reason},
     retention::{SeriesRule, millis},
+    revision::add_revision,
     settings::CompactorSettings,
     stream::Stream,
 };
 use crate::{
     block::{BlockMeta, CHUNKS_DIR, INDEX_FILE},
     bucket::{
-        BlockListing, BucketError, DeletionMark, DeletionRequest, NoCompactMark, ObjectStore, check_files, list_blocks,
-        read_mark, read_meta,
+        BlockListing, BucketError, DeletionMark, DeletionRequest, NoCompactMark, ObjectStore, check_files, list_block,
+        list_blocks, read_mark, read_meta,
     },
     gateway::owners,
 };
@@ -54,6 +55,26 @@ impl Stored {
             || self
                 .valid_meta()
                 .is_none_or(|meta| !file_problems(&self.listing, meta).is_empty())
+    }
+
+    /// `None` if the block was deleted after it was listed.
+    async fn read_if_present(store: &dyn ObjectStore, listing: BlockListing) -> Result<Option<Self>, BucketError> {
+        let (ulid, is_marked) = (listing.ulid, listing.is_marked_for_deletion());
+        match Self::read(store, listing).await {
+            Err(error) if is_not_found(&error) => {
+                // A listing can lag behind a deletion, but then it shows the mark.
+                let listing = if is_marked {
+                    None
+                } else {
+                    Some(list_block(store, ulid).await?)
+                };
+                match listing.is_some_and(|listing| listing.is_complete() && !listing.is_marked_for_deletion()) {
+                    true => Err(error),
+                    false => Ok(None),
+                }
+            }
+            read => read.map(Some),
+        }
     }
 
     async fn read(store: &dyn ObjectStore, listing: BlockListing) -> Result<Self, BucketError> {
@@ -141,14 +162,14 @@ impl Catalog {
         for (ulid, listing) in listed {
             match known.get(&ulid).filter(|known| known.listing == listing) {
                 Some(known) => drop(self.blocks.insert(ulid, Arc::clone(known))),
-                None => reads.push(Stored::read(store, listing)),
+                None => reads.push(Stored::read_if_present(store, listing)),
             }
         }
         let mut reads = futures::stream::iter(reads).buffer_unordered(READS_IN_FLIGHT);
         while let Some(read) = reads.next().await {
             match read {
-                Ok(stored) => drop(self.blocks.insert(stored.listing.ulid, Arc::new(stored))),
-                Err(error) if is_not_found(&error) => {}
+                Ok(Some(stored)) => drop(self.blocks.insert(stored.listing.ulid, Arc::new(stored))),
+                Ok(None) => {}
                 Err(error) => self.errors.push(error),
             }
         }
@@ -226,13 +247,17 @@ impl Catalog {
         let delay = millis(settings.consistency_delay);
         let provenance = Provenance::of(meta);
         let is_upload = meta.compaction.level <= 1 && provenance.compactor.is_empty();
+        let mut sources = sources_of(meta);
+        if Provenance::lacks_revision(meta) {
+            add_revision(&mut sources, meta.resolution(), true, &[]);
+        }
         Candidate {
             ulid: meta.ulid,
             resolution: meta.resolution(),
             min_time: meta.min_time,
             max_time: meta.max_time,
             level: meta.compaction.level,
-            sources: sources_of(meta),
+            sources,
             nominal: provenance.nominal,
             sections: provenance.sections,
             bytes: listing.files.values().sum(),

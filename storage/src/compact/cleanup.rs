@@ -1,16 +1,27 @@
 //! Deletes blocks whose delete delay has passed, and abandoned uploads.
 
 use super::{
+    build::read_all,
     catalog::{Catalog, Stored, own_sources, sources_of},
     deletions::awaits_purge,
+    error::CompactError,
+    input::LocalBlock,
+    job::{Scratch, in_background},
     reason::Cause,
     recovery::{Holdings, Orphans, is_given_up},
     retention::millis,
     settings::CompactorSettings,
 };
-use crate::bucket::{BucketError, ObjectStore, delete_block, list_block, record_removal};
-use model::{env::Clock, time::Timestamp};
-use std::{collections::HashMap, time::Duration};
+use crate::{
+    block::{BlockMeta, META_FILE},
+    bucket::{BucketError, ObjectStore, block_object, delete_block, download_block, list_block, record_removal},
+};
+use model::{
+    env::{Clock, Env},
+    time::Timestamp,
+};
+use object_store::ObjectStoreExt as _;
+use std::{collections::HashMap, sync::Arc, time::Duration};
 use ulid::Ulid;
 
 /// An upload without `meta.json` that has not changed for this long is abandoned.
@@ -90,6 +101,61 @@ pub(super) fn find_garbage<'a>(catalog: &'a Catalog, settings: &CompactorSetting
     garbage
 }
 
+/// A block in use whose inputs are about to be deleted. One that has been replaced in turn was read for that.
+pub(super) struct Successor<'a> {
+    stored: &'a Stored,
+    pub(super) meta: &'a BlockMeta,
+    pub(super) inputs: Vec<Ulid>,
+}
+
+impl<'a> Successor<'a> {
+    pub(super) fn find(catalog: &'a Catalog, garbage: &[Garbage<'_>]) -> Vec<Self> {
+        let replaced = garbage
+            .iter()
+            .map(|block| block.stored)
+            .filter(|stored| stored.cause() == Some(Cause::Replaced) && !stored.is_damaged());
+        let replaced: HashMap<Ulid, i64> = replaced
+            .filter_map(Stored::valid_meta)
+            .map(|meta| (meta.ulid, meta.resolution()))
+            .collect();
+        let live = catalog
+            .described()
+            .filter(|(stored, _)| stored.marked_at.is_none() && !stored.is_damaged());
+        let successors = live.filter_map(|(stored, meta)| {
+            let parents = meta.compaction.parents.iter().map(|parent| parent.ulid);
+            let inputs: Vec<Ulid> = parents
+                .filter(|id| replaced.get(id) == Some(&meta.resolution()))
+                .collect();
+            (!inputs.is_empty()).then_some(Self { stored, meta, inputs })
+        });
+        successors.collect()
+    }
+
+    /// Downloads the block and verifies its checksums. Without the space for that its file sizes have to do, because
+    /// the deletion may be what frees the disk.
+    pub(super) async fn verify(
+        &self,
+        env: &Env,
+        store: &dyn ObjectStore,
+        settings: &CompactorSettings,
+    ) -> Result<(), CompactError> {
+        let listing = &self.stored.listing;
+        if listing.files.values().sum::<u64>() > env.fs.free_space(&settings.work_dir)? / 5 * 4 {
+            tracing::warn!(block = %listing.ulid, "not enough disk space to verify the block before its inputs are deleted");
+            return Ok(());
+        }
+        let scratch = Scratch::new(env, settings);
+        download_block(store, env, listing, &scratch.dir).await?;
+        let (fs, block) = (
+            Arc::clone(&env.fs),
+            LocalBlock::unfiltered(scratch.dir.clone(), self.meta.clone()),
+        );
+        in_background(env, move || read_all(&*fs, &block, |_| Ok(())))
+            .await
+            .map(drop)
+    }
+}
+
 /// Gives uploads that are in progress the time to show it.
 pub(super) async fn await_uploads(garbage: &[Garbage<'_>], clock: &dyn Clock) {
     if garbage.iter().any(|block| block.stored.marked_at.is_none()) {
@@ -107,6 +173,14 @@ impl Garbage<'_> {
         if let Some(sources) = &self.orphaned {
             record_removal(store, ulid, sources).await?;
         }
-        delete_block(store, ulid).await.map(|()| true)
+        delete_block(store, ulid).await?;
+        let path = block_object(ulid, META_FILE);
+        match store.head(&path).await {
+            Ok(_) => Err(BucketError::invalid(
+                &path,
+                "the object still exists after it was deleted",
+            )),
+            Err(_) => Ok(true),
+        }
     }
 }

@@ -10,7 +10,7 @@ use super::{
     input::{Filter, Input, LocalBlock},
     plan::{Candidate, Job, Kind},
     provenance::Provenance,
-    reason::{Cause, EMPTIED, REPLACED_BY, details},
+    reason::{Cause, EMPTIED, EMPTIED_BY_REWRITE, REPLACED_BY, details},
     replicas::keep_series_labels,
     revision::{add_revision, is_revision},
     settings::{CompactorSettings, Scope},
@@ -391,12 +391,19 @@ impl JobRun<'_> {
             }
             (_, Some(result)) => self.mark(&inputs, &format!("{REPLACED_BY}{}", result.ulid), now).await,
             (_, None) => {
+                let is_manual = self.compactor.is_empty() && !self.salvage;
+                let text = if is_manual { EMPTIED_BY_REWRITE } else { EMPTIED };
+                if is_manual {
+                    for block in inputs.iter().chain(&replaced) {
+                        exclude(self.store, &block.candidate, now).await?;
+                    }
+                }
                 // First, because nothing would show afterwards that they are outdated.
-                self.mark(&replaced, EMPTIED, now).await?;
+                self.mark(&replaced, text, now).await?;
                 for input in inputs.iter().filter(|input| input.candidate.resolution == 0) {
                     record_removal(self.store, input.meta.ulid, &input.candidate.sources).await?;
                 }
-                self.mark(&inputs, EMPTIED, now).await
+                self.mark(&inputs, text, now).await
             }
         }
     }
@@ -454,6 +461,30 @@ pub(super) async fn quarantine(
     write_mark(store, ulid, &mark).await?;
     tracing::error!(block = %ulid, reason, "block quarantined; run `narthex tools bucket verify --repair`");
     Ok(())
+}
+
+/// Keeps Thanos's compactor from using a block that has no successor. It ignores a deletion mark for half of its delete
+/// delay, and would merge the samples into a new block.
+async fn exclude(store: &dyn ObjectStore, block: &Candidate, now: i64) -> Result<(), BucketError> {
+    let (id, details, reason) = (block.ulid, EMPTIED_BY_REWRITE.to_owned(), "manual".to_owned());
+    if !block.no_compact {
+        let mark = NoCompactMark {
+            id,
+            version: 1,
+            details: details.clone(),
+            no_compact_time: now,
+            reason: reason.clone(),
+        };
+        write_mark(store, id, &mark).await?;
+    }
+    let mark = NoDownsampleMark {
+        id,
+        version: 1,
+        details,
+        no_downsample_time: now,
+        reason,
+    };
+    write_mark(store, id, &mark).await
 }
 
 async fn copy_mark(store: &dyn ObjectStore, from: Ulid, to: Ulid, name: &str) -> Result<(), BucketError> {

@@ -152,6 +152,21 @@ impl BlockEditor {
         coarser.map(|coarse| (coarse.ulid, follows(coarse))).collect()
     }
 
+    /// The other blocks of its stream that may hold the samples of a block, and that a rewrite of it does not reach:
+    /// overlapping copies, and finer resolutions. Fails if the block cannot be rewritten.
+    pub fn copies(&self, ulid: Ulid) -> Result<Vec<Ulid>, CompactError> {
+        let live = self.catalog.live_blocks(&self.settings);
+        let block = find(&live, ulid)?;
+        let stream = block.stream(&[]);
+        let is_copy = |other: &&LiveBlock<'_>| {
+            other.meta.ulid != ulid
+                && other.meta.resolution() <= block.meta.resolution()
+                && other.meta.range().overlaps(block.meta.range())
+                && other.stream(&[]) == stream
+        };
+        Ok(live.values().filter(is_copy).map(|other| other.meta.ulid).collect())
+    }
+
     /// Removes the deletion mark of a block.
     pub async fn restore(&self, ulid: Ulid) -> Result<(), CompactError> {
         Ok(unmark(&*self.store, ulid).await?)
@@ -266,7 +281,8 @@ impl BlockEditor {
             request.cover(block.meta, visible.map(|(name, _)| name.to_owned()).collect());
             Arc::new(request)
         };
-        rewrite.deletions.iter().map(request).collect()
+        let deletions = rewrite.deletions.iter().filter(|(_, range)| !range.is_empty());
+        deletions.map(request).collect()
     }
 
     fn edit(

@@ -2,7 +2,7 @@
 
 use super::{
     catalog::{Catalog, LiveBlock, QUARANTINE_REASON, is_not_found},
-    cleanup::{await_uploads, find_garbage},
+    cleanup::{Garbage, Successor, await_uploads, find_garbage},
     clock,
     error::CompactError,
     input::Filter,
@@ -22,7 +22,7 @@ use crate::bucket::{ObjectStore, list_block, mark_for_deletion, prune_removals, 
 use futures::future::{Either, select};
 use model::env::Env;
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     fmt,
     pin::pin,
 };
@@ -110,6 +110,8 @@ pub(super) struct State {
     tried_restorations: HashSet<Ulid>,
     /// Blocks whose successor one scan has missed.
     suspects: HashSet<Ulid>,
+    /// Whether a block was whole when this pass wrote or read it.
+    verified: HashMap<Ulid, bool>,
     /// See [`Catalog::clock_lead`]; `None` until something depends on it.
     clock_lead: Option<i64>,
     has_reported_clock: bool,
@@ -145,8 +147,8 @@ impl Pass<'_> {
                 }
             }
             // Deleting first frees space if the bucket shares a disk with the work directory.
-            if matches!(self.settings.scope, Scope::All | Scope::Cleanup) {
-                self.clean_up(catalog).await;
+            if matches!(self.settings.scope, Scope::All | Scope::Cleanup) && self.clean_up(catalog).await {
+                continue;
             }
             if !self.round(catalog).await? {
                 break;
@@ -240,7 +242,34 @@ impl Pass<'_> {
         self.report.failed += 1;
     }
 
-    async fn clean_up(&mut self, catalog: &Catalog) {
+    /// Keeps the blocks whose successor cannot be verified. Returns whether a successor was found to be damaged.
+    async fn verify_successors(&mut self, catalog: &Catalog, garbage: &mut Vec<Garbage<'_>>) -> bool {
+        let mut has_damage = false;
+        for successor in Successor::find(catalog, garbage) {
+            let ulid = successor.meta.ulid;
+            if !self.state.verified.contains_key(&ulid) {
+                let result = Box::pin(successor.verify(self.env, self.store, self.settings)).await;
+                self.state.verified.insert(ulid, result.is_ok());
+                match result {
+                    Ok(()) => {}
+                    Err(CompactError::Damaged { reason, .. }) => {
+                        self.quarantine(ulid, &reason).await;
+                        has_damage = true;
+                    }
+                    // Another compactor has replaced it since the scan.
+                    Err(CompactError::Bucket(error)) if is_not_found(&error) => {}
+                    Err(error) => self.fail("verify a block before its inputs are deleted", &error),
+                }
+            }
+            if !self.state.verified[&ulid] {
+                garbage.retain(|block| !successor.inputs.contains(&block.stored.listing.ulid));
+            }
+        }
+        has_damage
+    }
+
+    /// Deletes what is due. Returns whether the bucket has to be scanned again first.
+    async fn clean_up(&mut self, catalog: &Catalog) -> bool {
         let mut garbage = find_garbage(catalog, self.settings);
         // A mark that could not be removed must not be acted on.
         let wanted: HashSet<Ulid> = restorations(catalog, self.settings)
@@ -248,6 +277,9 @@ impl Pass<'_> {
             .map(|block| block.ulid)
             .collect();
         garbage.retain(|block| !wanted.contains(&block.stored.listing.ulid));
+        if self.verify_successors(catalog, &mut garbage).await {
+            return true;
+        }
         await_uploads(&garbage, &*self.env.clock).await;
         let mut deleted = HashSet::new();
         for block in garbage {
@@ -264,6 +296,7 @@ impl Pass<'_> {
                 Err(error) => self.fail("delete a block", &error),
             }
         }
+        false
     }
 
     /// Executes one plan per stream. Returns whether anything was attempted.
@@ -427,6 +460,7 @@ impl Pass<'_> {
             Kind::Rewrite => self.report.rewritten += 1,
         }
         if let Outcome::Written(meta) = outcome {
+            self.state.verified.insert(meta.ulid, true);
             let files = meta.thanos.iter().flat_map(|thanos| &thanos.files);
             self.metrics
                 .written_bytes

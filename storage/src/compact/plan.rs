@@ -15,7 +15,10 @@ pub(super) use job::{Job, Kind};
 pub(super) use lineage::Lineage;
 pub(super) use obstacle::{Obstacle, Why};
 
-use super::retention::{Periods, has_expired};
+use super::{
+    retention::{Periods, has_expired},
+    revision::is_manual_revision,
+};
 use crate::chunk::aggregate::{RESOLUTION_1H, RESOLUTION_5M};
 use lineage::Need;
 use model::time::Timestamp;
@@ -175,7 +178,17 @@ impl<'a> Planner<'a> {
     }
 
     fn may_downsample(&self, block: &Candidate) -> bool {
-        self.policy.downsample && !block.no_downsample && !block.no_query
+        self.is_downsampling_enabled(block) && !block.no_downsample && !block.no_query
+    }
+
+    /// An operator's change reaches the existing downsampled blocks in any case. What it removed would otherwise come
+    /// back when the block expires.
+    fn is_downsampling_enabled(&self, block: &Candidate) -> bool {
+        let is_missed = |revision: &Ulid| {
+            let mut others = self.lineage.relatives(block);
+            others.any(|other| other.resolution > block.resolution && !other.reflects(revision))
+        };
+        self.policy.downsample || block.reflected().filter(|id| is_manual_revision(id)).any(is_missed)
     }
 
     /// The resolution that the block has to be downsampled to, whether or not it may be.
@@ -269,7 +282,7 @@ impl<'a> Planner<'a> {
         if !(job.is_rebuild || is_expired || (self.policy.merge && self.is_final(block.max_time))) {
             return Ok(None);
         }
-        if !self.policy.downsample {
+        if !self.is_downsampling_enabled(block) {
             return if job.is_rebuild {
                 Err(Why::DownsamplingDisabled)
             } else {

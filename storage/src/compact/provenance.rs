@@ -1,7 +1,7 @@
 //! The compactor's own section of `meta.json`. Thanos drops the key when it derives a block, so the section is never
 //! inherited by another compactor's work.
 
-use super::plan::Section;
+use super::{plan::Section, revision::is_manual_revision};
 use crate::block::BlockMeta;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -30,6 +30,17 @@ impl Provenance {
     pub(super) fn of(meta: &BlockMeta) -> Self {
         let section = meta.unknown.get(KEY).and_then(|value| Self::deserialize(value).ok());
         section.unwrap_or_default()
+    }
+
+    /// Whether version 0.1 made the block with `rewrite`, which added no revision to its sources.
+    pub(super) fn lacks_revision(meta: &BlockMeta) -> bool {
+        // Thanos's `rewrite` uses the id of the new block as its revision.
+        let is_revision = |id: &Ulid| is_manual_revision(id) || *id == meta.ulid;
+        meta.thanos
+            .as_ref()
+            .is_some_and(|thanos| thanos.source == "bucket.rewrite")
+            && meta.unknown.contains_key(KEY)
+            && !meta.compaction.sources.iter().any(is_revision)
     }
 
     pub(super) fn store(&self, meta: &mut BlockMeta) {

@@ -7,6 +7,8 @@ pub(super) const EXPIRED: &str = "retention";
 /// Followed by the id of the successor.
 pub(super) const REPLACED_BY: &str = "replaced by ";
 pub(super) const EMPTIED: &str = "no sample is left";
+/// An operator's decision, which no lifted retention rule undoes.
+pub(super) const EMPTIED_BY_REWRITE: &str = "no sample is left after a rewrite";
 pub(super) const PARENTS_RESTORED: &str = "damaged; restored from its parents";
 
 /// Precedes the fingerprints of the series retention rules that were applied to the block.

@@ -3,16 +3,19 @@
 use super::{
     catalog::{Catalog, Stored, own_sources, sources_of},
     error::CompactError,
+    provenance::Provenance,
     reason::{Cause, Reason},
-    retention::{SeriesRule, has_expired},
+    retention::{Periods, SeriesRule, has_expired},
     revision::{add_revision, is_manual_revision, is_revision},
     settings::{CompactorSettings, Scope},
 };
 use crate::{
     block::BlockMeta,
     bucket::{BucketError, DELETION_MARK_FILE, ObjectStore, block_object, delete_object, forget_removal, publish_meta},
+    chunk::aggregate::{RESOLUTION_1H, RESOLUTION_5M},
 };
-use std::{cmp::Reverse, collections::HashSet, fmt};
+use model::time::Timestamp;
+use std::{cell::LazyCell, cmp::Reverse, collections::HashSet, fmt};
 use ulid::Ulid;
 
 /// Sources by resolution.
@@ -28,6 +31,34 @@ impl Holdings {
             .filter(|(stored, _)| stored.marked_at.is_none() && !stored.is_damaged());
         live.for_each(|(_, meta)| holdings.add(meta));
         holdings
+    }
+
+    /// Of the undamaged downsampled blocks. One that is marked has a successor, comes back, or was given up.
+    fn downsampled(catalog: &Catalog) -> Self {
+        let mut holdings = Self::default();
+        let blocks = catalog
+            .described()
+            .filter(|(stored, meta)| meta.resolution() > 0 && !stored.is_damaged());
+        blocks.for_each(|(_, meta)| holdings.add(meta));
+        holdings
+    }
+
+    /// Whether a coarser resolution is still to be kept that only this block can supply.
+    fn lack_windows_of(&self, meta: &BlockMeta, periods: Periods, now: Timestamp) -> bool {
+        let coarser = [RESOLUTION_5M, RESOLUTION_1H]
+            .into_iter()
+            .filter(|step| *step > meta.resolution());
+        let is_kept = |step: &i64| !has_expired(periods.of(*step), meta.max_time, now);
+        let Some(kept) = coarser.clone().find(is_kept) else {
+            return false;
+        };
+        let nominal = Provenance::of(meta).nominal;
+        let is_held = |id: &Ulid| {
+            coarser
+                .clone()
+                .any(|step| step <= kept && self.0.contains(&(step, *id)))
+        };
+        !sources_of(meta).iter().all(|id| nominal.contains(id) || is_held(id))
     }
 
     fn add(&mut self, meta: &BlockMeta) {
@@ -135,6 +166,7 @@ pub async fn missing_successors(store: &dyn ObjectStore) -> Result<Vec<Ulid>, Bu
 pub(super) enum Ground {
     SuccessorLost,
     RetentionExtended,
+    NotDownsampled,
     RuleLifted,
 }
 
@@ -142,7 +174,7 @@ impl Ground {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::SuccessorLost => "successor",
-            Self::RetentionExtended | Self::RuleLifted => "retention",
+            Self::RetentionExtended | Self::NotDownsampled | Self::RuleLifted => "retention",
         }
     }
 }
@@ -152,6 +184,7 @@ impl fmt::Display for Ground {
         f.write_str(match self {
             Self::SuccessorLost => "its successor is missing or damaged; repeat any `rewrite` that made the successor",
             Self::RetentionExtended => "it is no longer past its retention",
+            Self::NotDownsampled => "it is past its retention, but its downsampled blocks are missing or damaged",
             Self::RuleLifted => "a series retention rule no longer applies to it",
         })
     }
@@ -190,12 +223,19 @@ pub(super) fn restorations(catalog: &Catalog, settings: &CompactorSettings) -> V
         Vec::new()
     };
     let knows_retention = matches!(settings.scope, Scope::All | Scope::Retention);
+    let downsampled = LazyCell::new(|| Holdings::downsampled(catalog));
     let mut restorations = Vec::new();
     for (stored, meta, tenant, _) in catalog.owned(settings) {
         let Some(reason) = &stored.reason else { continue };
         let is_authority =
             |is_set: bool| knows_retention && (is_set || !reason.by_tool || settings.scope == Scope::Retention);
-        let period = settings.retention.periods(&tenant).of(meta.resolution());
+        let periods = settings.retention.periods(&tenant);
+        let period = periods.of(meta.resolution());
+        let is_expiry = reason.cause == Cause::Expired && is_authority(!period.is_zero());
+        let may_downsample = || {
+            let is_excluded = stored.listing.is_marked_no_downsample() || stored.listing.is_marked_no_query();
+            settings.downsample && !is_excluded && !stored.is_damaged()
+        };
         let is_lifted = |rule: &String| {
             let has_it = |other: &SeriesRule| other.fingerprint() == *rule;
             let due = settings.retention.due_rules(&tenant, meta.max_time, catalog.scanned_at);
@@ -203,11 +243,10 @@ pub(super) fn restorations(catalog: &Catalog, settings: &CompactorSettings) -> V
         };
         let (ground, meta) = if orphans.contains(&meta.ulid) {
             (Ground::SuccessorLost, None)
-        } else if reason.cause == Cause::Expired
-            && is_authority(!period.is_zero())
-            && !has_expired(period, meta.max_time, catalog.scanned_at)
-        {
+        } else if is_expiry && !has_expired(period, meta.max_time, catalog.scanned_at) {
             (Ground::RetentionExtended, None)
+        } else if is_expiry && may_downsample() && downsampled.lack_windows_of(meta, periods, catalog.scanned_at) {
+            (Ground::NotDownsampled, None)
         } else if reason.rules.iter().any(is_lifted)
             && let Some(revised) = revised(catalog, stored, meta, reason)
         {

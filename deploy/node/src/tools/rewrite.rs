@@ -6,7 +6,7 @@ use anyhow::{Context, bail, ensure};
 use clap::{Args, ValueEnum};
 use config::{Error, Node, reload};
 use model::{env::Env, matcher::Matcher, time::TimeRange};
-use std::{path::PathBuf, process::ExitCode, sync::Arc};
+use std::{collections::BTreeSet, path::PathBuf, process::ExitCode, sync::Arc};
 use storage::{
     bucket::read_meta,
     compact::{self, BlockEditor, Outcome, Semantics},
@@ -64,6 +64,10 @@ impl Rewrite {
         let (store, dir) = (self.bucket.open(env)?, TempDir::new(env));
         let editor = BlockEditor::open(env.clone(), Arc::clone(&store), &dir.path).await?;
         // For all blocks first, so that a refusal changes none.
+        let mut copies = BTreeSet::new();
+        for id in &self.id {
+            copies.extend(editor.copies(*id)?.into_iter().filter(|copy| !self.id.contains(copy)));
+        }
         for id in self.id.iter().filter(|_| self.semantics.is_none()) {
             if let Some(series) = editor.ambiguous_series(*id, &rewrite).await? {
                 bail!(
@@ -73,8 +77,11 @@ impl Rewrite {
                 );
             }
         }
-        let mut code = ExitCode::SUCCESS;
+        let (mut code, mut done) = (ExitCode::SUCCESS, BTreeSet::new());
         for id in &self.id {
+            if !done.insert(*id) {
+                continue;
+            }
             let (before, context) = (read_meta(&*store, *id).await?.stats, || format!("rewrite block {id}"));
             if rewrite.dry_run {
                 let impact = editor.impact(*id, &rewrite).await.with_context(context)?;
@@ -97,8 +104,12 @@ impl Rewrite {
             }
             for (coarse, follows) in editor.downsampled(*id, outcome == Outcome::Empty) {
                 match (follows, &outcome) {
+                    (true, Outcome::Empty) => {
+                        if done.insert(coarse) {
+                            say(format_args!("{id}: its downsampled block {coarse} goes with it"));
+                        }
+                    }
                     _ if self.id.contains(&coarse) => {}
-                    (true, Outcome::Empty) => say(format_args!("{id}: its downsampled block {coarse} goes with it")),
                     (true, _) => say(format_args!(
                         "{id}: the compactor rebuilds its downsampled block {coarse}"
                     )),
@@ -110,6 +121,17 @@ impl Rewrite {
                     }
                 }
             }
+        }
+        for copy in copies {
+            let problem = match editor.impact(copy, &rewrite).await {
+                Ok(impact) if impact.samples == 0 && impact.relabelled == 0 => continue,
+                Ok(_) => "has matching series too".to_owned(),
+                Err(error) => format!("cannot be checked ({error})"),
+            };
+            eprintln!(
+                "warning: block {copy} covers the same time and {problem}. Queries and compactions bring its samples \
+                 back unless you also rewrite it with --id={copy}"
+            );
         }
         if rewrite.dry_run {
             say("dry run: nothing changed; add --no-dry-run to apply");
@@ -124,8 +146,7 @@ impl Rewrite {
                 Some(path) => Some(reload::read(env, path)?),
                 None => text.clone(),
             };
-            let expand = |text: String| if is_thanos { with_variables(&text) } else { Ok(text) };
-            text.map(expand).transpose()
+            text.map(|text| read_as(self.semantics, text)).transpose()
         };
         let mut rewrite = compact::Rewrite::default();
         rewrite.dry_run = !self.no_dry_run;
@@ -145,15 +166,31 @@ impl Rewrite {
     }
 }
 
-/// Replaces each `$(NAME)` by that environment variable, as Thanos does.
-fn with_variables(text: &str) -> anyhow::Result<String> {
+/// Expands `$(NAME)` if Thanos's reading was chosen. A selector such as `{job!="$(KEEP)"}` would otherwise match every series.
+fn read_as(semantics: Option<Reading>, text: String) -> anyhow::Result<String> {
+    match semantics {
+        Some(Reading::Query) => Ok(text),
+        Some(Reading::Thanos) => with_variables(&text, |name| {
+            std::env::var(name).with_context(|| format!("the rewrite configuration uses $({name})"))
+        }),
+        None => with_variables(&text, |name| {
+            bail!(
+                "Thanos expands $({name}) in the rewrite configuration, and a query does not. Choose with \
+                 --rewrite.semantics=thanos or --rewrite.semantics=query"
+            )
+        }),
+    }
+}
+
+/// Replaces each `$(NAME)` by its value.
+fn with_variables(text: &str, value_of: impl Fn(&str) -> anyhow::Result<String>) -> anyhow::Result<String> {
     let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     let mut pieces = text.split("$(");
     let mut expanded = pieces.next().unwrap_or_default().to_owned();
     for piece in pieces {
         match piece.split_once(')').filter(|(name, _)| is_name(name)) {
             Some((name, rest)) => {
-                let value = std::env::var(name).with_context(|| format!("the rewrite configuration uses $({name})"))?;
+                let value = value_of(name)?;
                 expanded.extend([&value, rest]);
             }
             None => expanded.extend(["$(", piece]),
@@ -181,8 +218,45 @@ fn deletions(text: &str) -> Result<Vec<(Vec<Matcher>, TimeRange)>, Error> {
                 let millis = interval.get(key).text()?.parse();
                 millis.map_err(|_| interval.error(format_args!("{key} must be a time in milliseconds")))
             };
-            deletions.push((selector.clone(), TimeRange::new(bound("mint")?, bound("maxt")?)));
+            let min = if interval.get("mint").is_blank() {
+                0
+            } else {
+                bound("mint")?
+            };
+            let range = TimeRange::new(min, bound("maxt")?);
+            if range.is_empty() {
+                return Err(interval.error("mint must not be after maxt"));
+            }
+            deletions.push((selector.clone(), range));
         }
     }
     Ok(deletions)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_need_a_chosen_reading() {
+        let text = || r#"{job!="$(KEEP)"}"#.to_owned();
+        assert!(
+            read_as(None, text())
+                .unwrap_err()
+                .to_string()
+                .contains("--rewrite.semantics")
+        );
+        assert_eq!(read_as(Some(Reading::Query), text()).unwrap(), text());
+        assert_eq!(read_as(None, "$1 $(a|b)".to_owned()).unwrap(), "$1 $(a|b)");
+    }
+
+    #[test]
+    fn an_interval_may_lack_its_start_but_not_be_reversed() {
+        assert_eq!(
+            deletions("[{matchers: up, intervals: [{maxt: 1}]}]").unwrap()[0].1,
+            TimeRange::new(0, 1)
+        );
+        let error = deletions("[{matchers: up, intervals: [{mint: 2, maxt: 1}]}]").unwrap_err();
+        assert!(error.to_string().contains("mint must not be after maxt"), "{error}");
+    }
 }

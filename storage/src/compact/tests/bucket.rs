@@ -28,6 +28,10 @@ pub(super) enum Fault {
     Corruption,
     /// It never completes, and neither does any later one.
     Hang,
+    /// From then on, every `meta.json` is listed but cannot be found.
+    MetaNotFound,
+    /// From then on, deletions succeed without effect.
+    DeletionIgnored,
 }
 
 #[derive(Debug)]
@@ -50,7 +54,8 @@ impl FaultyBucket {
 
     fn next_fault(&self) -> Option<Fault> {
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
-        (number == self.at || (number > self.at && self.fault == Fault::Hang)).then_some(self.fault)
+        let lasts = matches!(self.fault, Fault::Hang | Fault::MetaNotFound | Fault::DeletionIgnored);
+        (number == self.at || (number > self.at && lasts)).then_some(self.fault)
     }
 }
 
@@ -67,7 +72,7 @@ async fn inject<T>(fault: Option<Fault>, request: impl Future<Output = Result<T>
     })
     .await;
     match fault {
-        None | Some(Fault::Corruption) => return request.await,
+        None | Some(Fault::Corruption | Fault::MetaNotFound | Fault::DeletionIgnored) => return request.await,
         Some(Fault::Hang) => std::future::pending().await,
         Some(Fault::LostResponse) => drop(request.await),
         Some(Fault::Error) => {}
@@ -101,11 +106,20 @@ impl ObjectStore for FaultyBucket {
     }
 
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
-        inject(self.next_fault(), self.inner.get_opts(path, options)).await
+        let (fault, absent) = (self.next_fault(), Path::from("absent"));
+        let is_hidden = fault == Some(Fault::MetaNotFound) && path.filename() == Some("meta.json");
+        inject(
+            fault,
+            self.inner.get_opts(if is_hidden { &absent } else { path }, options),
+        )
+        .await
     }
 
     fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
         let (fault, inner) = (self.next_fault(), Arc::clone(&self.inner));
+        if fault == Some(Fault::DeletionIgnored) {
+            return paths;
+        }
         let delete = async move { inner.delete_stream(paths).next().await.unwrap() };
         stream::once(inject(fault, delete)).boxed()
     }

@@ -179,6 +179,56 @@ fn a_rewrite_reaches_every_resolution_and_so_does_its_undoing() {
 }
 
 #[test]
+fn a_rewrite_reaches_existing_windows_although_downsampling_is_disabled() {
+    let mut world = World::new();
+    let block = world.upload_minutes(0);
+    world.compact();
+    world.rewrite_without(block, "a", TimeRange::ALL);
+    let raw = world.query("t");
+    (world.settings.downsample, world.settings.retention.default.raw) = (false, days(1));
+    assert_eq!(world.compact().expired, 1);
+    world.assert_derived_from(&raw);
+}
+
+#[test]
+fn a_rewrite_by_the_first_release_reaches_every_resolution() {
+    let world = World::new();
+    let original = world.upload_minutes(0);
+    world.compact();
+    let Outcome::Written(mut meta) = world.rewrite_without(original, "a", TimeRange::ALL) else {
+        panic!("not rewritten");
+    };
+    meta = Box::new(block_on(read_meta(&*world.bucket, meta.ulid)).unwrap());
+    meta.compaction.sources = vec![original];
+    world.put(meta.ulid, "meta.json", meta.to_json());
+    world.compact();
+    world.assert_derived_from(&world.query("t"));
+}
+
+#[test]
+fn a_rewrite_knows_the_blocks_that_it_does_not_reach() {
+    let world = World::new();
+    let blocks = [
+        world.upload_copy(0, 0),
+        world.upload_copy(0, 1),
+        world.upload_copy(2, 0),
+    ];
+    assert_eq!(editor(&world).copies(blocks[0]).unwrap(), [blocks[1]]);
+    world.compact();
+    assert_eq!(editor(&world).copies(world.ids(0)[0]).unwrap(), []);
+    assert_eq!(
+        editor(&world).copies(world.ids(RESOLUTION_5M)[0]).unwrap(),
+        world.ids(0)
+    );
+    assert!(editor(&world).copies(blocks[0]).is_err());
+    let reversed = TimeRange::new(HOUR, 0);
+    assert_eq!(
+        world.rewrite_without(world.ids(0)[0], "a", reversed),
+        Outcome::Unaffected
+    );
+}
+
+#[test]
 fn a_rewrite_that_leaves_nothing_takes_the_downsampled_blocks_along() {
     let world = World::new();
     let block = world.upload(0, RING, &["m=a"], 0..3, |_| 1.0);

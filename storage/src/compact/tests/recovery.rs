@@ -1,6 +1,7 @@
 //! Nothing is deleted on trust, and mistakes can be undone.
 
 use super::{
+    bucket::{Fault, FaultyBucket},
     days, editor,
     world::{DAY, HOUR, World},
 };
@@ -8,7 +9,7 @@ use crate::{
     bucket::{
         DELETION_MARK_FILE, block_object, delete_block, delete_object, list_blocks, mark_for_deletion, removed_blocks,
     },
-    compact::{BlockOverview, Outcome, Report, Rewrite, Scope, Semantics, SeriesRule, missing_successors},
+    compact::{BlockOverview, Outcome, Periods, Report, Rewrite, Scope, Semantics, SeriesRule, missing_successors},
 };
 use futures::executor::block_on;
 use model::{env::memory::MemoryFs, label::Labels, matcher::Matcher, time::TimeRange};
@@ -77,6 +78,84 @@ fn inputs_return_if_their_successor_is_missing_or_damaged() {
             block_on(delete_block(&*world.bucket, result)).unwrap();
             assert_eq!(world.query("t"), before);
         }
+    }
+}
+
+#[test]
+fn inputs_return_if_their_successor_fails_its_checksums() {
+    let (world, _, result) = merged();
+    let before = world.query("t");
+    world.damage(result);
+    world.clock.set(30 * DAY);
+    let report = world.compact();
+    assert_eq!((report.restored, report.deleted, report.compacted), (2, 0, 1));
+    assert_eq!(world.query("t"), before);
+}
+
+#[test]
+fn an_expired_block_returns_until_it_is_downsampled() {
+    for (has_lost_windows, five_minutes) in [(false, 180), (false, 5), (true, 180)] {
+        let mut world = World::new();
+        world.settings.delete_delay = days(2);
+        world.upload_copy(0, 12);
+        let periods = |raw, five_minutes, one_hour| Periods {
+            raw,
+            five_minutes,
+            one_hour,
+        };
+        let (intended, typo) = (
+            periods(days(5), days(five_minutes), days(180)),
+            Duration::from_secs(360),
+        );
+        world.settings.retention.default = if has_lost_windows {
+            intended
+        } else {
+            periods(typo, typo, typo)
+        };
+        assert_eq!(world.compact().expired, 1);
+        for meta in world.blocks() {
+            block_on(delete_block(&*world.bucket, meta.ulid)).unwrap();
+        }
+        world.settings.retention.default = intended;
+        world.clock.set(30 * DAY);
+        let report = world.compact();
+        assert_eq!((report.restored, report.deleted), (1, 0));
+        assert_eq!(world.compact(), Report::default());
+        world.clock.set(33 * DAY);
+        assert_eq!(world.compact().restored, 0);
+        assert_eq!(world.sizes(), [(5, 24), (60, 4)][usize::from(five_minutes == 5)..]);
+    }
+}
+
+#[test]
+fn a_block_that_a_rewrite_emptied_stays_empty() {
+    let mut world = World::new();
+    world.settings.delete_delay = days(2);
+    world.upload_copy(0, 12);
+    world.compact();
+    world.settings.retention.series.push(SeriesRule {
+        tenant: None,
+        selector: vec![Matcher::equal("m", "a")],
+        period: days(1),
+    });
+    world.compact();
+    let block = world.ids(0)[0];
+    assert_eq!(world.rewrite_without(block, "b", TimeRange::ALL), Outcome::Empty);
+    // Thanos's compactor respects these marks at once, unlike the deletion mark.
+    let listing = &block_on(list_blocks(&*world.bucket)).unwrap()[&block];
+    assert!(listing.is_marked_no_compact() && listing.is_marked_no_downsample());
+    world.settings.retention.series.clear();
+    assert_eq!((world.compact().restored, world.sizes()), (0, vec![]));
+}
+
+#[test]
+fn a_bucket_that_hides_or_keeps_objects_fails_the_pass() {
+    for fault in [Fault::MetaNotFound, Fault::DeletionIgnored] {
+        let (world, ..) = merged();
+        world.clock.set(30 * DAY);
+        let mut compactor = world.compactor(FaultyBucket::new(&world.bucket, fault, 0), &MemoryFs::new());
+        let report = block_on(compactor.run_once(&|_| {})).unwrap();
+        assert_eq!((report.deleted, report.is_success()), (0, false), "{fault:?}");
     }
 }
 
