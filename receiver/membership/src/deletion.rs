@@ -21,7 +21,7 @@ use std::{
 };
 
 /// How long another member may take.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What one member asks of another, as JSON.
 #[derive(Debug, Serialize, Deserialize)]
@@ -93,18 +93,18 @@ pub(crate) fn answerer(
     with_id: Arc<OnceLock<Answerer>>,
     allowed: bool,
 ) -> Answerer {
-    Arc::new(move |question| {
+    Arc::new(move |request| {
         if let Some(respond) = with_id.get()
-            && serde_json::from_slice::<Tagged>(&question).is_ok_and(|tagged| tagged.action.is_some())
+            && serde_json::from_slice::<Tagged>(&request).is_ok_and(|tagged| tagged.action.is_some())
         {
-            return respond(question);
+            return respond(request);
         }
         let (own, with_bucket) = (own.clone(), with_bucket.get().cloned());
         Box::pin(async move {
             if !allowed {
                 return Err("it runs without --web.enable-admin-api".to_owned());
             }
-            let order: Order = serde_json::from_slice(&question).map_err(|error| error.to_string())?;
+            let order: Order = serde_json::from_slice(&request).map_err(|error| error.to_string())?;
             let with_bucket = with_bucket.filter(|_| order.bucket);
             let (bucket, own) = (with_bucket.is_some(), with_bucket.unwrap_or(own));
             let (tenant, selectors, range) = order.read()?;
@@ -140,8 +140,8 @@ impl Everywhere {
     /// Has the member at `address` delete; says why it did not.
     async fn pass_on(&self, address: &str, order: Vec<u8>) -> Result<Done, String> {
         let asked = self.asker.ask(address, Topic::Deletion, order.into());
-        let Either::Left((answer, _)) = select(pin!(asked), self.env.clock.sleep(PATIENCE)).await else {
-            return Err(format!("no response within {PATIENCE:?}"));
+        let Either::Left((answer, _)) = select(pin!(asked), self.env.clock.sleep(RESPONSE_TIMEOUT)).await else {
+            return Err(format!("no response within {RESPONSE_TIMEOUT:?}"));
         };
         serde_json::from_slice(&answer.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
     }

@@ -1,13 +1,13 @@
 //! Deletions that can be cancelled, on a standalone node and in a ring.
 //!
 //! The node that takes a request applies it to its head, forwards it to the other members and stores it in the bucket.
-//! A cancellation goes the other way: the bucket decides first, and then the heads restore their undo copies. Whoever
-//! misses either finds it later in the bucket or at a peer; see [`catch_up`].
+//! A cancellation goes the other way: the bucket decides first, and then the heads restore their undo copies. A member
+//! that misses either finds it later in the bucket or at a peer; see [`catch_up`].
 
 mod messages;
 mod catch_up;
 
-use crate::{deletion::PATIENCE, member::Membership, readers::Ring};
+use crate::{deletion::RESPONSE_TIMEOUT, member::Membership, readers::Ring};
 use cluster::peers::MESSAGE_BYTES_MAX;
 use futures::future::{BoxFuture, join_all};
 use ingest::Ingester;
@@ -140,7 +140,7 @@ impl Deletions {
             let is_separate = separate.contains(&address);
             let message = message(is_separate);
             async move {
-                let outcome = self.send(&address, &message, PATIENCE).await;
+                let outcome = self.send(&address, &message, RESPONSE_TIMEOUT).await;
                 (address, is_separate, outcome)
             }
         };
