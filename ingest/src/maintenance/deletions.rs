@@ -118,7 +118,11 @@ impl Maintenance {
                 let deletion = deletion.clone();
                 self.with_core(move |core| {
                     let copied = copy(core, &deletion, id).inspect_err(|_| drop(core.deletions.sweep(id)));
-                    copied.map_err(failed("nothing was deleted, because the undo copy cannot be written"))
+                    copied.map_err(|reason| {
+                        AdminError::Unavailable(format!(
+                            "nothing was deleted, because the undo copy cannot be written (purge=true needs none): {reason}"
+                        ))
+                    })
                 })
             };
             let mut blocks = copy(undo::copy_blocks).await?;
