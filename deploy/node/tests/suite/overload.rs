@@ -301,6 +301,7 @@ fn send_until_accepted(server: &Server, tenant: &str, path: &str, request: &Requ
 fn is_expected(route: &str, status: u16, text: &str) -> bool {
     match status {
         200..400 => true,
+        400 if route.ends_with("/cancel_deletion") => text.contains("has no deletion"),
         400 => text.contains("rejected"),
         404 => route == "/ui/{file}" || route == "/graph",
         422 | 429 | 503 => true,
