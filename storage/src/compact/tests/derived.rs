@@ -198,7 +198,7 @@ fn a_rewrite_by_the_first_release_reaches_every_resolution() {
     let Outcome::Written(mut meta) = world.rewrite_without(original, "a", TimeRange::ALL) else {
         panic!("not rewritten");
     };
-    meta = Box::new(block_on(read_meta(&*world.bucket, meta.ulid)).unwrap());
+    *meta = block_on(read_meta(&*world.bucket, meta.ulid)).unwrap();
     meta.compaction.sources = vec![original];
     world.put(meta.ulid, "meta.json", meta.to_json());
     world.compact();
