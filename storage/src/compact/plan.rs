@@ -107,13 +107,19 @@ struct Planner<'a> {
     /// The raw ones among them that may be downsampled.
     late: Vec<&'a Candidate>,
     fresh: Vec<&'a Candidate>,
+    /// The downsampled blocks with samples that no raw block has any more.
+    without_raw: Vec<&'a Candidate>,
     /// The end of the newest block.
     newest: Timestamp,
 }
 
 impl<'a> Planner<'a> {
     fn new(live: &[&'a Candidate], policy: &'a Policy) -> Self {
+        let raw = live.iter().filter(|block| block.resolution == 0);
+        let raw: HashSet<&Ulid> = raw.flat_map(|block| block.uploads()).collect();
+        let lacks_raw = |block: &&Candidate| block.uploads().any(|source| !raw.contains(source));
         let mut planner = Self {
+            without_raw: live.iter().copied().filter(lacks_raw).collect(),
             policy,
             lineage: Lineage::new(live),
             underived: HashMap::new(),

@@ -86,6 +86,10 @@ impl<'a> Planner<'a> {
             }
             for (start, mut group) in groups.into_iter().filter(|(_, group)| group.len() > 1) {
                 let end = start.saturating_add(length);
+                left.append(&mut self.keep_backfill_apart(&mut group));
+                if group.is_empty() {
+                    continue;
+                }
                 if is_smallest {
                     group.truncate(INPUTS_MAX);
                 }
@@ -99,6 +103,31 @@ impl<'a> Planner<'a> {
             }
         }
         jobs
+    }
+
+    /// Where raw data has expired, reduces a group of raw blocks to some that overlap, and returns the others. Merged
+    /// with raw data of another time, backfill would seem to cover its span, and hide the older windows there.
+    fn keep_backfill_apart(&self, group: &mut Vec<&'a Candidate>) -> Vec<&'a Candidate> {
+        let is_in_expired_time = |block: &&Candidate| {
+            let mut windows = self.without_raw.iter();
+            block.resolution == 0 && windows.any(|other| other.overlaps(block.min_time, block.max_time))
+        };
+        if !group.iter().any(is_in_expired_time) {
+            return Vec::new();
+        }
+        group.sort_by_key(|block| (block.min_time, block.ulid));
+        let (mut runs, mut end) = (Vec::<Vec<&Candidate>>::new(), Timestamp::MIN);
+        for block in group.drain(..) {
+            match runs.last_mut().filter(|_| block.min_time < end) {
+                Some(run) => run.push(block),
+                None => runs.push(vec![block]),
+            }
+            end = end.max(block.max_time);
+        }
+        if let Some(index) = runs.iter().position(|run| run.len() > 1) {
+            *group = runs.remove(index);
+        }
+        runs.concat()
     }
 
     /// Merges a block that no range holds, such as an imported one, with those that overlap it.
