@@ -11,6 +11,7 @@ pub mod time;
 pub mod tenant;
 pub mod memory;
 pub mod env;
+pub mod trace;
 pub mod quota;
 pub mod label;
 pub mod identity;

@@ -254,8 +254,9 @@ pub fn hold(bytes: usize) -> Result<(), Refusal> {
     CURRENT.try_with(|lease| lease.hold(bytes)).unwrap_or(Ok(()))
 }
 
-/// `work` with the current lease, for another task.
+/// `work` with the current lease and [bucket counters](crate::trace), for another task.
 pub fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    let work = crate::trace::inherit(work);
     match current() {
         Some(lease) => futures::future::Either::Left(lease.scope(work)),
         None => futures::future::Either::Right(work),

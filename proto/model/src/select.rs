@@ -8,8 +8,8 @@ mod resolution;
 mod window;
 
 pub use distributed::{
-    Aggregation, BucketStatus, BucketView, Catalog, CatalogBlock, Deduplication, JoinReplicas, Lineage, Offered,
-    Origin, PushDown, Session,
+    Aggregation, BucketStatus, BucketView, Catalog, CatalogBlock, Deduplication, DistributedSource, JoinReplicas,
+    LabelQuery, Lineage, Offered, Origin, PushDown, Session,
 };
 pub use first::FirstTexts;
 pub use inventory::{Contents, Inventory, Listing, Summary};
@@ -28,7 +28,7 @@ use crate::{
     time::{TimeRange, Timestamp},
 };
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use std::{fmt, sync::Arc};
 
 /// What to select.
@@ -342,25 +342,36 @@ pub trait Select: Send + Sync {
         Box::pin(async { Ok(None) })
     }
 
-    /// What [`Self::select`] would read. `None` if the source cannot tell; otherwise it honours
-    /// [`SelectRequest::origin`] and knows [`SeriesSet::blocks`] by its first batch.
-    fn catalog<'a>(&'a self, _request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
-        Box::pin(async { Ok(None) })
+    /// The calls by which a querier plans a read; `None` for a source that is always read whole.
+    fn distributed(&self) -> Option<&dyn DistributedSource> {
+        None
     }
 
-    /// Like [`Self::catalog`], with the session that carried it. Continuing that one saves a call.
+    /// The catalog of [`DistributedSource::offer`]. A source with nothing else to offer may implement only this.
+    fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
+        let offer = self.distributed().map(|source| source.offer(request));
+        Box::pin(async { Ok(OptionFuture::from(offer).await.transpose()?.and_then(|offer| offer.0)) })
+    }
+
+    /// Forwards to [`DistributedSource::offer`].
+    #[doc(hidden)]
     fn catalog_with_session<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Offered, SelectError>> {
-        Box::pin(async { Ok((self.catalog(request).await?, None)) })
+        match self.distributed() {
+            Some(source) => source.offer(request),
+            None => Box::pin(async { Ok((self.catalog(request).await?, None)) }),
+        }
     }
 
-    /// The part of a bucket that this source serves, as last known.
+    /// Forwards to [`DistributedSource::view`].
+    #[doc(hidden)]
     fn bucket_view(&self) -> Option<BucketView> {
-        None
+        self.distributed()?.view()
     }
 
-    /// A new session with the process behind this source; `None` for a source of this process.
+    /// Forwards to [`DistributedSource::open_session`].
+    #[doc(hidden)]
     fn session(&self) -> Option<Box<dyn Session>> {
-        None
+        self.distributed()?.open_session()
     }
 
     /// Names of the labels of the series that match (all series when `matchers` is empty). `limit` 0 means none.

@@ -1,10 +1,11 @@
 //! What a querier needs to divide a read among several processes.
 
-use super::{BLOCK_ID, Samples, SelectError, SelectRequest};
+use super::{BLOCK_ID, LabelList, Samples, Select, SelectError, SelectRequest};
 use crate::{matcher::Matcher, time::TimeRange};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
+use xxhash_rust::xxh3::Xxh3;
 
 /// The block label that tells a bucket's blocks from a receiver's head and local blocks.
 const BLOCK_ORIGIN: &str = "__block_origin";
@@ -156,10 +157,85 @@ pub trait Session: Send {
 /// The catalog of a source if it has one, and an open session if the source is remote.
 pub type Offered = (Option<Catalog>, Option<Box<dyn Session>>);
 
+/// A source that takes part in a planned read. See [`Select::distributed`].
+pub trait DistributedSource: Send + Sync {
+    /// What [`Select::select`] would read, with the session that carried it; continuing that one saves a call. A source
+    /// with a catalog honours [`SelectRequest::origin`], and knows [`super::SeriesSet::blocks`] by its first batch.
+    fn offer<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Offered, SelectError>>;
+
+    /// The part of a bucket that this source serves, as last known.
+    fn view(&self) -> Option<BucketView>;
+
+    /// A new session with the process behind this source; `None` for a source of this process.
+    fn open_session(&self) -> Option<Box<dyn Session>> {
+        None
+    }
+
+    /// Like [`LabelQuery::run`], but leaves out the items if they have the [digest](LabelQuery::digest) `known`.
+    /// `None` if that would save nothing.
+    fn labels_unless(
+        &self,
+        _query: &LabelQuery,
+        _known: u128,
+    ) -> Option<BoxFuture<'_, Result<LabelList, SelectError>>> {
+        None
+    }
+}
+
+/// A lookup of label names or values.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct LabelQuery {
+    /// The label whose values are wanted; `None` for label names.
+    pub name: Option<String>,
+    /// Empty for all series.
+    pub matchers: Vec<Matcher>,
+    /// The time in which series must have samples.
+    pub range: TimeRange,
+    /// The most items; 0 for all.
+    pub limit: usize,
+}
+
+impl LabelQuery {
+    /// The values of the label `name`, or else label names.
+    pub fn new(name: Option<String>, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Self {
+        Self {
+            name,
+            matchers,
+            range,
+            limit,
+        }
+    }
+
+    /// Runs it on `source`.
+    pub fn run(self, source: &dyn Select) -> BoxFuture<'_, Result<LabelList, SelectError>> {
+        match self.name {
+            Some(name) => source.label_values(name, self.matchers, self.range, self.limit),
+            None => source.label_names(self.matchers, self.range, self.limit),
+        }
+    }
+
+    /// A hash by which two processes find that they have the same result.
+    pub fn digest(items: &[String]) -> u128 {
+        let mut hasher = Xxh3::new();
+        for item in items {
+            hasher.update(item.as_bytes());
+            // No UTF-8 text has this byte.
+            hasher.update(&[0xff]);
+        }
+        hasher.digest128()
+    }
+}
+
 /// An aggregation of which the processes that hold the series may each compute a part.
 pub trait Aggregation: Send + Sync {
     /// Describes the aggregation to another process; `None` if it cannot be sent.
     fn task(&self) -> Option<&[u8]>;
+
+    /// Series that differ only in this label must be aggregated by the same process, as the buckets of a histogram must.
+    fn inseparable_label(&self) -> Option<&str> {
+        None
+    }
 
     /// Adds a partial result. The series that went into it are not returned.
     fn add_partial(&self, partial: &[u8]) -> Result<(), SelectError>;

@@ -1,0 +1,54 @@
+//! Counts the bucket requests of one read, for a query that explains its cost.
+//!
+//! The counters are task-local, like the [memory lease](crate::quota), and follow it to other tasks through
+//! [`crate::quota::inherit`]. Outside a [scope](BucketUsage::scope), nothing is counted.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
+
+tokio::task_local! {
+    static CURRENT: Option<Arc<BucketUsage>>;
+}
+
+/// The requests that a read has caused, here or in the processes behind it.
+#[derive(Debug, Default)]
+pub struct BucketUsage {
+    requests: AtomicU64,
+    bytes: AtomicU64,
+}
+
+impl BucketUsage {
+    /// Runs `work`, counting here what it reads.
+    pub fn scope<F: Future>(self: &Arc<Self>, work: F) -> impl Future<Output = F::Output> + use<F> {
+        CURRENT.scope(Some(self.clone()), work)
+    }
+
+    /// The numbers of requests and of bytes so far.
+    pub fn totals(&self) -> (u64, u64) {
+        (self.requests.load(Relaxed), self.bytes.load(Relaxed))
+    }
+}
+
+/// Adds requests and their bytes to the current read.
+pub fn bucket_read(requests: u64, bytes: u64) {
+    if let Some(usage) = current() {
+        usage.requests.fetch_add(requests, Relaxed);
+        usage.bytes.fetch_add(bytes, Relaxed);
+    }
+}
+
+/// Whether the current read counts its requests.
+pub fn is_counted() -> bool {
+    current().is_some()
+}
+
+fn current() -> Option<Arc<BucketUsage>> {
+    CURRENT.try_with(Clone::clone).ok().flatten()
+}
+
+/// `work` with the current counters, for another task.
+pub(crate) fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    CURRENT.scope(current(), work)
+}
