@@ -278,6 +278,7 @@ impl Select for TenantSelect {
             let (mut blocks, _) = self.core.blocks.read(&self.tenant, range);
             // Where retention hides part of a local block, its copy in the bucket still shows all of it.
             blocks.retain(|local| range.min <= request.range.min.max(local.block.meta().min_time));
+            blocks.retain(|local| !local.block.is_damaged());
             let mut catalog = Catalog::default();
             catalog.has_local = true;
             catalog.local_blocks = blocks.iter().map(|local| local.ulid.to_string()).collect();
