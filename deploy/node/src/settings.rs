@@ -30,7 +30,7 @@ pub use otlp::OtlpSettings;
 pub use rules::RuleSettings;
 pub use server::ServerSettings;
 pub use sidecar::SidecarSettings;
-pub use store::StoreSettings;
+pub use store::{HeaderSettings, StoreSettings};
 pub use tenancy::TenancySettings;
 pub use traces::TracingSettings;
 pub(crate) use unused::{unknown_variables, unused_by_role};

@@ -1,10 +1,12 @@
 //! The answer to a query: series with their chunks, read in batches while the asker consumes them.
 //!
 //! A batch holds whole series in the order of labels, as many as fit into what the query may take of the memory that all queries
-//! share. The chunks of a batch are read at once, of all blocks; entries for the next one are read along.
+//! share. The chunks of a batch are read at once, of all blocks. While there is memory to spare, the next batches are read ahead.
 
 use super::{
     Shared,
+    ahead::Ahead,
+    fetch::{STREAM_BYTES_MIN, STREAMS, streams_for},
     memory::Held,
     merge::{JoinedSeries, Lanes, Next, limit},
     remote::{Caching, ChunkWant, RemoteBlock},
@@ -19,6 +21,7 @@ use futures::{TryFutureExt as _, TryStreamExt as _, future::BoxFuture, stream::F
 use model::{
     identity::Identity,
     label::Labels,
+    matcher::Pace,
     quota::Hold,
     select::{Chunk, IdentifiedBatch, IdentifiedSet, Samples, SelectError, Series, SeriesSet},
     time::TimeRange,
@@ -28,11 +31,14 @@ use std::{collections::VecDeque, sync::Arc};
 /// Series in a batch, at most.
 const BATCH_SERIES: usize = 8192;
 
-/// Bytes of a batch, at most, unless one series has more: five hundred series over a day are read at once.
+/// Bytes of a batch with a small pool or a local bucket, unless one series has more: five hundred series over a day.
 const BATCH_BYTES: u64 = 12 << 20;
 
 /// The same for a question over so many blocks and series that it holds much else ([`Lanes::is_large`]).
 const LARGE_BATCH_BYTES: u64 = 6 << 20;
+
+/// With latency, a batch may have this size, and [`STREAM_BYTES_MIN`] more for each block, up to a quarter of the pool.
+const DISTANT_BATCH_BYTES: u64 = 24 << 20;
 
 /// What a chunk costs besides its bytes: the wish for it, the plan to read it, and its place in the series.
 const CHUNK_OVERHEAD_BYTES: u64 = 192;
@@ -44,7 +50,11 @@ type Wanted = (JoinedSeries, Vec<(usize, ChunkWant)>);
 pub(super) struct RemoteSet {
     lanes: Lanes,
     view: View,
-    reading: Reading,
+    reading: Arc<Reading>,
+    /// Batches whose chunks are being read, in order.
+    requested: VecDeque<Requested>,
+    /// A batch for which there was no memory to read ahead.
+    gathered: Option<Batch>,
     /// A series that did not fit into the batch before.
     pending: Option<Wanted>,
     labels_only: bool,
@@ -53,11 +63,19 @@ pub(super) struct RemoteSet {
     /// How much the query may still read.
     bytes_left: u64,
     /// Of the batch that was given last: who asks for the next one is done with it.
-    held: Option<Held>,
-    labels: Hold,
+    held: Option<(Held, Hold)>,
     /// Decided by the first batch.
     caching: Option<Caching>,
     is_done: bool,
+}
+
+/// A batch whose chunks are being read.
+struct Requested {
+    read: Ahead<IdentifiedBatch>,
+    series: usize,
+    bytes: u64,
+    /// For its chunks and its labels.
+    held: (Held, Hold),
 }
 
 /// Where chunks are read.
@@ -146,14 +164,15 @@ impl RemoteSet {
             labels_only,
             left: if limit == 0 { usize::MAX } else { limit },
             bytes_left: shared.settings.query_bytes_max,
-            reading: Reading {
+            reading: Arc::new(Reading {
                 shared,
                 origins: blocks.iter().map(origin).collect(),
                 blocks,
                 gaps,
-            },
+            }),
+            requested: VecDeque::new(),
+            gathered: None,
             held: None,
-            labels: Hold::current(),
             caching: None,
             is_done: false,
         }
@@ -161,30 +180,98 @@ impl RemoteSet {
 
     async fn next_batch(&mut self) -> Result<IdentifiedBatch, SelectError> {
         self.held = None;
-        loop {
-            let (batch, is_behind) = self.gather()?;
-            if batch.series.is_empty() && is_behind {
+        let mut is_behind = false;
+        while self.requested.is_empty() || self.may_read_ahead() {
+            if is_behind {
                 self.lanes.read().await?;
-                continue;
             }
-            let labels: usize = batch
-                .series
-                .iter()
-                .map(|series| size_of::<Shown>() + series.labels.text_len())
-                .sum();
-            self.held = Some(self.reading.shared.memory.hold(batch.bytes)?);
-            self.labels.set(labels)?;
-            let caching = self.caching.unwrap_or_else(|| self.caching_for(&batch));
-            self.caching = Some(caching);
-            let more = async {
-                match is_behind {
-                    true => self.lanes.read().await,
-                    false => Ok(()),
-                }
-            };
-            let (series, ()) = futures::try_join!(self.reading.read(batch, caching), more)?;
-            return Ok(series);
+            let batch;
+            (batch, is_behind) = self.gather()?;
+            if is_behind && self.has_spare_room(&batch) {
+                // The batch is filled first, because each costs a request per block.
+                self.gathered = Some(batch);
+            } else if batch.series.is_empty() && is_behind {
+                continue;
+            } else if batch.series.is_empty() || !self.request(batch)? {
+                break;
+            }
+            if self.has_more() && !self.reading.shared.reads.is_local() {
+                Pace::bounded().pause().await;
+            }
         }
+        let Some(first) = self.requested.pop_front() else {
+            return Ok(Vec::new());
+        };
+        let more = async {
+            match is_behind {
+                true => self.lanes.read().await,
+                false => Ok(()),
+            }
+        };
+        let (series, ()) = futures::try_join!(first.read.finish(), more)?;
+        self.held = Some(first.held);
+        Ok(series)
+    }
+
+    fn has_more(&self) -> bool {
+        self.gathered.is_some() || self.pending.is_some() || self.lanes.series_max().min(self.left) > 0
+    }
+
+    /// Whether the pool has room for another batch like the last.
+    fn may_read_ahead(&self) -> bool {
+        let shared = &self.reading.shared;
+        let fits = |last: &Requested| last.bytes <= shared.memory.spare();
+        let has_latency = !self.labels_only && !shared.reads.is_local();
+        has_latency && self.requested.len() < STREAMS && self.requested.back().is_some_and(fits) && self.has_more()
+    }
+
+    /// Whether a batch is small enough to wait for more entries before its memory is charged.
+    fn has_spare_room(&self, batch: &Batch) -> bool {
+        !self.labels_only && batch.series.len() < BATCH_SERIES / 2 && batch.bytes < self.batch_bytes_max() / 2
+    }
+
+    fn batch_bytes_max(&self) -> u64 {
+        let shared = &self.reading.shared;
+        let least = match self.lanes.is_large() {
+            true => LARGE_BATCH_BYTES,
+            false => BATCH_BYTES,
+        };
+        let wanted = DISTANT_BATCH_BYTES + STREAM_BYTES_MIN * self.reading.blocks.len() as u64;
+        match shared.reads.is_local() {
+            true => least,
+            false => wanted.min(shared.memory.max() / 4).max(least),
+        }
+    }
+
+    /// Queues the read of a batch. Returns false if it has to wait for the memory of earlier ones.
+    fn request(&mut self, batch: Batch) -> Result<bool, SelectError> {
+        let reading = self.reading.clone();
+        let labels = batch.series.iter().map(|series| series.labels.text_len());
+        let labels = labels.sum::<usize>() + size_of_val(&*batch.series);
+        let held = match Hold::of(labels).and_then(|labels| Ok((reading.shared.memory.hold(batch.bytes)?, labels))) {
+            Ok(held) => held,
+            Err(refusal) if self.requested.is_empty() => return Err(refusal.into()),
+            Err(_) => {
+                self.gathered = Some(batch);
+                return Ok(false);
+            }
+        };
+        let caching = self.caching.unwrap_or_else(|| self.caching_for(&batch));
+        self.caching = Some(caching);
+        let (series, bytes) = (batch.series.len(), batch.bytes);
+        let streams = streams_for(batch.parts as usize / reading.blocks.len(), self.lanes.candidates());
+        let mut read = Ahead::new(async move { reading.read(batch, streams, caching).await });
+        let shared = &self.reading.shared;
+        if !self.labels_only && !shared.reads.is_local() && (self.has_more() || !self.requested.is_empty()) {
+            read = read.started(&*shared.env.spawn);
+        }
+        self.requested.push_back(Requested {
+            read,
+            series,
+            bytes,
+            held,
+        });
+        Ok(true)
     }
 
     /// Whether the query fits into the cache, if its other series are like those of `batch`.
@@ -201,13 +288,11 @@ impl RemoteSet {
 
     /// Takes the series of the next batch, and tells whether entries are missing to take more.
     fn gather(&mut self) -> Result<(Batch, bool), SelectError> {
-        let most = if self.lanes.is_large() {
-            LARGE_BATCH_BYTES
-        } else {
-            BATCH_BYTES
-        };
-        let room = self.reading.shared.memory.room(most);
-        let mut batch = Batch::new(self.reading.blocks.len());
+        let room = self.reading.shared.memory.room(self.batch_bytes_max());
+        let mut batch = self
+            .gathered
+            .take()
+            .unwrap_or_else(|| Batch::new(self.reading.blocks.len()));
         while batch.series.len() < BATCH_SERIES {
             let wanted = match self.pending.take() {
                 Some(wanted) => wanted,
@@ -264,7 +349,7 @@ impl Reading {
     }
 
     /// Reads the chunks of a batch.
-    async fn read(&self, batch: Batch, caching: Caching) -> Result<IdentifiedBatch, SelectError> {
+    async fn read(&self, batch: Batch, streams: usize, caching: Caching) -> Result<IdentifiedBatch, SelectError> {
         let Batch { series, wants, .. } = batch;
         let mut counts = vec![0; series.len()];
         wants.iter().flatten().for_each(|want| counts[want.series] += 1);
@@ -288,7 +373,7 @@ impl Reading {
                     continue;
                 }
                 let Some((block, wants)) = blocks.next() else { break };
-                let (found, fetches) = self.blocks[block].at_hand(&self.shared, wants, caching);
+                let (found, fetches) = self.blocks[block].at_hand(&self.shared, wants, streams, caching);
                 self.distribute(block, found, &series, &mut chunks);
                 planned.extend(fetches.into_iter().map(|fetch| (block, fetch)));
             }
@@ -318,8 +403,8 @@ impl RemoteSet {
         // Nothing comes after an error.
         self.is_done = !matches!(&batch, Ok(series) if !series.is_empty());
         if self.is_done {
-            self.held = None;
-            self.labels = Hold::default();
+            (self.held, self.gathered) = (None, None);
+            self.requested.clear();
         }
         batch
             .map(|series| Some(series).filter(|series| !series.is_empty()))
@@ -359,7 +444,9 @@ impl IdentifiedSet for RemoteSet {
             return 0;
         }
         let coming = self.lanes.series_max().min(self.left);
-        coming + usize::from(self.pending.is_some())
+        let requested: usize = self.requested.iter().map(|batch| batch.series).sum();
+        let gathered = self.gathered.as_ref().map_or(0, |batch| batch.series.len());
+        requested + gathered + coming + usize::from(self.pending.is_some())
     }
 
     fn warnings(&self) -> Vec<String> {

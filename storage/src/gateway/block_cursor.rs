@@ -1,12 +1,14 @@
 //! A cursor over the matching series of one block, in the order of their visible labels.
 //!
 //! The block's header identifies the series. Their index entries are fetched in windows, so that a query holds one
-//! window per block.
+//! window per block, and the next one if it reads ahead.
 
 use super::{
     Shared,
+    ahead::Ahead,
+    fetch::streams_for,
     order::Order,
-    remote::{Entries, RemoteBlock},
+    remote::{Caching, Entries, RemoteBlock},
 };
 use crate::{
     block::{add_interval, is_covered},
@@ -46,6 +48,20 @@ pub(super) struct Part {
 /// What was found: series and chunks.
 pub(super) type Found = (usize, usize);
 
+/// How all blocks of a query read their entries.
+#[derive(Clone, Copy)]
+pub(super) struct Windows {
+    /// The size of a window.
+    pub(super) bytes: u64,
+    /// Whether the next window is requested when one arrives.
+    pub(super) reads_ahead: bool,
+    /// Series that are decoded at once.
+    pub(super) step: usize,
+    /// The series that may match in all blocks.
+    pub(super) candidates: usize,
+    pub(super) caching: Caching,
+}
+
 /// The matching series of a block.
 pub(super) struct Lane {
     pub(super) block: Arc<RemoteBlock>,
@@ -63,6 +79,8 @@ pub(super) struct Lane {
     range: TimeRange,
     /// Entries at hand, and how far they were looked at.
     window: Option<(Scan, Entries)>,
+    /// The window that starts at `next`.
+    ahead: Option<Ahead<Entries>>,
     order: Order<Part>,
     /// What the answer lacks.
     gaps: Arc<Gaps>,
@@ -100,6 +118,7 @@ impl Lane {
             skipped: Vec::new(),
             range: TimeRange::ALL,
             window: None,
+            ahead: None,
             gaps,
             ready: VecDeque::new(),
         })
@@ -108,6 +127,13 @@ impl Lane {
     /// How many series may match.
     pub(super) fn candidates(&self) -> usize {
         self.ids.len()
+    }
+
+    /// About how many bytes their entries take in memory.
+    pub(super) fn entry_bytes(&self) -> u64 {
+        // The entry behind a series tells where its last chunk ends.
+        let entries = self.ids.len().saturating_mul(2).min(self.index.series_count());
+        entries as u64 * (self.index.entry_bytes_mean() + ENTRY_OVERHEAD_BYTES)
     }
 
     /// How many series may still come at most.
@@ -121,20 +147,32 @@ impl Lane {
         self.window.is_none() && self.next < self.ids.len()
     }
 
-    /// Reads the next entries, about `bytes` of them, and more while no series is ready; gives what was found.
+    /// The series of the next window.
+    fn next_ids(&self, windows: Windows) -> &[u32] {
+        let cost = self.entry_bytes() / self.ids.len().max(1) as u64;
+        let count = (windows.bytes / cost.max(1)).clamp(WINDOW_SERIES_MIN, WINDOW_SERIES_MAX) as usize;
+        &self.ids[self.next..self.ids.len().min(self.next + count)]
+    }
+
+    fn next_window(&self, shared: &Arc<Shared>, windows: Windows) -> Ahead<Entries> {
+        let (shared, block, index) = (shared.clone(), self.block.clone(), self.index.clone());
+        let ids = self.next_ids(windows).to_vec();
+        let streams = streams_for(ids.len(), windows.candidates);
+        Ahead::new(async move { block.entries(&shared, &index, &ids, streams, windows.caching).await })
+    }
+
+    /// Reads the next window, and more while no series is ready; gives what was found.
     pub(super) async fn read(
         &mut self,
-        shared: &Shared,
+        shared: &Arc<Shared>,
         request: &SelectRequest,
-        bytes: u64,
-        step: usize,
+        windows: Windows,
     ) -> Result<Found, SelectError> {
         let mut found = (0, 0);
         while self.is_behind() {
-            let cost = self.index.entry_bytes_mean() + ENTRY_OVERHEAD_BYTES;
-            let count = (bytes / cost).clamp(WINDOW_SERIES_MIN, WINDOW_SERIES_MAX) as usize;
-            let ids = &self.ids[self.next..self.ids.len().min(self.next + count)];
-            let entries = self.block.entries(shared, &self.index, ids).await;
+            let window = self.ahead.take().unwrap_or_else(|| self.next_window(shared, windows));
+            let entries = window.finish().await;
+            let ids = self.next_ids(windows);
             let (entries, ids) = match self.gaps.bear("a part of a block", entries)? {
                 Some(entries) => (entries, ids.to_vec()),
                 // The other entries cannot be had either.
@@ -144,6 +182,9 @@ impl Lane {
                 }
             };
             self.next += ids.len();
+            if windows.reads_ahead && self.next < self.ids.len() && !shared.reads.is_local() {
+                self.ahead = Some(self.next_window(shared, windows).started(&*shared.env.spawn));
+            }
             let rest = self.rest.clone();
             let matching = Matching { ids, rest };
             self.range = match request.labels_only {
@@ -153,7 +194,7 @@ impl Lane {
             // Whether a deletion leaves a series any samples shows in its chunks.
             let without_chunks = request.labels_only && self.block.deletions.is_empty();
             self.window = Some((Scan::over(matching, self.range, without_chunks), entries));
-            let (series, chunks) = self.look(step)?;
+            let (series, chunks) = self.look(windows.step)?;
             found = (found.0 + series, found.1 + chunks);
         }
         Ok(found)

@@ -1,4 +1,4 @@
-//! Writes a cache file under a temporary name, and renames it once it is complete and durable.
+//! Writes a cache file under a temporary name, and renames it once it is complete.
 
 use super::Shared;
 use std::{
@@ -37,5 +37,12 @@ impl<'a> Copy<'a> {
     /// Names the file. It is not synced: after a power loss its checksums tell whether it is whole, and it can be had again.
     pub(super) fn finish(self) -> io::Result<()> {
         self.shared.env.fs.rename(&self.temporary, self.path)
+    }
+}
+
+impl Drop for Copy<'_> {
+    fn drop(&mut self) {
+        // It exists only if the copy was abandoned.
+        let _ = self.shared.env.fs.remove_file(&self.temporary);
     }
 }

@@ -3,14 +3,13 @@
 //! Object store clients retry for a minute, which is too long for a query. Reads give up when none has made progress
 //! for some seconds, and then fail at once until a background request succeeds.
 
-use bytes::Bytes;
 use futures::{
     StreamExt as _,
     future::{Either, select},
 };
 use model::env::Env;
 use object_store::{
-    Error, GetOptions, GetRange, GetResultPayload, ObjectStore, ObjectStoreExt as _, Result, path::Path,
+    Error, GetOptions, GetRange, GetResult, GetResultPayload, ObjectStore, ObjectStoreExt as _, Result, path::Path,
 };
 use std::{
     ops::Range,
@@ -53,8 +52,8 @@ impl Patience {
         }
     }
 
-    /// Reads `range` of an object, or what there is of it.
-    pub(super) async fn read(&self, path: &Path, range: Range<u64>) -> Result<Bytes> {
+    /// Requests `range` of an object. Each piece of the response counts as progress.
+    pub(super) async fn get(&self, path: &Path, range: Range<u64>) -> Result<GetResult> {
         let options = GetOptions {
             range: Some(GetRange::Bounded(range)),
             ..GetOptions::default()
@@ -69,7 +68,7 @@ impl Patience {
             GetResultPayload::Stream(pieces) => GetResultPayload::Stream(pieces.inspect(move |_| hear()).boxed()),
             file => file,
         };
-        got.bytes().await
+        Ok(got)
     }
 
     /// Waits for what is read from `path`, unless the bucket falls silent.

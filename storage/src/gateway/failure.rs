@@ -14,8 +14,11 @@ pub(super) struct Failure {
 }
 
 impl Failure {
+    /// The kind of a failure of this machine, not of the block.
+    pub(super) const LOCAL: &'static str = "local";
+
     /// The words that [`Self::kind`] can be.
-    pub(super) const KINDS: [&'static str; 6] = ["unreadable", "description", "labels", "index", "chunks", "local"];
+    pub(super) const KINDS: [&'static str; 6] = ["unreadable", "description", "labels", "index", "chunks", Self::LOCAL];
 
     /// It stays so until the block changes.
     pub(super) fn lasting(kind: &'static str, reason: impl Into<String>) -> Self {
@@ -47,6 +50,6 @@ impl From<BucketError> for Failure {
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
-        Self::passing("local", format!("local copy of the index: {error}"))
+        Self::passing(Self::LOCAL, format!("local copy of the index: {error}"))
     }
 }

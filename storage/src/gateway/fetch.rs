@@ -1,8 +1,20 @@
-//! Which ranges to read so that many small parts of a file come with few requests and little waste.
+//! The cost model of bucket reads, and the ranges that it chooses.
+//!
+//! A request costs as much as [`REQUEST_BYTES`] of transfer, so shorter gaps between wanted parts are read too. They are
+//! discarded as they arrive and take no memory.
 
 use std::ops::Range;
 
-/// So much may be read in vain whatever is wanted: below it, a request costs more than the bytes.
+/// What a request costs. S3 allows about 5,500 a second, and a host receives a few gigabytes in that time.
+pub(super) const REQUEST_BYTES: u64 = 600_000;
+
+/// One response flows at about 90 MB/s, so a large read is split into this many.
+pub(super) const STREAMS: usize = 8;
+
+/// A range is not split for speed below this size.
+pub(super) const STREAM_BYTES_MIN: u64 = 8 << 20;
+
+/// Gaps of this total size are read whatever [`PlanBounds::waste_percent`] says.
 const WASTE_BYTES_FLOOR: u64 = 64 << 10;
 
 /// A part of a file that is wanted.
@@ -27,6 +39,40 @@ pub(super) struct Fetch {
     pub(super) range: Range<u64>,
     /// The wanted parts inside, by where they begin.
     pub(super) wants: Vec<Want>,
+    /// The bytes that they cover: ascending, with gaps between them.
+    pub(super) runs: Vec<Range<u64>>,
+}
+
+impl Fetch {
+    fn of(want: Want) -> Self {
+        let range = want.begin..want.end;
+        Self {
+            file: want.file,
+            runs: vec![range.clone()],
+            range,
+            wants: vec![want],
+        }
+    }
+
+    fn add(&mut self, want: Want) {
+        self.range.end = self.range.end.max(want.end);
+        match self.runs.last_mut() {
+            Some(run) if want.begin <= run.end => run.end = self.range.end,
+            _ => self.runs.push(want.begin..want.end),
+        }
+        self.wants.push(want);
+    }
+
+    /// For each run: its offset in the file, its place among the concatenated runs, and its parts.
+    pub(super) fn layout(&self) -> impl Iterator<Item = (u64, Range<usize>, &[Want])> {
+        let (mut wants, mut end) = (&self.wants[..], 0);
+        self.runs.iter().map(move |run| {
+            let (inside, start);
+            (inside, wants) = wants.split_at(wants.iter().take_while(|want| want.begin <= run.end).count());
+            (start, end) = (end, end + (run.end - run.start) as usize);
+            (run.start, start..end, inside)
+        })
+    }
 }
 
 /// Bounds of a plan.
@@ -38,42 +84,62 @@ pub(super) struct PlanBounds {
     pub(super) fetch_bytes_max: u64,
     /// Bytes of gaps that may be read for each wanted byte, in percent.
     pub(super) waste_percent: u64,
+    /// Into how many requests a long range is split, so that they flow in parallel.
+    pub(super) streams: usize,
+}
+
+/// The share of [`STREAMS`] for a step that reads `series` of a query's `total`. The steps overlap.
+pub(super) fn streams_for(series: usize, total: usize) -> usize {
+    (STREAMS * series / total.max(1)).clamp(1, STREAMS)
 }
 
 /// Joins parts to ranges. The shortest gaps are read along, as long as the waste stays inside its bound; longer ones divide.
 pub(super) fn plan(mut wants: Vec<Want>, bounds: &PlanBounds) -> Vec<Fetch> {
     wants.sort_by_key(|want| (want.file, want.begin));
     let gap_max = longest_gap(&wants, bounds);
+    let bytes_max = stream_bytes(&wants, gap_max, bounds.streams).min(bounds.fetch_bytes_max);
     let mut fetches: Vec<Fetch> = Vec::new();
     for want in wants {
         match fetches.last_mut() {
             Some(last)
                 if last.file == want.file
                     && want.begin <= last.range.end.saturating_add(gap_max)
-                    && want.end.saturating_sub(last.range.start) <= bounds.fetch_bytes_max =>
+                    && want.end.saturating_sub(last.range.start) <= bytes_max =>
             {
-                last.range.end = last.range.end.max(want.end);
-                last.wants.push(want);
+                last.add(want);
             }
-            _ => fetches.push(Fetch {
-                file: want.file,
-                range: want.begin..want.end,
-                wants: vec![want],
-            }),
+            _ => fetches.push(Fetch::of(want)),
         }
     }
     fetches
 }
 
-/// The longest gap between the sorted `wants` that is still read along.
-fn longest_gap(wants: &[Want], bounds: &PlanBounds) -> u64 {
-    let needed: u64 = wants.iter().map(|want| want.end - want.begin).sum();
-    let waste_max = needed.saturating_mul(bounds.waste_percent) / 100;
-    let gap = |pair: &[Want]| match pair {
+/// The length of a range if the transfer for the sorted `wants` is divided among `streams`.
+fn stream_bytes(wants: &[Want], gap_max: u64, streams: usize) -> u64 {
+    if streams <= 1 {
+        return u64::MAX;
+    }
+    let total = wants.iter().map(|want| want.end - want.begin).sum::<u64>();
+    let total = total + gaps(wants).filter(|gap| *gap <= gap_max).sum::<u64>();
+    // The margin avoids a last request for a small remainder.
+    (total / streams as u64 + REQUEST_BYTES).max(STREAM_BYTES_MIN)
+}
+
+fn gaps(wants: &[Want]) -> impl Iterator<Item = u64> {
+    wants.windows(2).filter_map(|pair| match pair {
         [a, b] if a.file == b.file => b.begin.checked_sub(a.end),
         _ => None,
-    };
-    let mut gaps: Vec<u64> = wants.windows(2).filter_map(gap).filter(|gap| *gap > 0).collect();
+    })
+}
+
+/// The longest gap between the sorted `wants` that is still read along.
+fn longest_gap(wants: &[Want], bounds: &PlanBounds) -> u64 {
+    if bounds.waste_percent == u64::MAX {
+        return bounds.gap_bytes_max;
+    }
+    let needed: u64 = wants.iter().map(|want| want.end - want.begin).sum();
+    let waste_max = needed.saturating_mul(bounds.waste_percent) / 100;
+    let mut gaps: Vec<u64> = gaps(wants).filter(|gap| *gap > 0).collect();
     gaps.sort_unstable();
     let mut left = waste_max.max(WASTE_BYTES_FLOOR);
     let mut longest = 0;
@@ -119,6 +185,44 @@ mod tests {
             gap_bytes_max,
             fetch_bytes_max,
             waste_percent,
+            streams: 1,
+        }
+    }
+
+    #[test]
+    fn scattered_parts_are_read_in_a_few_parallel_requests() {
+        let wants = Vec::from_iter((0..10_000).map(|number| want(0, number * 50_000, number * 50_000 + 300)));
+        for streams in [1, 3, STREAMS] {
+            let bounds = PlanBounds {
+                streams,
+                ..bounds(REQUEST_BYTES, u64::MAX, u64::MAX)
+            };
+            assert_eq!(plan(wants.clone(), &bounds).len(), streams);
+            assert_eq!(plan(wants[..100].to_vec(), &bounds).len(), 1);
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn each_part_lies_at_its_place_in_the_runs(
+            parts in proptest::collection::vec((0u32..2, 0u64..200, 0u64..20), 0..40),
+            gap in 0u64..30,
+            longest in 1u64..300,
+        ) {
+            let wants = Vec::from_iter(parts.iter().map(|&(file, begin, length)| want(file, begin, begin + length)));
+            let mut seen = 0;
+            for fetch in plan(wants, &bounds(gap, longest, u64::MAX)) {
+                assert!(fetch.runs.windows(2).all(|pair| pair[0].end < pair[1].start));
+                let offsets = Vec::from_iter(fetch.runs.iter().cloned().flatten());
+                for (start, place, wants) in fetch.layout() {
+                    for want in wants {
+                        let part = (want.begin - start) as usize..(want.end - start) as usize;
+                        assert!(offsets[place.clone()][part].iter().copied().eq(want.begin..want.end));
+                        seen += 1;
+                    }
+                }
+            }
+            assert_eq!(seen, parts.len());
         }
     }
 

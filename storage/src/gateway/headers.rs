@@ -1,163 +1,111 @@
-//! Headers of indexes: fetched from the bucket by ranges, kept in the cache folder, opened when a query needs them.
-//!
-//! A header on disk is what makes a block ready; an open one is mapped, or in memory when it is small. So many are open at once as fit
-//! into a bound, and the one that was not used for longest is closed first.
+//! Loads the header of a block's index when a query needs it: from the cache directory, or else from the bucket.
 
-use super::{Shared, cache_file::Copy, failure::Failure};
+use super::{
+    Shared,
+    cache_file::Copy,
+    failure::Failure,
+    fetch::{REQUEST_BYTES, STREAM_BYTES_MIN, STREAMS},
+    header_cache::{HeaderCache, MAPPED_BYTES_MIN, Place},
+    state::State,
+};
 use crate::{
     block::INDEX_FILE,
     bucket::{BucketError, ManifestBlock, block_object},
-    index::{HeaderPlan, Index},
+    index::{HeaderPlan, Index, IndexError},
 };
 use bytes::Bytes;
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
     env::Mapped,
-    memory::{self, Budget, Charge, Consumer, Demand},
+    memory::{Charge, Consumer},
+    quota::TRY_AGAIN,
 };
-use object_store::{GetOptions, GetRange, ObjectStore as _, path::Path as ObjectPath};
-use parking_lot::Mutex;
-use std::{
-    collections::BTreeMap,
-    io,
-    ops::Range,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use object_store::path::Path as ObjectPath;
+use std::{cmp::Reverse, collections::HashSet, io, ops::Range, path::Path, sync::Arc};
 use ulid::Ulid;
 
-/// Name of a header in the folder of its block.
-const HEADER_FILE: &str = "header";
-
-/// Indexes up to this size are read at once.
-const WHOLE_BYTES_MAX: u64 = 256 << 10;
+/// An index up to this size is read whole, which costs no more than two further requests.
+const WHOLE_BYTES_MAX: u64 = 2 * REQUEST_BYTES;
 
 /// Read from the end of a larger index at first: table of contents and, mostly, a part of the postings offset table.
 const TAIL_BYTES: u64 = 64 << 10;
 
-/// Smaller headers are read rather than mapped: a mapping takes whole pages, and a process may have only so many of them.
-const MAPPED_BYTES_MIN: u64 = 16 << 10;
+/// A sync loads the headers of blocks that end within this time of the newest, and of at most so many.
+const PRELOAD_MS: i64 = 48 * 3_600_000;
+const PRELOAD_BLOCKS_MAX: usize = 64;
 
-/// Open headers, by block.
-pub(super) struct Headers {
-    open: Mutex<Open>,
-    bytes_max: u64,
-    charge: Charge,
+/// The end of an index, and what it says about the rest.
+struct Tail {
+    object: ObjectPath,
+    bytes: Bytes,
+    start: u64,
+    plan: HeaderPlan,
 }
 
-/// The part of a header that the kernel cannot drop: all of a small one, and the sampled offsets of a mapped one.
-fn resident_bytes(index: &Index) -> usize {
-    index.size().min(MAPPED_BYTES_MIN).max(index.size() / 32) as usize
+/// A header in memory, charged for as long as it exists.
+struct Resident {
+    bytes: Vec<u8>,
+    _charge: Charge,
 }
 
-impl memory::Cache for Headers {
-    fn evict(&self, bytes: usize) {
-        let (mut open, target) = (self.open.lock(), self.charge.bytes().saturating_sub(bytes));
-        let mut by_use = Vec::from_iter(open.headers.iter().map(|(ulid, (_, used))| (*used, *ulid)));
-        by_use.sort_unstable();
-        for (_, ulid) in by_use.into_iter().take_while(|_| self.charge.bytes() > target) {
-            self.remove(&mut open, ulid);
-        }
+impl AsRef<[u8]> for Resident {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 
-#[derive(Default)]
-struct Open {
-    headers: BTreeMap<Ulid, (Arc<Index>, u64)>,
-    bytes: u64,
-    /// Grows with each use.
-    clock: u64,
-}
+/// Discards a header when dropped, so that a failed or canceled download leaves nothing behind.
+struct Discard<'a>(Option<&'a HeaderCache>, Ulid);
 
-impl Headers {
-    pub(super) fn new(bytes_max: u64, budget: &Arc<Budget>) -> Self {
-        Self {
-            charge: budget.charge(Consumer::Caches),
-            open: Mutex::default(),
-            bytes_max,
-        }
-    }
-
-    fn get(&self, ulid: Ulid) -> Option<Arc<Index>> {
-        let mut open = self.open.lock();
-        open.clock += 1;
-        let now = open.clock;
-        let (index, used) = open.headers.get_mut(&ulid)?;
-        *used = now;
-        Some(Arc::clone(index))
-    }
-
-    fn put(&self, ulid: Ulid, index: Arc<Index>) {
-        let mut open = self.open.lock();
-        open.clock += 1;
-        let now = open.clock;
-        self.remove(&mut open, ulid);
-        if self.charge.try_grow(Demand::Cache, resident_bytes(&index)).is_err() {
-            return;
-        }
-        open.bytes += index.size();
-        open.headers.insert(ulid, (index, now));
-        while open.bytes > self.bytes_max && open.headers.len() > 1 {
-            let oldest = open
-                .headers
-                .iter()
-                .min_by_key(|(_, (_, used))| *used)
-                .map(|(ulid, _)| *ulid);
-            let Some(oldest) = oldest else { break };
-            self.remove(&mut open, oldest);
-        }
-    }
-
-    /// Closes a header, so that its file is looked at anew.
-    pub(super) fn close(&self, ulid: Ulid) {
-        self.remove(&mut self.open.lock(), ulid);
-    }
-
-    fn remove(&self, open: &mut Open, ulid: Ulid) {
-        if let Some((index, _)) = open.headers.remove(&ulid) {
-            self.charge.shrink(resident_bytes(&index));
-            open.bytes -= index.size();
-        }
+impl Drop for Discard<'_> {
+    fn drop(&mut self) {
+        self.0.inspect(|headers| headers.discard(self.1));
     }
 }
 
 impl Shared {
+    /// The blocks whose headers are loaded before a query needs them: the newest, which most queries read.
+    pub(super) fn preloaded(&self, state: &State) -> HashSet<Ulid> {
+        let mut blocks = Vec::from_iter(state.blocks().filter(|block| !state.replaced.contains(&block.ulid())));
+        blocks.sort_by_key(|block| Reverse((block.meta().max_time, block.ulid())));
+        let newest = blocks.first().map_or(0, |block| block.meta().max_time);
+        let since = newest.min(self.env.clock.now()).saturating_sub(PRELOAD_MS);
+        let recent = blocks.into_iter().take_while(|block| block.meta().max_time > since);
+        // A header is smaller than its index, so these fit together.
+        let mut room = self.headers.disk_bytes_max();
+        let fitting = recent.take(PRELOAD_BLOCKS_MAX).filter(|block| {
+            let left = room.checked_sub(index_size(&block.known).unwrap_or(0));
+            left.inspect(|left| room = *left).is_some()
+        });
+        fitting.map(|block| block.ulid()).collect()
+    }
+
     /// The header of a block, fetched now if need be.
     pub(super) async fn header(&self, block: &ManifestBlock) -> Result<Arc<Index>, Failure> {
-        if let Some(index) = self.headers.get(block.meta.ulid) {
+        match self.headers.get(block.meta.ulid) {
+            Some(index) => Ok(index),
+            None => Box::pin(self.load_header(block, false)).await,
+        }
+    }
+
+    /// Like [`Self::header`]; with `anew`, the local copy is not trusted.
+    pub(super) async fn load_header(&self, block: &ManifestBlock, anew: bool) -> Result<Arc<Index>, Failure> {
+        let (ulid, size) = (block.meta.ulid, index_size(block)?);
+        let loading = self.headers.loading(ulid);
+        let _loading = loading.lock().await;
+        if anew {
+            self.headers.discard(ulid);
+        }
+        if let Some(index) = self.headers.get(ulid) {
             return Ok(index);
         }
-        let size = index_size(block)?;
-        let path = self.header_path(block.meta.ulid);
-        let index = match self.open_header(&path, size) {
-            Some(index) => index,
-            None => {
-                self.fetch_header(block, size, &path).await?;
-                let opened = Index::open_header(self.header_bytes(&path)?, size);
-                Arc::new(opened.map_err(|error| Failure::lasting("index", format!("{INDEX_FILE}: {error}")))?)
-            }
+        let (index, place) = match self.open_header(&self.headers.path(ulid), size) {
+            Some(index) => (index, Place::Disk),
+            None => self.download_header(ulid, size).await?,
         };
-        self.headers.put(block.meta.ulid, Arc::clone(&index));
+        let index = Arc::new(index);
+        self.headers.put(ulid, &index, place);
         Ok(index)
-    }
-
-    /// Sees to it that the header of a block is on disk and in order; `anew` when the one there is not to be trusted.
-    pub(super) async fn prepare_header(&self, block: &ManifestBlock, anew: bool) -> Result<(), Failure> {
-        let size = index_size(block)?;
-        let path = self.header_path(block.meta.ulid);
-        if !anew && self.open_header(&path, size).is_some() {
-            return Ok(());
-        }
-        self.headers.close(block.meta.ulid);
-        self.fetch_header(block, size, &path).await?;
-        let opened = Index::open_header(self.header_bytes(&path)?, size);
-        opened
-            .map(drop)
-            .map_err(|error| Failure::lasting("index", format!("{INDEX_FILE}: {error}")))
-    }
-
-    fn header_path(&self, ulid: Ulid) -> PathBuf {
-        self.cached(ulid, HEADER_FILE)
     }
 
     fn header_bytes(&self, path: &Path) -> io::Result<Mapped> {
@@ -169,68 +117,119 @@ impl Shared {
     }
 
     /// The header in the cache, when it is there and whole.
-    fn open_header(&self, path: &Path, size: u64) -> Option<Arc<Index>> {
-        match Index::open_header(self.header_bytes(path).ok()?, size) {
-            Ok(index) => Some(Arc::new(index)),
-            Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "a cached index header is damaged; fetching it again");
-                None
-            }
-        }
-    }
-
-    async fn fetch_header(&self, block: &ManifestBlock, size: u64, path: &Path) -> Result<(), Failure> {
-        let object = block_object(block.meta.ulid, INDEX_FILE);
-        self.metrics.index_downloads.inc();
-        let tail_begin = if size <= WHOLE_BYTES_MAX { 0 } else { size - TAIL_BYTES };
-        let tail = self.reads.range(&object, tail_begin..size).await;
-        let tail = tail.map_err(BucketError::store(format!("read {object}")))?;
-        let plan = HeaderPlan::read(&tail, size)
-            .map_err(|error| Failure::lasting("index", format!("{INDEX_FILE}: {error}")))?;
-        let mut copy = Copy::begin(self, path)?;
-        copy.append(&plan.begin())?;
-        for range in [plan.before_series(), plan.behind_series()] {
-            // What lies before the tail, and what lies inside.
-            let begin = range.start.min(tail_begin)..range.end.min(tail_begin);
-            self.copy_range(&object, begin, &mut copy).await?;
-            copy.append(&inside(&tail, tail_begin, &range))?;
-        }
-        Ok(copy.finish()?)
-    }
-
-    async fn copy_range(&self, object: &ObjectPath, range: Range<u64>, copy: &mut Copy<'_>) -> Result<(), Failure> {
-        if range.is_empty() {
-            return Ok(());
-        }
-        let told = || format!("read {object}");
-        let options = GetOptions {
-            range: Some(GetRange::Bounded(range.clone())),
-            ..GetOptions::default()
+    fn open_header(&self, path: &Path, size: u64) -> Option<Index> {
+        let warn = |error: &IndexError| {
+            tracing::warn!(path = %path.display(), %error, "a cached index header is damaged; fetching it again");
         };
-        let got = self.bucket.get_opts(object, options).await;
-        let mut bytes = got.map_err(BucketError::store(told()))?.into_stream();
-        let (length, mut written) = (range.end - range.start, 0u64);
-        while let Some(part) = bytes.try_next().await.map_err(BucketError::store(told()))? {
-            written += part.len() as u64;
-            if written > length {
-                break;
+        let opened = Index::open_header(self.header_bytes(path).ok()?, size);
+        opened.inspect_err(warn).ok()
+    }
+
+    async fn download_header(&self, ulid: Ulid, size: u64) -> Result<(Index, Place), Failure> {
+        self.metrics.index_downloads.inc();
+        self.headers.discard(ulid);
+        let tail = self.read_tail(ulid, size).await?;
+        let (before, behind) = (tail.plan.before_series(), tail.plan.behind_series());
+        let length = tail.plan.begin().len() as u64 + before.end + (behind.end - behind.start);
+        let mut place = self.headers.reserve(ulid, length);
+        let mut discard = Discard(Some(&self.headers), ulid);
+        let on_disk = match place {
+            Place::Memory => None,
+            _ => match self.download_to_disk(&tail, &self.headers.path(ulid)).await {
+                Err(failure) if failure.kind == Failure::LOCAL => {
+                    tracing::warn!(block = %ulid, error = failure.reason, "cannot store an index header; using memory");
+                    None
+                }
+                stored => Some(stored?),
+            },
+        };
+        let bytes = match on_disk {
+            Some(bytes) => bytes,
+            None => {
+                place = Place::Memory;
+                self.download_to_memory(&tail, length as usize).await?
             }
-            copy.append(&part)?;
+        };
+        let index = Index::open_header(bytes, size).map_err(damaged)?;
+        match place {
+            Place::Disk => discard.0 = None,
+            Place::Temporary => self.metrics.header_overflowed("limit"),
+            Place::Memory => self.metrics.header_overflowed("disk"),
         }
-        match written == length {
-            true => Ok(()),
-            false => Err(Failure::passing(
-                "unreadable",
-                format!("{INDEX_FILE}: received {written} bytes instead of {length}"),
-            )),
+        Ok((index, place))
+    }
+
+    async fn read_tail(&self, ulid: Ulid, size: u64) -> Result<Tail, Failure> {
+        let object = block_object(ulid, INDEX_FILE);
+        let start = if size <= WHOLE_BYTES_MAX { 0 } else { size - TAIL_BYTES };
+        let bytes = self.reads.range(&object, start..size).await;
+        let bytes = bytes.map_err(BucketError::store(format!("read {object}")))?;
+        Ok(Tail {
+            plan: HeaderPlan::read(&bytes, size).map_err(damaged)?,
+            object,
+            bytes,
+            start,
+        })
+    }
+
+    async fn download_to_disk(&self, tail: &Tail, path: &Path) -> Result<Mapped, Failure> {
+        let mut copy = Copy::begin(self, path)?;
+        self.download(tail, |bytes| copy.append(bytes)).await?;
+        copy.finish()?;
+        Ok(self.header_bytes(path)?)
+    }
+
+    async fn download_to_memory(&self, tail: &Tail, length: usize) -> Result<Mapped, Failure> {
+        let budget = self.env.memory();
+        let charge = budget.charge(Consumer::Reads);
+        charge.try_grow(budget.read_demand(length), length).map_err(|error| {
+            let reason = format!("{error}, and the disk has no room for an index header; {TRY_AGAIN}");
+            Failure::passing(Failure::LOCAL, reason)
+        })?;
+        let mut bytes = Vec::with_capacity(length);
+        let append = |piece: &[u8]| {
+            bytes.extend_from_slice(piece);
+            Ok(())
+        };
+        self.download(tail, append).await?;
+        Ok(Mapped::new(Resident { bytes, _charge: charge }))
+    }
+
+    /// Passes the header to `append`. Its pieces are requested together, as far as there is memory to spare.
+    async fn download(&self, tail: &Tail, mut append: impl FnMut(&[u8]) -> io::Result<()>) -> Result<(), Failure> {
+        let split = |range: Range<u64>| {
+            let (inside, outside) = (range.start.max(tail.start)..range.end, range.end.min(tail.start));
+            let starts = (range.start..outside).step_by(STREAM_BYTES_MIN as usize);
+            let pieces = starts.map(move |start| start..outside.min(start + STREAM_BYTES_MIN));
+            pieces.chain([inside]).filter(|piece| !piece.is_empty())
+        };
+        let pieces = Vec::from_iter(split(tail.plan.before_series()).chain(split(tail.plan.behind_series())));
+        let total: u64 = pieces.iter().map(|piece| piece.end - piece.start).sum();
+        let room = total.min(self.memory.spare()).min(STREAMS as u64 * STREAM_BYTES_MIN);
+        let held = self.memory.hold(room);
+        let at_once = match held {
+            Ok(_) if room == total => pieces.len(),
+            Ok(_) => (room / STREAM_BYTES_MIN) as usize,
+            Err(_) => 0,
+        };
+        let read = |piece: Range<u64>| async move {
+            match piece.start.checked_sub(tail.start) {
+                Some(start) => Ok(tail.bytes.slice(start as usize..(piece.end - tail.start) as usize)),
+                None => self.reads.range(&tail.object, piece).await,
+            }
+        };
+        append(&tail.plan.begin())?;
+        let mut pieces = futures::stream::iter(pieces).map(read).buffered(at_once.max(1));
+        let failed = || BucketError::store(format!("read {}", tail.object));
+        while let Some(piece) = pieces.try_next().await.map_err(failed())? {
+            append(&piece)?;
         }
+        Ok(())
     }
 }
 
-/// The part of `range` of an index that lies in its tail.
-fn inside(tail: &Bytes, tail_begin: u64, range: &Range<u64>) -> Bytes {
-    let place = |at: u64| (at.max(tail_begin) - tail_begin) as usize;
-    tail.slice(place(range.start).min(tail.len())..place(range.end).min(tail.len()))
+fn damaged(error: IndexError) -> Failure {
+    Failure::lasting("index", format!("{INDEX_FILE}: {error}"))
 }
 
 fn index_size(block: &ManifestBlock) -> Result<u64, Failure> {

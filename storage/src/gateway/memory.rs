@@ -32,6 +32,16 @@ impl Memory {
         (free - free / 8).min(most).max(STEP_BYTES_MIN)
     }
 
+    /// The size of the pool.
+    pub(super) fn max(&self) -> u64 {
+        self.pool.max() as u64
+    }
+
+    /// What is free for reading ahead, which leaves a quarter of the pool to the steps that queries wait for.
+    pub(super) fn spare(&self) -> u64 {
+        (self.max() / 4 * 3).saturating_sub(self.pool.used() as u64)
+    }
+
     /// Charges the current read too, which may be refused.
     pub(super) fn hold(&self, bytes: u64) -> Result<Held, Refusal> {
         let of_read = Hold::of(bytes as usize)?;

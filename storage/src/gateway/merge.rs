@@ -5,8 +5,9 @@
 use super::{
     GatewaySettings, Shared,
     admission::Turn,
-    block_cursor::{Lane, Part},
+    block_cursor::{Lane, Part, Windows},
     memory::Held,
+    remote::Caching,
 };
 use crate::merge::SeriesMerge;
 use futures::{TryStreamExt as _, stream::FuturesUnordered};
@@ -16,8 +17,8 @@ use model::{
 };
 use std::sync::Arc;
 
-/// Bytes of entries that a query reads ahead.
-const AHEAD_BYTES: u64 = 4 << 20;
+/// Bytes of entries in the windows of a query, unless the pool has room for more and the bucket has latency.
+const WINDOWS_BYTES: u64 = 4 << 20;
 
 /// Blocks whose entries are read at the same time by one query.
 const READS_IN_FLIGHT: usize = 64;
@@ -57,10 +58,7 @@ pub(super) struct Lanes {
     /// Lanes that may have more, and none ready.
     behind: Vec<usize>,
     limits: Limits,
-    /// Bytes that each lane may read ahead.
-    window_bytes: u64,
-    /// Series that a lane puts together at once.
-    step: usize,
+    windows: Windows,
     _held: Held,
     /// Of a large question.
     turn: Option<Turn>,
@@ -100,16 +98,35 @@ impl Lanes {
     ) -> Result<Self, SelectError> {
         let candidates = candidates(&lanes);
         let count = lanes.len().max(1);
-        let ahead = shared.memory.room(AHEAD_BYTES);
-        // Most queries look at few series.
-        let used = ahead.min(candidates as u64 * 512) + candidates as u64 * 4;
+        let entry_bytes: u64 = lanes.iter().map(Lane::entry_bytes).sum();
+        let hold = |bytes: u64| shared.memory.hold(bytes.min(entry_bytes) + candidates as u64 * 4);
+        // Two windows, of which one is read ahead. A query with a limit may need only the start of the first.
+        let both = (shared.memory.max() / 4).min(shared.memory.spare());
+        let is_wide = both >= 2 * WINDOWS_BYTES && request.limit == 0 && !shared.reads.is_local();
+        let (held, bytes, reads_ahead) = match is_wide.then(|| hold(both)) {
+            Some(Ok(held)) => (held, both / 2, true),
+            _ => {
+                let bytes = shared.memory.room(WINDOWS_BYTES);
+                (hold(bytes)?, bytes, false)
+            }
+        };
+        let capacity = shared.cache.capacity(entry_bytes / candidates.max(1) as u64);
+        let windows = Windows {
+            bytes: bytes / count as u64,
+            reads_ahead,
+            step: (READY_SERIES / count).clamp(4, 256),
+            candidates,
+            caching: match candidates as u64 > capacity && request.limit == 0 {
+                true => Caching::Bypass,
+                false => Caching::On,
+            },
+        };
         Ok(Self {
             behind: (0..lanes.len()).filter(|lane| lanes[*lane].is_behind()).collect(),
             heads: SeriesMerge::default(),
             limits: Limits::default(),
-            window_bytes: ahead / count as u64,
-            step: (READY_SERIES / count).clamp(4, 256),
-            _held: shared.memory.hold(used)?,
+            windows,
+            _held: held,
             turn,
             shared,
             request,
@@ -137,6 +154,11 @@ impl Lanes {
         self.shared.clone()
     }
 
+    /// How many series may match, each counted once for every block that has it.
+    pub(super) fn candidates(&self) -> usize {
+        self.windows.candidates
+    }
+
     /// How many series may still come at most. One that lies in several blocks counts for each.
     pub(super) fn series_max(&self) -> usize {
         self.lanes.iter().map(Lane::series_max).sum()
@@ -152,7 +174,8 @@ impl Lanes {
             let lane = &mut self.lanes[number];
             parts.extend(lane.ready.pop_front());
             if lane.ready.is_empty() {
-                self.limits.spend(lane.look(self.step)?, &self.shared.settings)?;
+                self.limits
+                    .spend(lane.look(self.windows.step)?, &self.shared.settings)?;
             }
             Ok::<_, SelectError>(head(lane, number, &mut self.behind).map(|labels| (labels, ())))
         })?;
@@ -162,8 +185,7 @@ impl Lanes {
     /// Reads entries until every lane that has more has a series ready. Lanes that will need some soon read along.
     pub(super) async fn read(&mut self) -> Result<(), SelectError> {
         while !self.behind.is_empty() {
-            let (shared, request) = (&*self.shared, &self.request);
-            let (bytes, step) = (self.window_bytes, self.step);
+            let (shared, request) = (&self.shared, &self.request);
             // A read under way takes some kilobytes, so none is made before its turn.
             let mut left = self.lanes.iter_mut().filter(|lane| lane.is_behind());
             let mut reads = FuturesUnordered::new();
@@ -172,7 +194,7 @@ impl Lanes {
                 while reads.len() < in_flight
                     && let Some(lane) = left.next()
                 {
-                    reads.push(lane.read(shared, request, bytes, step));
+                    reads.push(lane.read(shared, request, self.windows));
                 }
                 let Some(found) = reads.try_next().await? else { break };
                 self.limits.spend(found, &shared.settings)?;

@@ -28,6 +28,10 @@ pub(crate) struct GatewayMetrics {
     /// Bytes of the entries and chunks that were asked for, without what lay between them.
     pub(crate) needed_bytes: Counter,
     pub(crate) index_downloads: Counter,
+    /// Bytes of index headers in the cache directory.
+    pub(crate) header_disk: Gauge,
+    pub(crate) header_evictions: Counter,
+    header_overflows: Family<[(&'static str, &'static str); 1], Counter>,
     pub(crate) cache_hits: Counter,
     pub(crate) hedges: Counter,
     /// Bytes that queries hold between the bucket and those who asked.
@@ -62,10 +66,14 @@ impl GatewayMetrics {
         registry.register("sync_failures", "Failed bucket syncs", m.sync_failures.clone());
         let help = "Time of the last successful bucket sync";
         registry.register_with_unit("last_sync_timestamp", help, Unit::Seconds, m.last_sync.clone());
-        registry.register("fetches", "Range reads of series entries and chunks", m.fetches.clone());
+        registry.register(
+            "fetches",
+            "Range reads of index headers, series entries and chunks",
+            m.fetches.clone(),
+        );
         registry.register_with_unit(
             "fetched",
-            "Bytes of entries, chunks and gaps read",
+            "Bytes of index headers, entries, chunks and gaps read",
             Unit::Bytes,
             m.fetched_bytes.clone(),
         );
@@ -80,6 +88,15 @@ impl GatewayMetrics {
             "Index headers copied to the local cache",
             m.index_downloads.clone(),
         );
+        let help = "Index headers in the local cache";
+        registry.register_with_unit("header_disk", help, Unit::Bytes, m.header_disk.clone());
+        let help = "Index headers removed from the local cache to make room";
+        registry.register("header_evictions", help, m.header_evictions.clone());
+        let help = "Index headers that could not be cached, because of --store.header-disk-bytes (limit) or a full or failing disk (disk)";
+        registry.register("header_overflows", help, m.header_overflows.clone());
+        for reason in ["limit", "disk"] {
+            m.header_overflows.get_or_create(&[("reason", reason)]).inc_by(0);
+        }
         registry.register(
             "cache_hits",
             "Cache hits for series entries and chunks",
@@ -93,5 +110,9 @@ impl GatewayMetrics {
         let help = "Entries and chunks kept on disk, as of the last sync";
         registry.register_with_unit("cache_disk", help, Unit::Bytes, m.cache_disk.clone());
         metrics
+    }
+
+    pub(super) fn header_overflowed(&self, reason: &'static str) {
+        self.header_overflows.get_or_create(&[("reason", reason)]).inc();
     }
 }

@@ -1,17 +1,20 @@
 //! The store gateway: queries over the blocks of a bucket.
 //!
-//! [`Gateway::sync`] looks through the bucket and keeps the header of each block's index in a local folder: what finds series, without
-//! the series. Queries evaluate matchers there; entries of series and chunks are read from the bucket by ranges, in two rounds, and
+//! [`Gateway::sync`] lists the blocks. A query loads the header of each block's index into a local cache: what finds series, without
+//! the series. It evaluates matchers there; entries of series and chunks are read from the bucket by ranges, in two rounds, and
 //! kept in a bounded cache. Each tenant sees the blocks that carry its label. A block that cannot be read is set aside with its
 //! reason, answers that lack it say so, and the others serve.
 
 mod fetch;
+mod sparse;
+mod ahead;
 mod settings;
 mod failure;
 mod cache;
 mod circuit_breaker;
 mod reads;
 mod cache_file;
+mod header_cache;
 mod headers;
 mod memory;
 mod admission;
@@ -50,7 +53,7 @@ use admission::Turns;
 use cache::Cache;
 use coverage::LocalCheck;
 use freshness::Freshness;
-use headers::Headers;
+use header_cache::HeaderCache;
 use history::History;
 use memory::Memory;
 use metrics::GatewayMetrics;
@@ -113,8 +116,8 @@ struct Shared {
     turns: Turns,
     /// Entries and chunks read before.
     cache: Arc<Cache>,
-    /// Open headers.
-    headers: Arc<Headers>,
+    /// Headers on disk and open ones.
+    headers: Arc<HeaderCache>,
     /// Numbers temporary files, since a sync and a query may take the same copy.
     copies: AtomicU64,
 }
@@ -133,7 +136,8 @@ impl Gateway {
         let (memory, disk) = (settings.cache_memory_bytes, settings.cache_disk_bytes);
         let (budget, dir) = (env.memory(), settings.cache_dir.join("parts"));
         let cache = Arc::new(Cache::new(env.fs.clone(), dir, memory, disk, budget));
-        let headers = Arc::new(Headers::new(settings.open_header_bytes, budget));
+        let (dir, open_bytes) = (settings.cache_dir.clone(), settings.open_header_bytes);
+        let headers = Arc::new(HeaderCache::new(&env, dir, open_bytes, metrics.clone()));
         budget.register_cache(Arc::downgrade(&cache) as _);
         budget.register_cache(Arc::downgrade(&headers) as _);
         let memory = Memory::new(settings.query_memory_bytes, metrics.query_memory.clone());
@@ -169,8 +173,14 @@ impl Gateway {
         self
     }
 
-    /// The first time the manifest is believed, if there is one: blocks are served after one request, their headers follow when they
-    /// are asked for or with the next sync, which should come soon; until then answers say that they may lack the newest blocks.
+    /// Bounds the index headers in the cache directory, by default to 10 GiB. Call it before the first sync.
+    pub fn with_header_disk_bytes(self, bytes: u64) -> Self {
+        self.shared.headers.set_disk_bytes_max(bytes);
+        self
+    }
+
+    /// The first time the manifest is believed, if there is one: blocks are served after one request. The next sync should come
+    /// soon; until then answers say that they may lack the newest blocks.
     ///
     /// Looks through the bucket: new blocks are served from now on, vanished and deletion-marked ones are not. When the bucket
     /// cannot be listed, what was known stays. Concurrent calls wait for each other.

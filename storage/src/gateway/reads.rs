@@ -1,20 +1,32 @@
 //! Reading a range of an object: hedged, counted, and with a bound on what is in flight.
 //!
-//! Object stores answer most requests fast and a few of them very late. A read that takes longer than nine of ten did is asked a
-//! second time, and a third; whoever answers first wins. Hedges are paid from an allowance that grows with every read, so a store
-//! that is slow as a whole is not asked twice for everything.
+//! Object stores answer most requests fast and a few of them very late. A request whose response starts later than nine of ten did,
+//! or stalls, is sent a second time, and a third; the first complete response wins. Hedges are paid from an allowance that grows with
+//! every read, so a store that is slow as a whole is not asked twice for everything.
 
-use super::{circuit_breaker::Patience, metrics::GatewayMetrics, settings::GatewaySettings};
+use super::{
+    circuit_breaker::Patience,
+    metrics::GatewayMetrics,
+    settings::GatewaySettings,
+    sparse::{Sieve, kept_bytes, read_file, span},
+};
 use bytes::Bytes;
 use futures::{
-    StreamExt as _,
+    StreamExt as _, TryStreamExt as _,
     future::{Either, select},
     stream::FuturesUnordered,
 };
-use model::env::Env;
-use object_store::{ObjectStore, path::Path};
+use model::{env::Env, quota::offload, trace};
+use object_store::{GetResultPayload, ObjectStore, path::Path};
 use parking_lot::Mutex;
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 use tokio::sync::Semaphore;
 
 /// Requests for the same range at the same time, at most.
@@ -39,6 +51,8 @@ const AT_ONCE_MIN: usize = 16;
 const AT_ONCE_PER_MS: usize = 8;
 /// The unit of the bound on bytes in flight.
 const GATE_UNIT: u64 = 4096;
+/// The most that the HTTP client buffers of one response.
+const CONNECTION_BYTES: u64 = 400 << 10;
 
 /// Reads ranges of one bucket.
 pub(super) struct Reads {
@@ -53,9 +67,11 @@ pub(super) struct Reads {
     gate: Semaphore,
     /// What the gate holds when nothing is in flight.
     gate_units: u32,
+    /// Set once a response was a local file.
+    is_local: AtomicBool,
 }
 
-/// How long reads take, and what may be spent on hedges.
+/// How long responses take to start, and what may be spent on hedges.
 struct Pace {
     /// Latencies in microseconds, the newest over the oldest.
     latencies: Vec<u32>,
@@ -133,6 +149,7 @@ impl Reads {
             slots_max: settings.fetches_in_flight.max(1),
             gate: Semaphore::new(gate_units as usize),
             gate_units,
+            is_local: AtomicBool::new(false),
         }
     }
 
@@ -146,35 +163,52 @@ impl Reads {
         self.patience.check().is_err()
     }
 
+    /// Whether the bucket is known to be a directory, where requests have no latency to hide.
+    pub(super) fn is_local(&self) -> bool {
+        self.is_local.load(Relaxed)
+    }
+
     /// Reads `range` of an object; gives exactly so many bytes, or an error, which comes soon when the bucket does not answer.
     pub(super) async fn range(&self, path: &Path, range: Range<u64>) -> Result<Bytes, object_store::Error> {
+        self.runs(path, &[range]).await
+    }
+
+    /// Like [`Self::range`] for several ascending runs, which are read in one request and concatenated.
+    pub(super) async fn runs(&self, path: &Path, runs: &[Range<u64>]) -> Result<Bytes, object_store::Error> {
         self.patience.check()?;
-        let length = range.end.saturating_sub(range.start);
-        let units = u32::try_from(length.div_ceil(GATE_UNIT)).unwrap_or(u32::MAX);
+        let range = span(runs);
+        let length = range.end - range.start;
+        let memory = kept_bytes(runs).max(length.min(CONNECTION_BYTES));
+        let units = u32::try_from(memory.div_ceil(GATE_UNIT)).unwrap_or(u32::MAX);
         // A range larger than all that may be in flight has the gate to itself.
         let _slot = self.slots.acquire().await;
         let _held = self.gate.acquire_many(units.min(self.gate_units)).await;
         self.metrics.fetches.inc();
         self.metrics.fetched_bytes.inc_by(length);
-        self.patience.wait(path, self.hedged(path, range)).await
+        let read = self.patience.wait(path, self.hedged(path, runs, length)).await;
+        read.inspect(|_| trace::bucket_read(0, length))
     }
 
-    async fn hedged(&self, path: &Path, range: Range<u64>) -> Result<Bytes, object_store::Error> {
-        let length = range.end.saturating_sub(range.start);
-        let delay = {
+    async fn hedged(&self, path: &Path, runs: &[Range<u64>], length: u64) -> Result<Bytes, object_store::Error> {
+        let (mut delay, stall) = {
             let mut pace = self.pace.lock();
             pace.earn();
-            pace.delay(length)
+            (pace.delay(0), pace.delay(length))
         };
+        let (progress, mut seen) = (AtomicU64::new(0), 0);
         let mut attempts = FuturesUnordered::new();
-        attempts.push(self.attempt(path, range.clone()));
+        attempts.push(self.attempt(path, runs, &progress));
         let mut may_hedge = true;
         let mut failure = None;
         loop {
             let outcome = match may_hedge {
                 true => match select(attempts.next(), self.env.clock.sleep(delay)).await {
                     Either::Left((outcome, _)) => Some(outcome),
-                    Either::Right(_) => None,
+                    Either::Right(_) if progress.load(Relaxed) == seen => None,
+                    Either::Right(_) => {
+                        (seen, delay) = (progress.load(Relaxed), stall);
+                        continue;
+                    }
                 },
                 false => Some(attempts.next().await),
             };
@@ -182,7 +216,7 @@ impl Reads {
                 may_hedge = self.pace.lock().spend();
                 if may_hedge {
                     self.metrics.hedges.inc();
-                    attempts.push(self.attempt(path, range.clone()));
+                    attempts.push(self.attempt(path, runs, &progress));
                     may_hedge = attempts.len() < ATTEMPTS_MAX;
                 }
                 continue;
@@ -192,7 +226,7 @@ impl Reads {
                 // Another attempt may still bring it.
                 (Some(Err(error)), _) => failure = Some(error),
                 (None, Some(error)) => return Err(error),
-                (None, None) => return Err(missing(path)),
+                (None, None) => return Err(failed(path, "no response")),
             }
             if failure.is_some() {
                 // The store has tried again by itself; a hedge would not help now.
@@ -201,27 +235,55 @@ impl Reads {
         }
     }
 
-    async fn attempt(&self, path: &Path, range: Range<u64>) -> Result<Bytes, object_store::Error> {
-        let begun = self.env.clock.monotonic();
-        let length = range.end - range.start;
-        let bytes = self.patience.read(path, range).await?;
-        if bytes.len() as u64 != length {
-            return Err(object_store::Error::Generic {
-                store: "bucket",
-                source: format!("{path}: received {} bytes instead of {length}", bytes.len()).into(),
-            });
+    /// Sends one request, and increments `progress` for each piece of the response.
+    async fn attempt(
+        &self,
+        path: &Path,
+        runs: &[Range<u64>],
+        progress: &AtomicU64,
+    ) -> Result<Bytes, object_store::Error> {
+        let (begun, range) = (self.env.clock.monotonic(), span(runs));
+        trace::bucket_read(1, 0);
+        let got = self.patience.get(path, range.clone()).await?;
+        self.pace.lock().note(self.env.clock.monotonic().saturating_sub(begun));
+        progress.fetch_add(1, Relaxed);
+        let check = |end: u64| match end == range.end {
+            true => Ok(()),
+            false => {
+                let (received, length) = (end.saturating_sub(range.start), range.end - range.start);
+                Err(failed(path, format!("received {received} bytes instead of {length}")))
+            }
+        };
+        check(got.range.end)?;
+        if matches!(got.payload, GetResultPayload::File(..)) {
+            self.is_local.store(true, Relaxed);
         }
-        let flow = Duration::from_millis(length / BYTES_PER_MS);
-        let took = self.env.clock.monotonic().saturating_sub(begun);
-        self.pace.lock().note(took.saturating_sub(flow));
-        Ok(bytes)
+        match got.payload {
+            GetResultPayload::File(..) if runs.len() == 1 => got.bytes().await,
+            GetResultPayload::File(file, _) => {
+                let runs = runs.to_vec();
+                let read = offload(&*self.env.spawn, "bucket-read", move || read_file(&file, &runs)).await;
+                let read = read.ok_or_else(|| failed(path, "the read was aborted"))?;
+                read.map_err(|error| failed(path, error))
+            }
+            GetResultPayload::Stream(mut pieces) => {
+                let mut sieve = Sieve::new(runs);
+                while sieve.position() <= range.end
+                    && let Some(piece) = pieces.try_next().await?
+                {
+                    progress.fetch_add(1, Relaxed);
+                    sieve.push(&piece);
+                }
+                check(sieve.position()).map(|()| sieve.finish())
+            }
+        }
     }
 }
 
-fn missing(path: &Path) -> object_store::Error {
+fn failed(path: &Path, reason: impl std::fmt::Display) -> object_store::Error {
     object_store::Error::Generic {
         store: "bucket",
-        source: format!("{path}: no response").into(),
+        source: format!("{path}: {reason}").into(),
     }
 }
 

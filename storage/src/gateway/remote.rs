@@ -3,7 +3,7 @@
 use super::{
     Shared,
     cache::Part,
-    fetch::{Fetch, Want, likely_end, plan},
+    fetch::{Fetch, Want, likely_end, plan, streams_for},
 };
 use crate::{
     block::{BlockMeta, FrameError, INDEX_FILE, is_covered, read_frame, select_error},
@@ -33,9 +33,6 @@ const CHUNK_BYTES_GUESS: u64 = 16_000;
 
 /// What stands behind the data of a chunk.
 const CHECKSUM_BYTES: usize = 4;
-
-/// A smaller response may be a slice of a much larger network buffer.
-const SHARED_BYTES_MIN: usize = 64 << 10;
 
 /// How often a chunk is read again because it turned out longer than guessed: for its length, then for its data.
 const REREADS_MAX: usize = 2;
@@ -68,8 +65,10 @@ pub(super) struct RemoteBlock {
     pub(super) missing: AtomicBool,
     /// Set once a sync has run because of that.
     pub(super) resynced: AtomicBool,
-    /// Set once its header is on disk and was found in order.
+    /// Set once a sync has loaded its header.
     pub(super) prepared: AtomicBool,
+    /// Set while a query loads its header. If the query fails or is canceled, the next sync loads it.
+    pub(super) wanted: AtomicBool,
     /// Set when the header turned out damaged: the next sync fetches a new one.
     pub(super) suspect: AtomicBool,
     /// Set once that was done.
@@ -78,11 +77,11 @@ pub(super) struct RemoteBlock {
     told: AtomicBool,
 }
 
-/// Whether a query uses the cache for its chunks.
+/// Whether a query uses the cache for its series entries, or for its chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Caching {
     On,
-    /// For a query with more chunks than the cache holds. It would evict each before its next run could use it.
+    /// For a query with more of them than the cache holds. It would evict each before its next run could use it.
     Bypass,
 }
 
@@ -180,6 +179,7 @@ impl RemoteBlock {
             visible,
             segments,
             prepared: AtomicBool::new(false),
+            wanted: AtomicBool::new(false),
             suspect: AtomicBool::new(false),
             renewed: AtomicBool::new(false),
             told: AtomicBool::new(false),
@@ -219,7 +219,8 @@ impl RemoteBlock {
             partly.sort_unstable();
             partly.dedup();
             for ids in partly.chunks(DELETION_BATCH_SERIES) {
-                let entries = self.entries(shared, index, ids).await?;
+                let streams = streams_for(ids.len(), partly.len());
+                let entries = self.entries(shared, index, ids, streams, Caching::On).await?;
                 let (ids, rest) = (ids.to_vec(), Vec::new());
                 let mut scan = Scan::over(Matching { ids, rest }, TimeRange::ALL, false);
                 let found = scan.next_batch_of(index, &entries, DELETION_BATCH_SERIES, &mut Err);
@@ -277,15 +278,23 @@ impl RemoteBlock {
     }
 
     /// The entries of the ascending `ids`, from the cache as far as they are there.
-    pub(super) async fn entries(&self, shared: &Shared, index: &Index, ids: &[u32]) -> Result<Entries, SelectError> {
+    pub(super) async fn entries(
+        &self,
+        shared: &Shared,
+        index: &Index,
+        ids: &[u32],
+        streams: usize,
+        caching: Caching,
+    ) -> Result<Entries, SelectError> {
         let ranges = index.entry_ranges(ids).map_err(|error| self.suspect_index(error))?;
         let (mut entries, mut wants) = (Entries::default(), Vec::new());
         for (number, wanted) in ranges.iter().enumerate() {
-            let part = self.entry_part(wanted);
-            match shared
-                .cache
-                .get_intact(&part, |bytes| is_entry_intact(bytes).then_some(()))
-            {
+            let is_intact = |bytes: &Bytes| is_entry_intact(bytes).then_some(());
+            let cached = match caching {
+                Caching::On => shared.cache.get_intact(&self.entry_part(wanted), is_intact),
+                Caching::Bypass => None,
+            };
+            match cached {
                 Some((bytes, ())) => {
                     shared.metrics.cache_hits.inc();
                     entries.add(wanted, &bytes);
@@ -299,10 +308,10 @@ impl RemoteBlock {
             }
         }
         let object = block_object(self.ulid(), INDEX_FILE);
-        let reads = plan(wants, &shared.settings.plan_bounds())
+        let reads = plan(wants, &shared.settings.plan_bounds(streams))
             .into_iter()
             .map(|fetch| async {
-                let read = shared.reads.range(&object, fetch.range.clone()).await;
+                let read = shared.reads.runs(&object, &fetch.runs).await;
                 read.map(|bytes| (bytes, fetch))
             });
         let mut reads = futures::stream::iter(reads).buffer_unordered(shared.reads.at_once());
@@ -311,13 +320,18 @@ impl RemoteBlock {
             .await
             .map_err(|error| self.not_read(INDEX_FILE, error))?
         {
-            let place = |at: u64| (at - fetch.range.start) as usize;
-            for want in &fetch.wants {
-                let entry = &bytes[place(want.begin)..place(want.end)];
-                shared.metrics.needed_bytes.inc_by(entry.len() as u64);
-                let part = self.entry_part(&ranges[want.number]);
-                shared.cache.put(part, Bytes::copy_from_slice(entry));
-                entries.add(&ranges[want.number], entry);
+            shared.metrics.needed_bytes.inc_by(bytes.len() as u64);
+            entries.bytes.reserve(bytes.len());
+            for (start, place, wants) in fetch.layout() {
+                let run = &bytes[place];
+                for want in wants {
+                    let entry = &run[(want.begin - start) as usize..(want.end - start) as usize];
+                    if caching == Caching::On {
+                        let part = self.entry_part(&ranges[want.number]);
+                        shared.cache.put(part, Bytes::copy_from_slice(entry));
+                    }
+                    entries.add(&ranges[want.number], entry);
+                }
             }
         }
         Ok(entries.finish())
@@ -366,6 +380,7 @@ impl RemoteBlock {
         &self,
         shared: &Shared,
         wants: &[ChunkWant],
+        streams: usize,
         caching: Caching,
     ) -> (Vec<(usize, Chunk)>, Vec<Fetch>) {
         let (mut found, mut missing) = (Vec::new(), Vec::new());
@@ -388,7 +403,7 @@ impl RemoteBlock {
                 }),
             }
         }
-        (found, plan(missing, &shared.settings.plan_bounds()))
+        (found, plan(missing, &shared.settings.plan_bounds(streams)))
     }
 
     /// Reads one range; gives each chunk wanted of it with the series it is for. One that is damaged is left out and noted.
@@ -401,38 +416,45 @@ impl RemoteBlock {
         gaps: &Gaps,
     ) -> Result<Vec<(usize, Chunk)>, SelectError> {
         let path = chunks_object(self.ulid(), fetch.file);
-        let bytes = shared.reads.range(&path, fetch.range.clone()).await;
+        let bytes = shared.reads.runs(&path, &fetch.runs).await;
         let bytes = bytes.map_err(|error| self.not_read(path.as_ref(), error));
         let Some(bytes) = gaps.bear("a part of a block", bytes)? else {
             return Ok(Vec::new());
         };
         let (mut chunks, mut longer) = (Vec::with_capacity(fetch.wants.len()), Vec::new());
-        // Chunks may share a buffer that is large and holds little else.
-        let wanted: u64 = fetch.wants.iter().map(|want| want.end - want.begin).sum();
-        let is_shared =
-            caching == Caching::Bypass && bytes.len() >= SHARED_BYTES_MIN && wanted >= bytes.len() as u64 / 8 * 7;
-        for want in &fetch.wants {
-            let ChunkWant { chunk, series, .. } = wants[want.number];
-            let offset = (want.begin - fetch.range.start) as usize;
-            match read_frame(&bytes, offset) {
-                Ok(frame) if is_shared => {
-                    shared.metrics.needed_bytes.inc_by(frame.len as u64);
-                    chunks.push((series, chunk_of(&chunk, frame.encoding, frame.data)));
-                }
-                Ok(frame) => {
-                    shared.metrics.needed_bytes.inc_by(frame.len as u64);
-                    // In memory that holds nothing else, which cache and answer share: what came may be a small part of a large buffer.
-                    let whole = Bytes::copy_from_slice(&bytes[offset..offset + frame.len]);
-                    // The checksum stands behind the data.
-                    let end = whole.len() - CHECKSUM_BYTES;
-                    let data = whole.slice(end - frame.data.len()..end);
-                    if caching == Caching::On {
-                        shared.cache.put(self.chunk_part(&chunk), whole);
+        let mut needed = 0;
+        for (start, place, inside) in fetch.layout() {
+            // A chunk that is longer than guessed must not continue in the next run.
+            let run = bytes.slice(place);
+            for want in inside {
+                let ChunkWant { chunk, series, .. } = wants[want.number];
+                let offset = (want.begin - start) as usize;
+                match read_frame(&run, offset) {
+                    // The buffer has no gaps, so the chunks of a response share it.
+                    Ok(frame) if caching == Caching::Bypass => {
+                        needed += frame.len;
+                        chunks.push((series, chunk_of(&chunk, frame.encoding, frame.data)));
                     }
-                    chunks.push((series, chunk_of(&chunk, frame.encoding, data)));
+                    Ok(frame) => {
+                        needed += frame.len;
+                        // A cached slice would keep the whole buffer alive.
+                        let whole = Bytes::copy_from_slice(&run[offset..offset + frame.len]);
+                        // The checksum stands behind the data.
+                        let end = whole.len() - CHECKSUM_BYTES;
+                        let data = whole.slice(end - frame.data.len()..end);
+                        shared.cache.put(self.chunk_part(&chunk), whole);
+                        chunks.push((series, chunk_of(&chunk, frame.encoding, data)));
+                    }
+                    Err(FrameError::Truncated { needed }) => longer.push((series, chunk, needed)),
+                    Err(error) => gaps.note(A_CHUNK, &self.damaged(&chunk, &error)),
                 }
-                Err(FrameError::Truncated { needed }) => longer.push((series, chunk, needed)),
-                Err(error) => gaps.note(A_CHUNK, &self.damaged(&chunk, &error)),
+            }
+        }
+        shared.metrics.needed_bytes.inc_by(needed as u64);
+        if caching == Caching::Bypass && needed < bytes.len() / 8 * 7 {
+            // The lengths were overestimated.
+            for (_, chunk) in &mut chunks {
+                chunk.data = Bytes::copy_from_slice(&chunk.data);
             }
         }
         drop(bytes);

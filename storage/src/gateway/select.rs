@@ -10,6 +10,7 @@ use super::{
     block_cursor::Lane,
     choose::Chosen,
     coverage::{Read, is_uncut},
+    failure::Failure,
     merge::{Lanes, is_large},
     remote::RemoteBlock,
     resolutions::skipped_by,
@@ -160,7 +161,7 @@ impl TenantBlocks {
         limit: usize,
     ) -> Result<LabelList, SelectError> {
         let choose = |state: &State| state.chosen(&self.tenant, range, any_resolution());
-        let (mut blocks, warnings) = self.open_current(matchers, range, Choice::Own, choose).await;
+        let (mut blocks, warnings) = self.open_current(matchers, range, Choice::Own, choose).await?;
         blocks.retain(|(block, ..)| block.meta().range().overlaps(range));
         let (mut found, mut pace) = (FirstTexts::new(limit), Pace::bounded());
         let gaps = Gaps::new(warnings);
@@ -190,7 +191,7 @@ impl TenantBlocks {
         range: TimeRange,
         choice: Choice,
         choose: impl Fn(&State) -> Chosen + Send,
-    ) -> (Opened, Vec<String>) {
+    ) -> Result<(Opened, Vec<String>), SelectError> {
         let read = Read {
             tenant: &self.tenant,
             matchers,
@@ -214,10 +215,10 @@ impl TenantBlocks {
                 ]
                 .concat(),
             };
-            let opened = self.open(blocks.clone(), skipped, matchers, &mut warnings).await;
+            let opened = self.open(blocks.clone(), skipped, matchers, &mut warnings).await?;
             blocks.retain(|block| block.missing.load(Ordering::Relaxed));
             if !std::mem::take(&mut may_retry) || blocks.is_empty() {
-                return (opened, warnings);
+                return Ok((opened, warnings));
             }
             select(
                 Box::pin(self.resync(&blocks)),
@@ -250,10 +251,12 @@ impl TenantBlocks {
         mut skipped: HashMap<Ulid, Vec<TimeRange>>,
         matchers: &[Matcher],
         warnings: &mut Vec<String>,
-    ) -> Opened {
+    ) -> Result<Opened, SelectError> {
         blocks.retain(|block| rewrite_matchers(matchers, &block.visible).is_some());
         let opened = blocks.into_iter().map(|block| async {
+            block.wanted.store(true, Ordering::Relaxed);
             let header = self.shared.header(&block.known).await;
+            block.wanted.store(header.is_err(), Ordering::Relaxed);
             (block, header)
         });
         let in_flight = self.shared.settings.loads_in_flight.max(1);
@@ -265,14 +268,18 @@ impl TenantBlocks {
                     let skipped = skipped.remove(&block.ulid()).unwrap_or_default();
                     found.push((block, index, skipped));
                 }
+                Err(failure) if failure.kind == Failure::LOCAL => return Err(SelectError::Limit(failure.reason)),
                 Err(failure) => {
-                    block.missing.store(true, Ordering::Relaxed);
+                    // A bucket that does not respond cannot be listed either.
+                    block
+                        .missing
+                        .fetch_or(!self.shared.reads.is_unresponsive(), Ordering::Relaxed);
                     let (ulid, reason) = (block.ulid(), failure.reason);
                     warnings.push(format!("block {ulid} is missing from the result: {reason}"));
                 }
             }
         }
-        found
+        Ok(found)
     }
 
     pub(super) fn resolution_for(&self, request: &SelectRequest) -> Resolution {
@@ -310,7 +317,7 @@ impl TenantBlocks {
         let (opened, warnings) = match choice {
             Some(choice) => {
                 self.open_current(&request.matchers, request.range, choice, choose)
-                    .await
+                    .await?
             }
             None => Default::default(),
         };

@@ -1,6 +1,6 @@
 //! What can be set about a gateway.
 
-use super::fetch::PlanBounds;
+use super::fetch::{PlanBounds, REQUEST_BYTES};
 use crate::bucket::Selector;
 use model::{
     external::{COPY_LABELS, TENANT_LABEL},
@@ -51,16 +51,15 @@ pub struct GatewaySettings {
     pub consistency_delay: Duration,
     /// How long a block is served on after it was marked for deletion, so that its successor is known everywhere.
     pub deletion_marks_delay: Duration,
-    /// A gap between two parts that is longer is never read along. At 30 ms and 90 MB/s a request is worth 2.7 MB of reading;
-    /// parallel requests lower that.
+    /// The cost of a request: a gap of up to this size between two parts is read too, and discarded.
     pub gap_bytes_max: u64,
-    /// Bytes of gaps read along for each byte that is needed, in percent.
+    /// Bytes of gaps read along for each byte that is needed, in percent; `u64::MAX` for no bound.
     pub waste_percent: u64,
     /// Largest range read at once, unless a single chunk is larger.
     pub fetch_bytes_max: u64,
     /// Ranges read at the same time, of all queries together; more wait.
     pub fetches_in_flight: usize,
-    /// Bytes of all queries on their way at the same time; more wait.
+    /// Memory for the responses of all queries that are on their way; further requests wait.
     pub in_flight_bytes_max: u64,
     /// Memory for entries and chunks between the bucket and those who asked for them, of all queries together. Nobody waits for it:
     /// the less is left, the smaller the steps of a query become.
@@ -95,9 +94,9 @@ impl GatewaySettings {
             selector: Selector::default(),
             consistency_delay: Duration::ZERO,
             deletion_marks_delay: Duration::from_secs(600),
-            gap_bytes_max: 256 << 10,
-            waste_percent: 150,
-            fetch_bytes_max: 8 << 20,
+            gap_bytes_max: REQUEST_BYTES,
+            waste_percent: u64::MAX,
+            fetch_bytes_max: 512 << 20,
             fetches_in_flight: 128,
             in_flight_bytes_max: 16 << 20,
             query_memory_bytes: 16 << 20,
@@ -111,8 +110,9 @@ impl GatewaySettings {
         }
     }
 
-    pub(super) fn plan_bounds(&self) -> PlanBounds {
+    pub(super) fn plan_bounds(&self, streams: usize) -> PlanBounds {
         PlanBounds {
+            streams,
             gap_bytes_max: self.gap_bytes_max,
             fetch_bytes_max: self.fetch_bytes_max,
             waste_percent: self.waste_percent,

@@ -1,8 +1,8 @@
 //! Looking through the bucket: which blocks there are, which of them are served, and what is wrong with the others.
 //!
 //! At the first look the manifest is believed, and blocks are served after one request. Every other look lists the bucket, reads the
-//! descriptions that are not known yet, and serves what it found at once; then it sees to it that the headers of all served blocks
-//! are on disk. Descriptions that are known are kept in the cache folder, in the form of a manifest.
+//! descriptions that are not known yet, and serves what it found at once; then it loads the index headers of the newest
+//! blocks. Descriptions that are known are kept in the cache folder, in the form of a manifest.
 
 use super::{
     Shared,
@@ -95,6 +95,7 @@ impl Shared {
         if !ledger.begun {
             ledger.begun = true;
             self.clean_temporary();
+            self.headers.recall();
             self.recall(&mut ledger);
             self.recall_history(&ledger.saved, || self.sort_out(&ledger, &BTreeMap::new()));
             if self.believe_manifest(&mut ledger).await && self.sync_deletions(&mut ledger).await.is_ok() {
@@ -149,13 +150,20 @@ impl Shared {
         ledger.emptied = None;
         let failures = self.describe(&mut ledger, complete).await;
         let state = self.sort_out(&ledger, &failures);
+        let unloaded = self
+            .state()
+            .aside
+            .iter()
+            .filter(|(_, block)| block.content.is_some())
+            .map(|(ulid, _)| *ulid)
+            .collect();
         self.install(state, report, &before);
         self.freshness.listed(started, self.env.clock.monotonic());
         self.remember(&mut ledger);
         if !failures.values().any(|(_, failure)| failure.transient) {
             self.record_listing(started_at, &Vec::from_iter(ledger.known.keys().copied()));
         }
-        let state = self.prepare().await;
+        let state = self.prepare(&unloaded).await;
         let report = self.install(state, report, &before);
         self.clean_cache(&ledger);
         if self.settings.writes_manifest && failures.is_empty() {
@@ -467,19 +475,23 @@ impl Shared {
         }
     }
 
-    /// Sees to it that the header of every served block is on disk and in order; sets those aside for which that fails.
-    async fn prepare(&self) -> State {
+    /// Loads the headers of the newest blocks, and those that could not be used before; sets blocks aside for which that fails.
+    async fn prepare(&self, failed: &BTreeSet<Ulid>) -> State {
         let state = self.state();
+        let preloaded = self.preloaded(&state);
         let needs = |block: &&Arc<RemoteBlock>| {
-            !block.prepared.load(Ordering::Relaxed) || block.suspect.load(Ordering::Relaxed)
+            (preloaded.contains(&block.ulid()) && !block.prepared.load(Ordering::Relaxed))
+                || failed.contains(&block.ulid())
+                || block.wanted.swap(false, Ordering::Relaxed)
+                || block.suspect.load(Ordering::Relaxed)
         };
         let work = state.blocks().filter(needs).cloned().map(|block| async move {
             let anew = block.suspect.load(Ordering::Relaxed);
-            let outcome = self.prepare_header(&block.known, anew).await;
-            block.prepared.store(outcome.is_ok(), Ordering::Relaxed);
+            let outcome = self.load_header(&block.known, anew).await;
+            block.prepared.store(true, Ordering::Relaxed);
             block.renewed.store(anew, Ordering::Relaxed);
             block.suspect.store(false, Ordering::Relaxed);
-            (block, outcome.err())
+            (block, outcome.err().filter(|failure| failure.kind != Failure::LOCAL))
         });
         let work: Vec<_> = work.collect();
         let in_flight = self.settings.loads_in_flight.max(1);
@@ -529,10 +541,6 @@ impl Shared {
 
 /// The cache folder.
 impl Shared {
-    pub(super) fn cached(&self, ulid: Ulid, file: &str) -> PathBuf {
-        self.settings.cache_dir.join(ulid.to_string()).join(file)
-    }
-
     /// Takes in the descriptions that were saved, if they can be read.
     fn recall(&self, ledger: &mut Ledger) {
         let Ok(bytes) = self.env.fs.read(&self.settings.cache_dir.join(MANIFEST_FILE)) else {
@@ -574,21 +582,12 @@ impl Shared {
         }
     }
 
-    /// Removes headers of blocks that are not there any more. A failure only costs space, until the next sync.
+    /// Removes the headers of blocks that are gone or hidden.
     fn clean_cache(&self, ledger: &Ledger) {
-        let dir = &self.settings.cache_dir;
         let state = self.state();
         let wanted = served(&state);
-        for entry in self.env.fs.list(dir).unwrap_or_default() {
-            let is_gone = |ulid: Ulid| !wanted.contains(&ulid) && !ledger.known.contains_key(&ulid);
-            let is_hidden = |ulid: Ulid| !wanted.contains(&ulid) && !state.aside.contains_key(&ulid);
-            if !Ulid::from_string(&entry.name).is_ok_and(|ulid| is_gone(ulid) || is_hidden(ulid)) {
-                continue;
-            }
-            if let Err(error) = self.env.fs.remove_dir(&dir.join(&entry.name)) {
-                tracing::warn!(block = entry.name, %error, "cannot remove the index header of a deleted block");
-            }
-        }
+        let is_aside = |ulid: &Ulid| ledger.known.contains_key(ulid) && state.aside.contains_key(ulid);
+        self.headers.retain(|ulid| wanted.contains(ulid) || is_aside(ulid));
     }
 
     /// Removes what copies left behind when the process ended in between.

@@ -2,7 +2,9 @@
 
 mod absent;
 mod coverage;
+mod cost;
 mod damage;
+mod headers;
 mod joined;
 mod lifecycle;
 mod steps;
@@ -44,6 +46,9 @@ impl Spawn for Still {
     fn task(&self, _: &str, task: BoxFuture<'static, ()>) {
         block_on(task);
     }
+
+    /// A read whose task never starts is run by its consumer.
+    fn question(&self, _: &str, _: BoxFuture<'static, ()>) {}
 
     fn blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         work();

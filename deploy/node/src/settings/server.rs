@@ -22,6 +22,10 @@ pub struct ServerSettings {
     #[arg(long = "store.all-tenants", env = "NARTHEX_STORE_ALL_TENANTS", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Bucket")]
     pub store_all_tenants: bool,
 
+    /// The store gateway's cache of index headers.
+    #[command(flatten)]
+    pub headers: super::HeaderSettings,
+
     /// Treat range queries without max_source_resolution as `auto`: prefer data downsampled to a fifth of the step
     #[arg(long = "query.auto-downsampling", env = "NARTHEX_QUERY_AUTO_DOWNSAMPLING", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Querying")]
     pub query_auto_downsampling: bool,

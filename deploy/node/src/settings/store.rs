@@ -74,7 +74,7 @@ pub struct StoreSettings {
     pub store_cache_disk_bytes: u64,
 
     /// Buffer for bucket reads, shared by all queries. As it fills, queries read smaller batches. Very large queries
-    /// are admitted 1000 blocks at a time per 16 MiB
+    /// are admitted 1000 blocks at a time per 16 MiB. Unless set, it is raised to 3% of the memory limit, up to 256 MiB
     #[arg(
         long = "store.query-memory-bytes",
         env = "NARTHEX_STORE_QUERY_MEMORY_BYTES",
@@ -125,4 +125,20 @@ pub struct StoreSettings {
         help_heading = "Bucket"
     )]
     pub store_query_bytes_max: u64,
+}
+
+/// The store gateway's cache of index headers.
+#[derive(Debug, Clone, Args)]
+#[non_exhaustive]
+pub struct HeaderSettings {
+    /// Size of the disk cache of index headers; the least recently used are removed
+    #[arg(
+        long = "store.header-disk-bytes",
+        env = "NARTHEX_STORE_HEADER_DISK_BYTES",
+        value_name = "BYTES",
+        value_parser = parse_bytes,
+        default_value_t = 10 << 30,
+        help_heading = "Bucket"
+    )]
+    pub store_header_disk_bytes: u64,
 }

@@ -16,10 +16,12 @@ use std::{
 
 /// A bucket that may stop to answer.
 #[derive(Debug, Default)]
-struct Moody {
-    inner: Arc<InMemory>,
-    is_silent: AtomicBool,
-    asked: AtomicUsize,
+pub(super) struct Moody {
+    pub(super) inner: Arc<InMemory>,
+    pub(super) is_silent: AtomicBool,
+    pub(super) asked: AtomicUsize,
+    /// Each request yields so often before it is answered.
+    pub(super) latency: AtomicUsize,
 }
 
 impl fmt::Display for Moody {
@@ -46,6 +48,9 @@ impl ObjectStore for Moody {
         self.asked.fetch_add(1, Ordering::Relaxed);
         if self.is_silent.load(Ordering::Relaxed) {
             futures::future::pending::<()>().await;
+        }
+        for _ in 0..self.latency.load(Ordering::Relaxed) {
+            tokio::task::yield_now().await;
         }
         self.inner.get_opts(path, options).await
     }

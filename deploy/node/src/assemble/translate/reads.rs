@@ -7,9 +7,19 @@ use querier::{Dedup, QuerierSettings, SAMPLE_BYTES};
 use std::sync::Arc;
 use storage::gateway::GatewaySettings;
 
+/// The most that `--store.query-memory-bytes` becomes unless it is set.
+const QUERY_MEMORY_BYTES_MAX: u64 = 256 << 20;
+
 pub(in crate::assemble) fn gateway(settings: &ServerSettings, env: &Env) -> anyhow::Result<GatewaySettings> {
-    let store = &settings.store;
-    let cache_max = match settings.given.iter().any(|flag| flag == "store.cache-memory-bytes") {
+    let (store, defaults) = (&settings.store, GatewaySettings::new(settings.data_dir.join("gateway")));
+    let is_given = |name: &str| settings.given.iter().any(|flag| flag == name);
+    let query_memory_bytes = match is_given("store.query-memory-bytes") {
+        true => store.store_query_memory_bytes,
+        false => (env.memory().share(Consumer::Reads) as u64 / 8)
+            .min(QUERY_MEMORY_BYTES_MAX)
+            .max(store.store_query_memory_bytes),
+    };
+    let cache_max = match is_given("store.cache-memory-bytes") {
         true => u64::MAX,
         false => env.memory().share(Consumer::Caches) as u64 / 2,
     };
@@ -22,12 +32,13 @@ pub(in crate::assemble) fn gateway(settings: &ServerSettings, env: &Env) -> anyh
         consistency_delay: store.store_consistency_delay,
         deletion_marks_delay: store.store_ignore_deletion_marks_delay,
         cache_memory_bytes: store.store_cache_memory_bytes.min(cache_max),
-        query_memory_bytes: store.store_query_memory_bytes,
+        query_memory_bytes,
+        in_flight_bytes_max: query_memory_bytes.max(defaults.in_flight_bytes_max),
         cache_disk_bytes: store.store_cache_disk_bytes,
         query_series_max: store.store_series_max,
         query_chunks_max: store.store_chunks_max,
         query_bytes_max: store.store_query_bytes_max,
-        ..GatewaySettings::new(settings.data_dir.join("gateway"))
+        ..defaults
     })
 }
 

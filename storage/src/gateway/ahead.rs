@@ -1,0 +1,59 @@
+//! Reads that run ahead of their consumer.
+//!
+//! They run on tasks of their own. A future that waits for its consumer to poll it would keep its share of the limits
+//! on requests meanwhile, and so block other queries.
+
+use futures::{
+    channel::oneshot,
+    future::{BoxFuture, Either, select},
+};
+use model::{env::Spawn, quota, select::SelectError};
+use parking_lot::Mutex;
+use std::sync::Arc;
+
+type Work<T> = BoxFuture<'static, Result<T, SelectError>>;
+
+/// A read, which is canceled when this is dropped.
+pub(super) struct Ahead<T> {
+    /// Taken by the task or the consumer, whichever comes first.
+    work: Arc<Mutex<Option<Work<T>>>>,
+    result: Option<oneshot::Receiver<Result<T, SelectError>>>,
+}
+
+impl<T: Send + 'static> Ahead<T> {
+    /// A read that has not started.
+    pub(super) fn new(work: impl Future<Output = Result<T, SelectError>> + Send + 'static) -> Self {
+        Self {
+            work: Arc::new(Mutex::new(Some(Box::pin(work)))),
+            result: None,
+        }
+    }
+
+    /// Starts it in the background, with the current lease.
+    pub(super) fn started(mut self, spawn: &dyn Spawn) -> Self {
+        let ((mut sender, receiver), work) = (oneshot::channel(), Arc::downgrade(&self.work));
+        let task = async move {
+            let Some(work) = work.upgrade().and_then(|work| work.lock().take()) else {
+                return;
+            };
+            let result = match select(sender.cancellation(), work).await {
+                Either::Left(_) => return,
+                Either::Right((result, _)) => result,
+            };
+            drop(sender.send(result));
+        };
+        spawn.question("bucket-read-ahead", Box::pin(quota::inherit(task)));
+        self.result = Some(receiver);
+        self
+    }
+
+    pub(super) async fn finish(self) -> Result<T, SelectError> {
+        let work = self.work.lock().take();
+        let result = match (work, self.result) {
+            (Some(work), _) => Some(work.await),
+            (None, Some(receiver)) => receiver.await.ok(),
+            (None, None) => None,
+        };
+        result.unwrap_or_else(|| Err(SelectError::Unavailable("a bucket read was aborted".to_owned())))
+    }
+}

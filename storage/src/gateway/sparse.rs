@@ -1,0 +1,111 @@
+//! Keeps the wanted runs of a response and discards the gaps between them.
+
+use bytes::Bytes;
+use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _};
+
+/// In a local file a system call costs about as much as this many bytes.
+const FILE_GAP_BYTES: u64 = 8 << 10;
+
+/// Short runs of a file are read together up to this size.
+const FILE_WINDOW_BYTES: u64 = 256 << 10;
+
+/// The range from the first of the ascending `runs` to the last.
+pub(super) fn span(runs: &[Range<u64>]) -> Range<u64> {
+    let ends = runs.first().zip(runs.last());
+    ends.map_or(0..0, |(first, last)| first.start..last.end)
+}
+
+/// The total length of `runs`.
+pub(super) fn kept_bytes(runs: &[Range<u64>]) -> u64 {
+    runs.iter().map(|run| run.end - run.start).sum()
+}
+
+/// Receives the [`span`] of some runs piece by piece.
+pub(super) struct Sieve<'a> {
+    /// Those that are not complete yet.
+    runs: &'a [Range<u64>],
+    /// The offset of the next byte.
+    position: u64,
+    kept: Vec<u8>,
+}
+
+impl<'a> Sieve<'a> {
+    pub(super) fn new(runs: &'a [Range<u64>]) -> Self {
+        Self {
+            runs,
+            position: span(runs).start,
+            kept: Vec::with_capacity(kept_bytes(runs) as usize),
+        }
+    }
+
+    pub(super) fn push(&mut self, piece: &[u8]) {
+        let (start, end) = (self.position, self.position + piece.len() as u64);
+        while let Some(run) = self.runs.first().filter(|run| run.start < end) {
+            let inside = (run.start.max(start) - start) as usize..(run.end.min(end) - start) as usize;
+            self.kept.extend_from_slice(&piece[inside]);
+            if run.end > end {
+                break;
+            }
+            self.runs = &self.runs[1..];
+        }
+        self.position = end;
+    }
+
+    pub(super) fn position(&self) -> u64 {
+        self.position
+    }
+
+    /// The concatenated runs.
+    pub(super) fn finish(self) -> Bytes {
+        self.kept.into()
+    }
+}
+
+/// The concatenated `runs` of a local file, whose long gaps are skipped.
+pub(super) fn read_file(file: &File, runs: &[Range<u64>]) -> io::Result<Bytes> {
+    let (mut sieve, mut window) = (Sieve::new(runs), Vec::new());
+    for near in runs.chunk_by(|a, b| b.start - a.end <= FILE_GAP_BYTES) {
+        let range = span(near);
+        sieve.position = range.start;
+        while sieve.position < range.end {
+            let length = (range.end - sieve.position).min(FILE_WINDOW_BYTES) as usize;
+            window.resize(window.len().max(length), 0);
+            file.read_exact_at(&mut window[..length], sieve.position)?;
+            sieve.push(&window[..length]);
+        }
+    }
+    Ok(sieve.finish())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::{collection::vec, prelude::*};
+    use std::io::Write as _;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(48))]
+        #[test]
+        fn streams_and_files_give_exactly_the_runs(
+            sizes in vec((1u64..12_000, 0u64..40_000), 1..20),
+            piece in 1usize..50_000,
+        ) {
+            let mut end = 0;
+            let runs = Vec::from_iter(sizes.iter().map(|(gap, length)| {
+                end += gap + length;
+                end - length..end
+            }));
+            let content = Vec::from_iter((0..end).map(|offset| (offset % 251) as u8));
+            let part = |range: &Range<u64>| &content[range.start as usize..range.end as usize];
+            let expected = Vec::from_iter(runs.iter().map(part)).concat();
+            let mut sieve = Sieve::new(&runs);
+            part(&span(&runs)).chunks(piece).for_each(|piece| sieve.push(piece));
+            prop_assert_eq!(sieve.position(), end);
+            prop_assert!(sieve.finish() == expected);
+            let mut file = tempfile::tempfile().unwrap();
+            file.write_all(&content).unwrap();
+            prop_assert!(read_file(&file, &runs).unwrap() == expected);
+            prop_assert!(read_file(&file, &[0..1, end..end + 1]).is_err());
+        }
+    }
+}
