@@ -4,6 +4,7 @@ pub mod floor;
 pub mod target;
 pub mod compare;
 mod deployment;
+pub(crate) mod bucket;
 pub(crate) mod cluster;
 pub(crate) mod dashboards;
 pub mod html;

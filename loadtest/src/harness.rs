@@ -7,3 +7,4 @@ pub mod api;
 pub mod probe;
 pub mod process;
 pub mod s3;
+pub(crate) mod slow_bucket;

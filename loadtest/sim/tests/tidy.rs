@@ -58,7 +58,7 @@ const HOUSE: &[(&str, &str, &[&str])] = &[
             "membership",
         ],
     ),
-    ("loadtest", "loadtest", &["model", "proto"]),
+    ("loadtest", "loadtest", &["model", "proto", "storage"]),
     ("loadtest/sim", "sim", &["model", "node"]),
 ];
 
