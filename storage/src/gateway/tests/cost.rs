@@ -44,6 +44,7 @@ async fn cold(world: &World, memory: u64) -> (Gateway, Arc<Moody>) {
     };
     let mut settings = GatewaySettings::new(world.dir.path().join("cache"));
     (settings.query_memory_bytes, settings.cache_memory_bytes) = (memory, 1 << 20);
+    settings.in_flight_bytes_max = memory;
     let bucket = Arc::new(bucket);
     let gateway = Gateway::new(env, bucket.clone(), settings, &mut Registry::default());
     gateway.sync().await.unwrap();
@@ -123,8 +124,9 @@ async fn reading_ahead(world: &World) {
     // A canceled query leaves nothing behind, although its reads never end.
     let mut set = select(&gateway, everything(), all).await;
     bucket.is_silent.store(true, Relaxed);
+    bucket.asked.store(0, Relaxed);
     futures::future::select(set.next(), Box::pin(settle())).await;
-    assert!(Arc::strong_count(&gateway.shared) > 3);
+    assert!(bucket.asked.load(Relaxed) >= 4, "several batches wait for their chunks");
     drop(set);
     settle().await;
     assert_eq!(Arc::strong_count(&gateway.shared), 1);

@@ -241,7 +241,8 @@ async fn bytes_and_rounds(metrics: usize) {
             instant,
             1,
             55 * metrics,
-            4.0,
+            // Reading the gaps costs less than a request for each series.
+            40.0,
         ),
     ] {
         let cost = fleet.cheapest(&cache, &matchers, range, series).await;
@@ -250,6 +251,7 @@ async fn bytes_and_rounds(metrics: usize) {
         eprintln!("{what}: {cost:?} at 30 ms, {needed} bytes needed, {ratio:.2} times as many read");
         assert!(ratio <= most, "{what}: {ratio}");
         assert!(cost.rounds <= 2, "{what}: {cost:?}");
+        assert!(cost.requests <= 4 * blocks as usize + 12, "{what}: {cost:?}");
     }
 }
 

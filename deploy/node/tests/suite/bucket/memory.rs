@@ -22,7 +22,7 @@ const CACHE_BYTES: usize = 16 << 20;
 /// Most memory that a store may ever have besides its cache, whatever one asks of it.
 const PROCESS_BYTES: usize = 50_000_000;
 
-/// What all questions together may hold, as it is set by default: the bound when many ask.
+/// What all questions together may hold, as it is set here: the bound when many ask.
 const QUERIES_BYTES: usize = 16 << 20;
 
 /// Questions over everything at the same time.
@@ -127,7 +127,13 @@ async fn stays_small(different: u128, everything: bool) {
     let store = Running::start(
         "store",
         dir.path(),
-        &["--objstore.config", &document, cache[0], cache[1]],
+        &[
+            "--objstore.config",
+            &document,
+            cache[0],
+            cache[1],
+            &format!("--store.query-memory-bytes={QUERIES_BYTES}"),
+        ],
     )
     .await;
     let at_start = store.peak();
