@@ -15,7 +15,14 @@ use loadtest::{
 };
 use model::sample::{FloatSample, SampleBuffer};
 use proto::remote_write::encode::{Points, V1Encoder};
-use std::{collections::BTreeSet, path::Path, process::Command, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    path::Path,
+    process::Command,
+    sync::Arc,
+    time::Duration,
+};
 use storage::{
     block::{BlockMeta, BlockWriter},
     chunk::encode_samples,
@@ -40,6 +47,12 @@ const YEAR: History = History {
     interval_ms: 300_000,
     ..MONTH
 };
+
+/// A third of each host's scrapes is 3 to 8 ms late.
+fn jitter(series: usize, scrape: i64) -> i64 {
+    let random = BuildHasherDefault::<DefaultHasher>::default().hash_one((series / 2, scrape));
+    i64::from(random.is_multiple_of(3)) * (3 + (random >> 32) % 6) as i64
+}
 
 /// Writes only the 1h level of a history, as retention leaves it.
 fn write_hourly(history: &History, bucket: &Path) -> Result<()> {
@@ -146,14 +159,17 @@ fn measure(name: &str, server: &Server, history: &History, step_hours: i64, leve
 fn main() -> Result<()> {
     let dirs = tempfile::tempdir()?;
     let dir = |name: &str| std::fs::create_dir(dirs.path().join(name)).map(|()| dirs.path().join(name));
-    let (month, year) = (dir("month-bucket")?, dir("year-bucket")?);
+    let (month, uneven, year) = (dir("month-bucket")?, dir("uneven-bucket")?, dir("year-bucket")?);
     let flag = |bucket: &Path| format!("--objstore.config={{type: FILESYSTEM, config: {{directory: {bucket:?}}}}}");
-    let (in_month, in_year) = (flag(&month), flag(&year));
+    let (in_month, in_uneven, in_year) = (flag(&month), flag(&uneven), flag(&year));
     MONTH.write(&month)?;
-    let mut compact = Command::new(narthex_binary()?);
-    compact.args(["compact", &in_month, "--consistency-delay=0s", "--delete-delay=0s"]);
-    let output = compact.current_dir(dir("compact")?).output()?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    MONTH.write_late(&uneven, jitter)?;
+    for (bucket, work) in [(&in_month, "compact"), (&in_uneven, "compact-uneven")] {
+        let mut compact = Command::new(narthex_binary()?);
+        compact.args(["compact", bucket, "--consistency-delay=0s", "--delete-delay=0s"]);
+        let output = compact.current_dir(dir(work)?).output()?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    }
     write_hourly(&YEAR, &year)?;
     let start = |name, bucket: &str| {
         let mut launch = Launch::narthex(&dir(name)?)?
@@ -174,9 +190,10 @@ fn main() -> Result<()> {
     )?;
     let server = start("month", &in_month)?;
     let raw = measure("raw, 30 days", &server, &MONTH, 1, "0s")?;
+    let late = measure("raw, 30 days, uneven", &start("uneven", &in_uneven)?, &MONTH, 1, "0s")?;
     let auto = measure("auto (5m), 30 days", &server, &MONTH, 1, "auto")?;
     let hourly = measure("auto (1h), one year", &start("year", &in_year)?, &YEAR, 12, "auto")?;
-    for ours in [raw, auto] {
+    for ours in [raw, late, auto] {
         ensure!(
             (ours.1 / peer.1 - 1.0).abs() < 0.01,
             "results differ: {} and {}",
@@ -185,6 +202,7 @@ fn main() -> Result<()> {
         );
     }
     println!("raw / VictoriaMetrics:  {:.2} (target 1)", raw.0 / peer.0);
+    println!("uneven / even:          {:.2} (target 1.3)", late.0 / raw.0);
     println!("auto / VictoriaMetrics: {:.2} (target 0.25)", auto.0 / peer.0);
     println!("one year / 30 days:     {:.2} (target 2)", hourly.0 / auto.0);
     Ok(())

@@ -11,6 +11,8 @@ mod layout;
 mod start;
 mod xor_reader;
 mod xor_column;
+mod xor_lanes;
+mod series_decoder;
 mod xor_writer;
 mod xor2;
 pub mod aggregate;

@@ -1,6 +1,13 @@
 //! Chunks at hand as the samples of a series.
 
-use super::{ChunkError, aggregate::ENCODING_AGGREGATE, decode, windows::resolution_of};
+use super::{
+    ChunkError, ENCODING_XOR,
+    aggregate::ENCODING_AGGREGATE,
+    decode,
+    series_decoder::{CHUNKS_MIN, SeriesDecoder},
+    windows::resolution_of,
+    xor_lanes::{LANES, lane_samples},
+};
 use crate::merge::{Conflict, Run, read_merged};
 use model::{
     cpu::prefetch::prefetch,
@@ -9,7 +16,7 @@ use model::{
     time::TimeRange,
 };
 use smallvec::SmallVec;
-use std::sync::Arc;
+use std::{cell::RefCell, sync::Arc};
 
 /// The chunks of a series. A question about the last hour mostly finds two.
 pub type Chunks = SmallVec<[Chunk; 2]>;
@@ -57,8 +64,38 @@ impl ChunkSamples {
     }
 }
 
+impl ChunkSamples {
+    /// [`Samples::read`] for a series with many chunks.
+    #[inline(never)]
+    fn read_long(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
+        let wanted = self.chunks.iter().enumerate().filter(|(_, chunk)| {
+            chunk.encoding != ENCODING_AGGREGATE && range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time))
+        });
+        // Growing the columns step by step would copy them. Overlapping chunks are mostly copies.
+        let (mut floats, mut newest) = (0, i64::MIN);
+        for (_, chunk) in wanted.clone().filter(|(_, chunk)| chunk.encoding == ENCODING_XOR) {
+            if chunk.min_time > newest {
+                floats += lane_samples(&chunk.data).unwrap_or(0).min(4 * chunk.data.len());
+                newest = chunk.max_time;
+            }
+        }
+        buffer.timestamps.reserve(floats);
+        buffer.values.reserve(floats);
+        let decoder = RefCell::new(SeriesDecoder::new(&self.chunks, range));
+        let read = |(index, _), out: &mut SampleBuffer| {
+            self.chunks.get(index + LANES).into_iter().for_each(prefetch_chunk);
+            decoder.borrow_mut().decode(index, out)
+        };
+        read_merged(wanted, read, Conflict::Majority, buffer)
+            .map_err(|error| SelectError::Corrupt(format!("{}: {error}", self.origin)))
+    }
+}
+
 impl Samples for ChunkSamples {
     fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
+        if self.chunks.len() >= CHUNKS_MIN {
+            return self.read_long(range, buffer);
+        }
         let wanted = |(_, chunk): &(usize, &Chunk)| {
             chunk.encoding != ENCODING_AGGREGATE && range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time))
         };

@@ -20,6 +20,9 @@ pub(crate) enum Fold {
 /// Windows that are gone through side by side: what is known about them stays near.
 const TILE: usize = 64;
 
+/// Windows whose sums fit into registers.
+const GROUP: usize = 8;
+
 /// The results of a run of windows.
 pub(super) fn fold(run: Run, values: &[f64], fold: Fold, cells: &mut Cells) {
     let width = run.to - run.from;
@@ -77,6 +80,12 @@ impl Samples<'_> {
 
     /// Adds the samples from number `first` on to the compensated sum of each window.
     fn accumulate(self, first: usize, sums: &mut [f64; TILE]) -> [f64; TILE] {
+        if self.stride > 1 && self.count >= GROUP && self.width >= 4 * GROUP {
+            return on_this(
+                #[inline(always)]
+                || self.accumulate_wide(first, sums),
+            );
+        }
         on_this(
             #[inline(always)]
             || {
@@ -96,6 +105,32 @@ impl Samples<'_> {
                 errors
             },
         )
+    }
+
+    /// The same for long windows that lie apart: the sums of a group stay in registers.
+    #[inline(always)]
+    fn accumulate_wide(self, first: usize, sums: &mut [f64; TILE]) -> [f64; TILE] {
+        let (mut errors, length) = ([0.0; TILE], self.width - first);
+        let groups = sums
+            .as_chunks_mut::<GROUP>()
+            .0
+            .iter_mut()
+            .zip(errors.as_chunks_mut::<GROUP>().0);
+        for (begin, (sums, errors)) in (0..self.count).step_by(GROUP).zip(groups) {
+            let mut windows = [self.values; GROUP];
+            for (lane, window) in windows.iter_mut().enumerate() {
+                // Spare lanes repeat the last window.
+                *window = &self.values[(begin + lane).min(self.count - 1) * self.stride + first..][..length];
+            }
+            let (mut sum, mut error) = (*sums, [0.0; GROUP]);
+            for index in 0..length {
+                for ((window, sum), error) in windows.iter().zip(&mut sum).zip(&mut error) {
+                    kahan_add(window[index], sum, error);
+                }
+            }
+            (*sums, *errors) = (sum, error);
+        }
+        errors
     }
 
     fn sum(self, results: &mut [f64; TILE]) {
@@ -136,6 +171,38 @@ impl Samples<'_> {
                     *best
                 };
             });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_windows_have_the_means_of_single_ones() {
+        let mut values = Vec::from_iter((0..4000).map(|index| f64::from(index).sin() * 10f64.powi(index % 17)));
+        (values[100], values[900]) = (f64::INFINITY, f64::NAN);
+        let (run, mut cells) = (
+            Run {
+                step: 0,
+                count: 75,
+                from: 3,
+                to: 53,
+                stride: 41,
+                far: true,
+            },
+            Cells::with_capacity(75),
+        );
+        fold(run, &values, Fold::Mean, &mut cells);
+        assert_eq!(cells.floats().count(), 75);
+        for ((_, from, to), (_, found)) in run.windows().zip(cells.floats()) {
+            let mut mean = Mean::new(values[from]);
+            values[from + 1..to].iter().for_each(|value| mean.add(*value));
+            assert!(
+                found == mean.finish() || (found.is_nan() && mean.finish().is_nan()),
+                "{from}"
+            );
         }
     }
 }
