@@ -252,7 +252,7 @@ impl DeletionRequest {
     }
 
     /// [`Self::written_range`] with a start that can be shown as a date.
-    pub fn shown_range(&self) -> TimeRange {
+    pub(crate) fn shown_range(&self) -> TimeRange {
         let written = self.written_range();
         let earliest = if self.has_blocks() { self.min_time.min(0) } else { 0 };
         let min = written.min.max(earliest.min(written.max));

@@ -17,6 +17,7 @@ mod xor_writer;
 mod xor2;
 pub mod aggregate;
 pub mod windows;
+pub(crate) mod note;
 pub mod digest;
 
 pub use crate::merge::{distinct, elect, histogram_order, merge_samples, read_joined};

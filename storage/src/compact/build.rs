@@ -1,10 +1,11 @@
 //! Writes one local block from others, series by series, and verifies it.
 
 use super::{
+    edges::Edges,
     error::CompactError,
     input::{Input, LocalBlock, View},
     replicas::{ReplicaHistory, are_distinct_series, metric_name},
-    series::{Merged, Part, Relations, check_chunk, merge_aggregates, merge_raw},
+    series::{Merged, Part, Relations, check_chunk, merge_aggregates, merge_raw, treats_counters},
     settings::Deduplication,
 };
 use crate::{
@@ -43,6 +44,7 @@ pub(super) struct Build {
     pub(super) inputs: Vec<LocalBlock>,
     pub(super) meta: BlockMeta,
     pub(super) deduplication: Option<Deduplication>,
+    pub(super) edges: Edges,
     pub(super) relabel: Option<Relabel>,
     /// Leave out damaged series and chunks instead of failing.
     pub(super) salvage: bool,
@@ -60,24 +62,17 @@ struct Entry {
 /// The series that a merge could not make exact: how many there are, and the first.
 #[derive(Default)]
 struct Inexact {
-    counters: Option<(u64, Labels)>,
     windows: Option<(u64, Labels, TimeRange)>,
 }
 
 impl Inexact {
     fn add(&mut self, labels: &Labels, merged: &Merged) {
-        if merged.bases_differ {
-            self.counters.get_or_insert_with(|| (0, labels.clone())).0 += 1;
-        }
         if let Some(window) = merged.uncertain {
             self.windows.get_or_insert_with(|| (0, labels.clone(), window)).0 += 1;
         }
     }
 
     fn log(&self, block: ulid::Ulid) {
-        if let Some((series, example)) = &self.counters {
-            tracing::warn!(%block, series, %example, "merged HA replicas count from different bases; if one is down across the end of a block, rate can show a false reset or jump there");
-        }
         if let Some((series, example, window)) = &self.windows {
             tracing::warn!(%block, series, %example, window_start_ms = window.min, "overlapping windows may repeat only some samples; their merged counts and sums may be inexact");
         }
@@ -100,15 +95,17 @@ impl Build {
             history.external.extend(external.cloned());
         }
         let written = loop {
-            let mut distinct = BTreeSet::new();
+            let mut learned = ReplicaHistory::default();
             let attempt = Attempt { build: self, history };
-            let written = attempt.write(&mut distinct)?;
-            if distinct.is_empty() {
+            let written = attempt.write(&mut learned)?;
+            if learned == ReplicaHistory::default() {
                 break written;
             }
-            tracing::warn!(metrics = ?distinct, "series that differ in a replica label are not HA replicas, and keep the label");
+            if !learned.distinct_metrics.is_empty() {
+                tracing::warn!(metrics = ?learned.distinct_metrics, "series that differ in a replica label are not HA replicas, and keep the label");
+            }
             history = attempt.history;
-            history.distinct_metrics.extend(distinct);
+            history.extend(learned);
         };
         if let Some(meta) = &written {
             let verified = self.verify(meta);
@@ -136,7 +133,7 @@ impl Build {
     }
 }
 
-/// One pass over the inputs. A second one follows if series turn out not to be the replicas that their labels suggest.
+/// One pass over the inputs. Another follows if it learns something about the replicas.
 struct Attempt<'a> {
     build: &'a Build,
     history: ReplicaHistory,
@@ -195,14 +192,19 @@ impl Attempt<'_> {
         thanos.labels.get(name).map(String::as_str)
     }
 
-    /// Writes the block, unless it finds metrics whose series must stay `distinct`.
-    fn write(&self, distinct: &mut BTreeSet<String>) -> Result<Option<BlockMeta>, CompactError> {
+    /// Writes the block, unless it has `learned` of metrics that must stay distinct or count from different bases.
+    fn write(&self, learned: &mut ReplicaHistory) -> Result<Option<BlockMeta>, CompactError> {
         let inputs = self.inputs.iter().map(|block| Input::open(&*self.fs, block));
         let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
         let mut symbols = BTreeSet::new();
         let ids = inputs.iter().map(|input| self.prepare(input, &mut symbols));
         let mut ids = ids.collect::<Result<Vec<Ids>, _>>()?;
         let (meta, bases) = self.describe(&inputs);
+        let preferred = ReplicaHistory::of(&meta).preferred;
+        let shifts_counters = self
+            .deduplication
+            .as_ref()
+            .is_some_and(|pairs| treats_counters(pairs.merge));
         let mut writer = BlockWriter::create(Arc::clone(&self.fs), &self.dir, meta, symbols)?;
         let relations = Relations {
             may_repeat: self.relabel.is_some() || self.deduplication.is_some() || self.inputs_overlap(),
@@ -225,7 +227,8 @@ impl Attempt<'_> {
                 let advance =
                     |input: usize, last: &Labels| self.next(input, &views[input], &mut ids[input], Some(last));
                 let Some((labels, entries)) = merge.next(advance)? else {
-                    let written = if distinct.is_empty() { writer.finish()? } else { None };
+                    let is_final = *learned == ReplicaHistory::default();
+                    let written = if is_final { writer.finish()? } else { None };
                     return Ok(written.inspect(|meta| inexact.log(meta.ulid)));
                 };
                 let mut parts = Vec::with_capacity(entries.len());
@@ -242,15 +245,23 @@ impl Attempt<'_> {
                     others.any(|b| are_distinct_series(&a.chunks, &b.chunks))
                 };
                 if self.deduplication.is_some() && parts.iter().enumerate().any(is_distinct) {
-                    distinct.insert(metric_name(&labels).to_owned());
+                    learned.distinct_metrics.insert(metric_name(&labels).to_owned());
                 }
-                if !distinct.is_empty() {
+                if !learned.distinct_metrics.is_empty() {
                     continue;
                 }
                 let merged = self.merge(&labels, &parts, &relations);
                 let merged =
                     merged.map_err(|reason| self.blame(&labels, &parts, CompactError::Verification(reason)))?;
                 inexact.add(&labels, &merged);
+                if shifts_counters && self.history.different_bases.contains(metric_name(&labels)) {
+                    if let Some(part) = self.edges.false_step(&parts, &preferred) {
+                        let (ulid, series) = (self.inputs[part.input].meta.ulid, labels.to_string());
+                        return Err(CompactError::FalseStep { ulid, series });
+                    }
+                } else if merged.bases_differ {
+                    learned.different_bases.insert(metric_name(&labels).to_owned());
+                }
                 let added = writer.add_series(&labels, &merged.chunks);
                 added.map_err(|error| self.blame(&labels, &parts, error.into()))?;
             }

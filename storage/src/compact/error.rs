@@ -30,6 +30,14 @@ pub enum CompactError {
         /// Available bytes.
         free: u64,
     },
+    /// Merging a block with its HA replicas would leave a false reset or jump in a counter.
+    #[error("block {ulid} stays apart from its HA replicas: merged, {series} would jump at an end of the block")]
+    FalseStep {
+        /// The block.
+        ulid: Ulid,
+        /// The labels of the first such counter.
+        series: String,
+    },
     /// The block that was written does not read back correctly.
     #[error("the new block failed verification: {0}")]
     Verification(String),

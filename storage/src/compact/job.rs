@@ -6,12 +6,13 @@
 use super::{
     build::{Build, Relabel},
     catalog::{Catalog, LiveBlock, QUARANTINE_REASON, Stored, file_problems},
+    edges::Edges,
     error::CompactError,
     input::{Filter, Input, LocalBlock},
     plan::{Candidate, Job, Kind},
     provenance::Provenance,
     reason::{Cause, EMPTIED, EMPTIED_BY_REWRITE, REPLACED_BY, details},
-    replicas::keep_series_labels,
+    replicas::{keep_series_labels, learn_bases},
     revision::{add_revision, is_revision},
     settings::{CompactorSettings, Scope},
 };
@@ -136,11 +137,14 @@ impl JobRun<'_> {
         let downloads = self.inputs().into_iter().zip(&listings);
         let downloads = downloads.map(|(block, listing)| self.download(block, listing, scratch.dir.join("inputs")));
         let downloads = stream::iter(downloads.collect::<Vec<_>>()).buffered(DOWNLOADS_IN_FLIGHT);
+        let (inputs, mut meta) = (downloads.try_collect().await?, self.new_meta());
+        let edges = self.consult_neighbours(&mut meta);
         let mut build = Build {
             fs: Arc::clone(&self.env.fs),
             dir: scratch.dir.clone(),
-            inputs: downloads.try_collect().await?,
-            meta: self.new_meta(),
+            inputs,
+            meta,
+            edges,
             deduplication: self
                 .settings
                 .deduplication
@@ -171,6 +175,23 @@ impl JobRun<'_> {
             self.retire_inputs(written.as_ref()).await?;
         }
         Ok(written.map_or(Outcome::Empty, |meta| Outcome::Written(Box::new(meta))))
+    }
+
+    /// What the other blocks of the stream say about a merge of raw HA replicas that writes `meta`.
+    fn consult_neighbours(&self, meta: &mut BlockMeta) -> Edges {
+        let labels = self.settings.replica_labels();
+        if labels.is_empty() || self.job.kind != Kind::Merge || meta.resolution() > 0 {
+            return Edges::default();
+        }
+        let stream = self.inputs()[0].stream(labels);
+        let is_other = |block: &&LiveBlock<'_>| {
+            block.meta.resolution() == 0
+                && !self.job.inputs.contains(&block.meta.ulid)
+                && block.stream(labels) == stream
+        };
+        let others = Vec::from_iter(self.live.values().filter(is_other).map(|block| block.meta));
+        learn_bases(meta, &others);
+        Edges::of(meta, &others)
     }
 
     /// Lists each block again, and fails if one is gone, marked for deletion or incomplete.
@@ -461,6 +482,27 @@ pub(super) async fn quarantine(
     write_mark(store, ulid, &mark).await?;
     tracing::error!(block = %ulid, reason, "block quarantined; run `narthex tools bucket verify --repair`");
     Ok(())
+}
+
+/// The `reason` of the mark that [`keep_apart`] writes.
+pub(super) const FALSE_STEP_REASON: &str = "ha-counter-bases-differ";
+
+/// Excludes a block from merges, so that it keeps its replica label and queries deduplicate it.
+pub(super) async fn keep_apart(
+    store: &dyn ObjectStore,
+    id: Ulid,
+    details: String,
+    now: Timestamp,
+) -> Result<(), BucketError> {
+    tracing::warn!("{details}");
+    let mark = NoCompactMark {
+        id,
+        version: 1,
+        details,
+        no_compact_time: now / 1000,
+        reason: FALSE_STEP_REASON.to_owned(),
+    };
+    write_mark(store, id, &mark).await
 }
 
 /// Keeps Thanos's compactor from using a block that has no successor. It ignores a deletion mark for half of its delete

@@ -19,6 +19,7 @@ mod input;
 mod replicas;
 mod rebase;
 mod series;
+mod edges;
 mod build;
 mod impact;
 mod job;

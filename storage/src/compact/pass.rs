@@ -6,7 +6,7 @@ use super::{
     clock,
     error::CompactError,
     input::Filter,
-    job::{JobRun, Outcome, quarantine},
+    job::{FALSE_STEP_REASON, JobRun, Outcome, keep_apart, quarantine},
     lease::Leases,
     metrics::CompactorMetrics,
     plan::{Job, Kind, Obstacle, RANGES, forecast, plan, range_start},
@@ -415,6 +415,14 @@ impl Pass<'_> {
             Err(CompactError::Damaged { ulid, reason }) => {
                 self.quarantine(ulid, &reason).await;
                 "quarantined"
+            }
+            Err(error @ CompactError::FalseStep { ulid, .. }) => {
+                if self.state.tried_marks.insert((ulid, FALSE_STEP_REASON))
+                    && let Err(error) = keep_apart(self.store, ulid, error.to_string(), self.env.clock.now()).await
+                {
+                    self.fail("exclude a block from compaction", &error);
+                }
+                "skipped"
             }
             Err(error) => {
                 self.fail(&description, &error);

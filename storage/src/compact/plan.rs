@@ -166,7 +166,7 @@ impl<'a> Planner<'a> {
 
     /// Why a block whose coarser resolutions are up to date will be needed to make them anew.
     fn is_needed_for_rebuild(&self, block: &Candidate) -> Option<Why> {
-        let late = partners(block, &self.late).find(|other| self.has_mergeable_span(&[block, other]));
+        let late = partners(block, &self.late).find(|other| self.may_join(&[block, other]));
         let late = late
             .filter(|_| self.may_downsample(block))
             .map(|other| Why::LateSamples(other.ulid));
@@ -326,7 +326,7 @@ impl<'a> Planner<'a> {
             .chain([block])
             .map(|block| block.index_bytes)
             .sum();
-        let partner = partners(block, blocks).find(|other| self.has_mergeable_span(&[block, other]));
+        let partner = partners(block, blocks).find(|other| self.may_join(&[block, other]));
         partner.filter(|_| index_bytes <= merge::INDEX_BYTES_MAX)
     }
 }

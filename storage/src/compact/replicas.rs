@@ -25,6 +25,9 @@ pub(super) struct ReplicaHistory {
     /// Metrics whose series differ in a replica label, but are not replicas of each other.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) distinct_metrics: BTreeSet<String>,
+    /// Counters whose replicas were seen to count from different bases.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) different_bases: BTreeSet<String>,
     /// The label values of the preferred replica, whose bases the counters have.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) preferred: Vec<String>,
@@ -46,6 +49,7 @@ impl ReplicaHistory {
     pub(super) fn extend(&mut self, other: Self) {
         self.external.extend(other.external);
         self.distinct_metrics.extend(other.distinct_metrics);
+        self.different_bases.extend(other.different_bases);
         if self.preferred.is_empty() || (!other.preferred.is_empty() && other.preferred < self.preferred) {
             self.preferred = other.preferred;
         }
@@ -61,6 +65,16 @@ impl ReplicaHistory {
 pub(super) fn keep_series_labels(meta: &mut BlockMeta, names: &[String]) {
     let mut history = ReplicaHistory::of(meta);
     history.external.extend(names.iter().cloned());
+    history.store(meta);
+}
+
+/// Makes the merge that writes `meta` know the counters with different bases that `others` have recorded.
+pub(super) fn learn_bases(meta: &mut BlockMeta, others: &[&BlockMeta]) {
+    let mut history = ReplicaHistory::of(meta);
+    let known = others
+        .iter()
+        .flat_map(|other| ReplicaHistory::of(other).different_bases);
+    history.different_bases.extend(known);
     history.store(meta);
 }
 

@@ -101,7 +101,7 @@ fn merge_ha(
 }
 
 /// Only deduplication that looks at each window treats counters differently from other series.
-fn treats_counters(merge: ReplicaMerge) -> bool {
+pub(super) fn treats_counters(merge: ReplicaMerge) -> bool {
     let pair = vec![samples_of(Vec::new()), samples_of(Vec::new())];
     merge(pair).windowed().is_some()
 }

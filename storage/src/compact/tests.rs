@@ -125,6 +125,76 @@ fn ha_pairs_merge_on_request() {
 }
 
 #[test]
+fn a_counter_is_not_merged_where_it_would_jump_between_blocks() {
+    use model::select::{Chunk, Samples, SelectError, WindowReader, WindowedSamples};
+    /// Stands for the deduplication of queries: the first replica, with the others before and after it.
+    struct Filled(Vec<Box<dyn Samples>>);
+    impl Samples for Filled {
+        fn read(&self, range: TimeRange, out: &mut model::sample::SampleBuffer) -> Result<(), SelectError> {
+            let mut points = std::collections::BTreeMap::new();
+            for replica in self.0.iter().rev() {
+                let mut own = model::sample::SampleBuffer::default();
+                replica.read(range, &mut own)?;
+                points.extend(own.timestamps.into_iter().zip(own.values));
+            }
+            points.into_iter().for_each(|(at, value)| out.push_float(at, value));
+            Ok(())
+        }
+        fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
+            unreachable!("the compactor reads samples")
+        }
+        fn windowed(&self) -> Option<&dyn WindowedSamples> {
+            Some(self)
+        }
+    }
+    impl WindowedSamples for Filled {
+        fn open(&self, _: TimeRange) -> Result<Box<dyn WindowReader>, SelectError> {
+            unreachable!("the compactor reads samples")
+        }
+    }
+    // The first replica is down for some minutes of the second block, and counts at this speed.
+    for (down, speed, is_merged) in [
+        (30..60, 0.5, true),
+        (100..120, 1.0, true),
+        (100..120, 0.5, false),
+        (0..120, 0.5, false),
+    ] {
+        let mut world = World::new();
+        world.settings.downsample = false;
+        world.settings.deduplication = Some(Deduplication {
+            labels: vec!["ha".to_owned()],
+            merge: |replicas| Box::new(Filled(replicas)),
+        });
+        let mut last = None;
+        for hour in [0, 2] {
+            let minutes = Vec::from_iter((0..120).filter(|minute| hour == 0 || !down.contains(minute)));
+            let series = if minutes.is_empty() {
+                "__name__=up"
+            } else {
+                "__name__=jobs_total"
+            };
+            let minutes = if minutes.is_empty() { vec![0] } else { minutes };
+            world.upload(hour, "sidecar ha=a z=z", &[series], minutes.into_iter(), |at| {
+                1e6 + speed * at as f64
+            });
+            last = Some(
+                world.upload(hour, "sidecar ha=b z=z", &["__name__=jobs_total"], 0..120, |at| {
+                    at as f64
+                }),
+            );
+            world.compact();
+        }
+        let mark: Option<NoCompactMark> = block_on(read_mark(&*world.bucket, last.unwrap())).unwrap();
+        assert_eq!(
+            (mark.is_none(), world.blocks().len() == 1),
+            (is_merged, is_merged),
+            "{down:?} {speed}"
+        );
+        assert_eq!(world.compact(), Report::default());
+    }
+}
+
+#[test]
 fn a_deletion_is_applied_to_every_resolution_and_spares_other_blocks() {
     let world = World::new();
     world.upload_copy(0, 12);

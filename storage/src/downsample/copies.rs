@@ -11,6 +11,12 @@ use model::time::{TimeRange, Timestamp};
 /// How far a scrape may be from its schedule.
 const JITTER_MS: i64 = 200;
 
+/// Samples that are further apart leave so few in a window that equal counts say little.
+const SPARSE_MS: f64 = 120_000.0;
+
+/// So many windows with the same count show a fixed interval even then.
+const STEADY_WINDOWS_MIN: usize = 12;
+
 /// The windows of one chunk, or raw samples as windows of their own. Not empty.
 #[derive(Clone, Copy)]
 pub(super) struct Run<'a> {
@@ -44,7 +50,7 @@ impl Run<'_> {
         [Some(span.min), is_last_known.then_some(span.max)]
     }
 
-    fn has_sample_at(&self, at: Timestamp) -> bool {
+    pub(super) fn has_sample_at(&self, at: Timestamp) -> bool {
         match self.resolution {
             0 => self.windows.binary_search_by_key(&at, |sample| sample.span.max).is_ok(),
             _ => self.ends().contains(&Some(at)),
@@ -77,6 +83,16 @@ impl Run<'_> {
         schedules.find(|schedule| schedule.has(last))
     }
 
+    /// [`Self::usual_count`], unless the windows of a sparse, irregular series may agree on it by chance.
+    pub(super) fn steady_count(&self) -> Option<f64> {
+        self.usual_count().filter(|usual| {
+            let agreeing = self.windows.iter().filter(|window| window.count == *usual).count();
+            self.resolution as f64 / usual <= SPARSE_MS
+                || (agreeing >= STEADY_WINDOWS_MIN && agreeing * 10 >= self.windows.len() * 9)
+                || (agreeing * 2 >= self.windows.len() && self.schedule().is_some())
+        })
+    }
+
     pub(super) fn at_resolution(&self, resolution: i64) -> Vec<Window> {
         let mut grouped: Vec<Window> = Vec::new();
         for window in self.windows {
@@ -103,12 +119,24 @@ pub(super) fn exceeds(a: &Window, b: &Window) -> bool {
     a.min < b.min || a.max > b.max
 }
 
+/// Whether a window can have a sample of this value. The aggregates of up to three samples give all their values.
+pub(super) fn may_have(window: &Window, value: f64) -> bool {
+    let third = window.sum - window.min - window.max;
+    let is_third = window.count == 3.0 && (third - value).abs() <= window.min.abs().max(window.max.abs()) * 1e-9;
+    let is_between = window.min < value && value < window.max;
+    value == window.min || value == window.max || (is_between && (window.count > 3.0 || is_third))
+}
+
 /// Whether the samples of `part` could all be among those of `whole`.
 fn could_contain(whole: &Window, part: &Window) -> bool {
     let (others, their_sum) = (whole.count - part.count, whole.sum - part.sum);
     let slack = whole.sum.abs() * 1e-12;
     let is_impossible = their_sum < others * whole.min - slack || their_sum > others * whole.max + slack;
-    is_identical(whole, part) || (others > 0.0 && !exceeds(part, whole) && !is_impossible)
+    let has_extremes = || {
+        let mut extremes = [part.min, part.max].into_iter();
+        extremes.all(|value| value.is_nan() || whole.min.is_nan() || whole.max.is_nan() || may_have(whole, value))
+    };
+    is_identical(whole, part) || (others > 0.0 && !exceeds(part, whole) && !is_impossible && has_extremes())
 }
 
 /// Whether two runs hold the same samples where they overlap. `coarse` is not raw, and not finer than `fine`.
@@ -118,7 +146,8 @@ pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>, has_backfill: bool) -> 
         return true;
     }
     let grouped = fine.at_resolution(coarse.resolution);
-    if fine.resolution == 0 && adds_up_to(coarse, &grouped) && (grouped.len() < 3 || is_on_schedule(coarse, fine)) {
+    if fine.resolution == 0 && adds_up_to(coarse, &grouped) && (fine.windows.len() < 3 || is_on_schedule(coarse, fine))
+    {
         return true;
     }
     let counts = coarse.windows.iter().chain(&grouped).map(|window| window.count);
@@ -131,14 +160,15 @@ pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>, has_backfill: bool) -> 
     for other in &grouped {
         let index = coarse.windows.partition_point(|own| own.span.max < other.span.min);
         let own = coarse.windows.get(index).filter(|own| own.span.overlaps(other.span));
+        if own.is_some_and(|own| own.count > 2.0 && own.min < own.max && is_identical(own, other)) {
+            return true;
+        }
         crowded.extend(own.filter(|own| own.count + other.count > capacity).zip(Some(other)));
     }
     let mostly = |test: &dyn Fn(&Window, &Window) -> bool| {
         crowded.iter().filter(|(own, other)| test(own, other)).count() * 2 >= crowded.len()
     };
-    let is_telling =
-        |(own, other): &(&Window, &Window)| own.count > 2.0 && own.min < own.max && is_identical(own, other);
-    let usual = coarse.usual_count();
+    let usual = coarse.steady_count();
     // A late sample stays raw for a while after it was added to its window, which is then fuller than the others.
     let was_added = |own: &Window, other: &Window| {
         fine.resolution == 0 && usual.is_some_and(|usual| own.count - other.count >= usual) && could_contain(own, other)
@@ -152,7 +182,7 @@ pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>, has_backfill: bool) -> 
     let varies = averages
         .iter()
         .any(|average| !is_close(*average, averages[0], *average));
-    if crowded.iter().any(is_telling) || (mostly(&is_identical) && (varies || has_backfill)) || mostly(&was_added) {
+    if (mostly(&is_identical) && (varies || has_backfill)) || mostly(&was_added) {
         return true;
     }
     if let Some((schedule, other)) = schedule {
@@ -163,7 +193,7 @@ pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>, has_backfill: bool) -> 
             return times.iter().any(|at| schedule.has(*at));
         }
     }
-    let is_steady = usual.is_some() || fine.usual_count().is_some();
+    let is_steady = usual.is_some() || fine.steady_count().is_some();
     mostly(&is_identical) || (is_steady && mostly(&|a, b| could_contain(a, b) || could_contain(b, a)))
 }
 

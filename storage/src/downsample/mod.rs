@@ -27,6 +27,7 @@ use crate::chunk::{
     ChunkError,
     aggregate::{self, Aggregate, ENCODING_AGGREGATE},
     decode, is_histogram,
+    note::Note,
 };
 use floats::FloatWindows;
 use histograms::HistogramWindows;
@@ -62,6 +63,7 @@ pub fn downsample(chunks: &[Chunk], resolution: i64) -> Result<Vec<Chunk>, Chunk
     }
     floats.finish_chunk(&mut out);
     histograms.finish_chunk(&mut out)?;
+    Note::of(chunks).attach(&mut out);
     Ok(out)
 }
 

@@ -13,7 +13,7 @@ use super::{
     part::{AggregateChunk, Piece, Projection, Window, read_raw},
     uncertain,
 };
-use crate::chunk::ChunkError;
+use crate::chunk::{ChunkError, note::Note};
 use model::{
     sample::SampleBuffer,
     select::Chunk,
@@ -95,7 +95,7 @@ impl Overlapping {
     pub fn resolve(mut self, range: TimeRange) -> Result<Resolved, ChunkError> {
         self.chunks.sort_by_key(|chunk| chunk.span.min);
         let (mut pieces, mut amended, mut start) = (Vec::<Piece>::new(), Vec::new(), 0);
-        let mut uncertain = Vec::new();
+        let mut note = Note::default();
         while let Some(first) = self.chunks.get(start) {
             let (mut end, mut span) = (start + 1, first.span);
             while let Some(chunk) = self.chunks.get(end).filter(|chunk| chunk.span.min <= span.max) {
@@ -108,7 +108,7 @@ impl Overlapping {
                 continue;
             }
             let mut previous = None;
-            for cell in self.resolve_group(group, (span, range), &mut uncertain)? {
+            for cell in self.resolve_group(group, (span, range), &mut note)? {
                 let (chunk, mut span) = (cell.chunk, cell.window.span);
                 if let Some(lead) = cell.lead.filter(|lead| lead.span.min >= span.min) {
                     span.min = lead.span.max + 1;
@@ -125,11 +125,17 @@ impl Overlapping {
             }
         }
         // Finer data outside the range may not have been read.
-        uncertain.retain(|span| span.intersect(range) == *span);
-        uncertain.sort_by_key(|span| span.min);
-        uncertain.dedup();
+        note.uncertain.retain(|span| span.intersect(range) == *span);
+        for piece in &pieces {
+            let stored = piece.chunk.iter().flat_map(|chunk| &self.chunks[*chunk].note.uncertain);
+            note.uncertain.extend(stored.filter(|span| span.overlaps(piece.span)));
+        }
+        note.added
+            .extend(self.chunks.iter().flat_map(|chunk| &chunk.note.added));
+        note.uncertain.sort_by_key(|span| span.min);
+        note.uncertain.dedup();
         Ok(Resolved {
-            uncertain,
+            note,
             chunks: self.chunks,
             pieces,
             amended,
@@ -141,15 +147,16 @@ impl Overlapping {
         &self,
         group: Range<usize>,
         (span, range): (TimeRange, TimeRange),
-        uncertain: &mut Vec<TimeRange>,
+        note: &mut Note,
     ) -> Result<Vec<Cell>, ChunkError> {
         let replicas = self.chunks[group.clone()].iter().map(|chunk| chunk.replica + 1);
         let (replicas, mut candidates) = (replicas.fold(self.raw.len(), usize::max), Vec::new());
         for replica in 0..replicas {
             let own = group.clone().filter(|index| self.chunks[*index].replica == replica);
             let raw = self.raw.get(replica).map_or(&[][..], |raw| within(raw, span));
-            let families = self.families(&Vec::from_iter(own), raw, range, uncertain)?;
-            let cells = self.add_up(families, uncertain);
+            let families = self.families(&Vec::from_iter(own), raw, range, &mut note.uncertain)?;
+            note.added.extend(self.backfill(&families));
+            let cells = self.add_up(families, &mut note.uncertain);
             if replicas == 1 {
                 return Ok(cells);
             }
@@ -187,6 +194,11 @@ impl Overlapping {
             windows: &members[member],
             resolution: self.chunks[chunks[member]].resolution,
         };
+        // A sample that was added to the windows of one has the same time in every copy of that backfill.
+        let was_added = |to: usize, other: Run<'_>| {
+            let mut times = self.chunks[chunks[to]].note.sample_times();
+            times.any(|at| self.chunks[chunks[to]].span.contains(at) && other.has_sample_at(at))
+        };
         let mut family = Vec::from_iter(0..members.len());
         for a in (0..chunks.len()).filter(|member| !members[*member].is_empty()) {
             let own = &self.chunks[chunks[a]];
@@ -199,11 +211,13 @@ impl Overlapping {
                 let is_copy = match chunks.get(b).map(|index| &self.chunks[*index]) {
                     _ if kept == merged => false,
                     Some(other) if self.related.contains(&(own.origin, other.origin)) => true,
+                    Some(_) if was_added(a, run(b)) || was_added(b, run(a)) => true,
                     Some(other) if other.resolution > own.resolution => are_copies(run(b), run(a), self.has_backfill),
                     Some(_) => are_copies(run(a), run(b), self.has_backfill),
                     None => {
                         let (windows, resolution) = (within(&members[b], own.span), 0);
-                        !windows.is_empty() && are_copies(run(a), Run { windows, resolution }, false)
+                        let raw = Run { windows, resolution };
+                        !windows.is_empty() && (was_added(a, raw) || are_copies(run(a), raw, false))
                     }
                 };
                 if is_copy {
@@ -249,13 +263,30 @@ impl Overlapping {
         cell.chunk.map_or(0, |chunk| self.chunks[chunk].resolution)
     }
 
+    /// The spans of the chunks in all families but the largest.
+    fn backfill(&self, families: &[Vec<Cell>]) -> Vec<TimeRange> {
+        let samples = |index: &usize| families[*index].iter().map(|cell| cell.window.count).sum::<f64>();
+        let largest = (0..families.len()).max_by(|a, b| samples(a).total_cmp(&samples(b)));
+        let others = (0..families.len()).filter(|index| Some(*index) != largest);
+        let chunks = others.flat_map(|index| &families[index]).filter_map(|cell| cell.chunk);
+        let mut spans = Vec::from_iter(chunks.map(|chunk| self.chunks[chunk].span));
+        spans.dedup();
+        spans
+    }
+
+    /// Whether `cell` may be a copy of backfill that `window` has received, although neither shows it by a sample time.
+    fn may_repeat_backfill(&self, window: &Cell, cell: &Cell) -> bool {
+        let mut added = window.chunk.iter().flat_map(|chunk| &self.chunks[*chunk].note.added);
+        added.any(|span| span.overlaps(cell.window.span)) && uncertain::look_alike(&window.window, &cell.window)
+    }
+
     /// Adds each cell to the window in which it ends, if there is one that is at least as wide.
     fn add_up(&self, mut families: Vec<Vec<Cell>>, uncertain: &mut Vec<TimeRange>) -> Vec<Cell> {
         if families.len() == 1 {
             return families.remove(0);
         }
         let resolution = |cell: &Cell| self.resolution(cell);
-        let (mut cells, mut shared) = (families.concat(), Vec::new());
+        let (mut cells, mut shared, mut repeated) = (families.concat(), Vec::new(), Vec::new());
         let fullest = cells.iter().map(|cell| cell.window.count).fold(0.0, f64::max);
         // Of two windows of a counter that end together, the one with the larger values has the later samples.
         let average = |cell: &Cell| cell.window.sum / cell.window.count;
@@ -264,14 +295,20 @@ impl Overlapping {
             order.then(average(a).total_cmp(&average(b)))
         });
         let mut sums: Vec<Cell> = Vec::with_capacity(cells.len());
-        for cell in cells.into_iter().rev() {
+        // The stored windows that went into the last sum.
+        let mut parts: Vec<&Cell> = Vec::new();
+        for cell in cells.iter().rev() {
             let span = cell.window.span;
             if let Some(later) = sums.last_mut().filter(|later| later.window.span.min <= span.max) {
                 let start = later.window.span.min;
-                let may_share = uncertain::may_share_samples(&later.window, &cell.window);
-                if resolution(later) >= resolution(&cell) && later.window.add(&cell.window) {
+                if resolution(later) >= resolution(cell) && later.window.add(&cell.window) {
                     later.is_amended = true;
-                    shared.extend(may_share.then_some(span));
+                    let may_share = |part: &&Cell| uncertain::may_share_samples(&part.window, &cell.window);
+                    shared.extend(parts.iter().any(may_share).then_some(span));
+                    let may_repeat =
+                        |part: &&Cell| self.may_repeat_backfill(part, cell) || self.may_repeat_backfill(cell, part);
+                    repeated.extend(parts.iter().any(may_repeat).then_some(span));
+                    parts.extend(cell.chunk.map(|_| cell));
                     if span.min < start {
                         let (chunk, span) = (cell.chunk, TimeRange::new(span.min, start - 1));
                         later.lead = later.lead.or(Some(Piece { chunk, span }));
@@ -284,15 +321,22 @@ impl Overlapping {
                 }
                 later.window.span.min = span.max + 1;
             }
-            sums.push(cell);
+            sums.push(cell.clone());
+            parts.clear();
+            parts.push(cell);
         }
         sums.reverse();
-        if !shared.is_empty() {
+        if !shared.is_empty() || !repeated.is_empty() {
             let run = Run {
                 windows: &windows_of(&sums),
                 resolution: sums.iter().map(resolution).max().unwrap_or(0),
             };
             uncertain.extend(uncertain::after_addition(run, &shared, fullest));
+            let repeated = repeated
+                .iter()
+                .flat_map(|span| uncertain::overlapping(run.windows, *span));
+            let crowded = repeated.filter(|sum| sum.count > fullest.max(2.0));
+            uncertain.extend(crowded.map(|sum| sum.span));
         }
         sums
     }
@@ -370,13 +414,14 @@ pub struct Resolved {
     pub(super) pieces: Vec<Piece>,
     /// The windows that differ from what their chunk has, ascending.
     amended: Vec<Window>,
-    uncertain: Vec<TimeRange>,
+    /// What was found out about the windows, and what their chunks recorded.
+    pub(super) note: Note,
 }
 
 impl Resolved {
     /// The windows whose count and sum may be wrong, because overlapping data may share only some samples. Ascending.
     pub fn uncertain(&self) -> &[TimeRange] {
-        &self.uncertain
+        &self.note.uncertain
     }
 
     /// The time spans that windows stand for, ascending, each with its resolution.

@@ -4,6 +4,7 @@ use crate::chunk::{
     ChunkError,
     aggregate::{self, Aggregate, ENCODING_AGGREGATE},
     decode,
+    note::Note,
     windows::{first_raw_time, raw_counter_at, resolution_of, window_of},
 };
 use model::{
@@ -158,6 +159,7 @@ pub(super) struct AggregateChunk {
     pub(super) replica: usize,
     /// The block that it comes from, where that is known.
     pub(super) origin: usize,
+    pub(super) note: Note,
 }
 
 impl AggregateChunk {
@@ -182,6 +184,7 @@ impl AggregateChunk {
             previous_end = chunk.max_time;
             Self {
                 span: TimeRange::new(start, chunk.max_time),
+                note: Note::of([&chunk]),
                 chunk,
                 resolution,
                 replica,

@@ -29,6 +29,7 @@ impl Resolved {
                 None => self.rewrite(pieces, resolution, &mut out)?,
             }
         }
+        self.note.attach(&mut out);
         Ok(out)
     }
 

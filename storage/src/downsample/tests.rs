@@ -305,6 +305,97 @@ fn a_window_that_is_partly_repeated_is_uncertain() {
     }
 }
 
+/// The number of samples that a query counts, and whether it warns.
+fn counted(chunks: &[Chunk], raw: &[(i64, f64)]) -> (f64, bool) {
+    let (mut all, mut samples, mut counts) = (Overlapping::default(), SampleBuffer::default(), SampleBuffer::default());
+    raw.iter().for_each(|(at, value)| samples.push_float(*at, *value));
+    all.add_chunks(0, chunks);
+    all.set_raw(0, &samples);
+    let (resolved, how) = (all.resolve(TimeRange::ALL).unwrap(), (Projection::Count, Spacing::Even));
+    resolved.read(how, &samples, TimeRange::ALL, &mut counts).unwrap();
+    (counts.values.iter().sum(), !resolved.uncertain().is_empty())
+}
+
+/// The value 1, `second` seconds into each of the minutes.
+fn ones(minutes: impl Iterator<Item = i64>, second: i64) -> Vec<(i64, f64)> {
+    minutes.map(|minute| (minute * 60_000 + second * 1000, 1.0)).collect()
+}
+
+#[test]
+fn a_constant_series_on_a_second_schedule_is_added() {
+    for (resolution, stored) in levels(&floats(ones(0..240, 7))) {
+        assert_eq!(counted(&stored, &ones(60..120, 27)).0, 300.0, "{resolution}");
+    }
+}
+
+#[test]
+fn a_ring_copy_of_added_backfill_counts_once_or_warns() {
+    let stored = floats(ones((0..62).chain(98..131).chain(134..200).chain(210..240), 7));
+    let late = ones((62..98).chain(131..134).chain(200..210), 27);
+    let [stored, late_windows] = [stored, floats(late.clone())].map(|raw| downsample(&raw, RESOLUTION_5M).unwrap());
+    let five_minutes = merged(&[stored, late_windows], RESOLUTION_5M);
+    for chunks in [downsample(&five_minutes, RESOLUTION_1H).unwrap(), five_minutes] {
+        assert_eq!(counted(&chunks, &late[..36]), (240.0, false));
+        // Nothing records the times of the samples in the middle.
+        let (count, warns) = counted(&chunks, &late);
+        assert!(count == 240.0 || warns, "{count}");
+    }
+}
+
+#[test]
+fn an_uncertain_window_stays_so_through_merges_downsampling_and_deletions() {
+    let parts = [ones((0..62).chain(98..240), 7), ones(61..99, 7)];
+    let chunks = merged(
+        &parts.map(|raw| downsample(&floats(raw), RESOLUTION_5M).unwrap()),
+        RESOLUTION_5M,
+    );
+    let again = merged(&[chunks.clone(), chunks.clone()], RESOLUTION_5M);
+    for chunks in [&chunks, &again, &downsample(&chunks, RESOLUTION_1H).unwrap()] {
+        assert_eq!(counted(chunks, &[]), (238.0, true));
+    }
+    for (hour, expected) in [(0, (178.0, true)), (1, (180.0, false))] {
+        let (deleted, mut kept) = (
+            TimeRange::new(hour * RESOLUTION_1H, (hour + 1) * RESOLUTION_1H - 1),
+            Vec::new(),
+        );
+        for chunk in &chunks {
+            crate::bucket::remove_intervals(chunk.clone(), &[deleted], &mut kept).unwrap();
+        }
+        assert_eq!(counted(&kept, &[]), expected);
+    }
+}
+
+#[test]
+fn new_samples_of_an_irregular_series_are_added_without_a_warning() {
+    let mut seed = 54u64;
+    let mut random = |bound: i64| {
+        seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+        (seed >> 33) as i64 % bound
+    };
+    for round in 0..300 {
+        let mut write = || {
+            let hours = [1, 6, 24][random(3) as usize];
+            let (from, count) = (random(30 * RESOLUTION_1H), hours * 3 * (1 + random(3)));
+            let sample = |_| {
+                let at = from + random(hours * RESOLUTION_1H);
+                (at, if round % 2 == 0 { at } else { random(1_000_000) } as f64)
+            };
+            Vec::from_iter(BTreeMap::from_iter((0..count).map(sample)))
+        };
+        let (stored, late) = (write(), write());
+        let expected = ((stored.len() + late.len()) as f64, false);
+        for ((resolution, windows), (_, late_windows)) in
+            levels(&floats(stored)).into_iter().zip(levels(&floats(late.clone())))
+        {
+            let found = [
+                counted(&windows, &late),
+                counted(&merged(&[windows, late_windows], resolution), &[]),
+            ];
+            assert_eq!(found, [expected; 2], "round {round} at {resolution}");
+        }
+    }
+}
+
 #[test]
 fn gaps_are_kept_through_later_merges() {
     let block = |min: i64, max: i64| BlockMeta::new(ulid::Ulid::nil(), min * RESOLUTION_1H, max * RESOLUTION_1H);

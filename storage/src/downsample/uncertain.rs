@@ -4,14 +4,14 @@
 //! right, and the aggregates do not say which samples those are.
 
 use super::{
-    copies::{Run, exceeds},
+    copies::{Run, exceeds, may_have},
     part::Window,
 };
 use crate::chunk::windows::window_of;
 use model::time::TimeRange;
 
 /// Those of the ascending, disjoint `windows` that overlap `span`.
-fn overlapping(windows: &[Window], span: TimeRange) -> &[Window] {
+pub(super) fn overlapping(windows: &[Window], span: TimeRange) -> &[Window] {
     let rest = &windows[windows.partition_point(|window| window.span.max < span.min)..];
     &rest[..rest.partition_point(|window| window.span.min <= span.max)]
 }
@@ -44,14 +44,24 @@ pub(super) fn after_choice(chosen: &[Window], copies: &[Window], resolution: i64
 
 /// Whether two windows can have a sample in common, judged by their values.
 pub(super) fn may_share_samples(a: &Window, b: &Window) -> bool {
-    a.min <= b.max && b.min <= a.max
+    let (small, large) = if a.count <= b.count { (a, b) } else { (b, a) };
+    match small.count <= 2.0 {
+        true => may_have(large, small.min) || may_have(large, small.max),
+        false => a.min <= b.max && b.min <= a.max,
+    }
+}
+
+/// Whether two windows have the same average, as those of a constant series do.
+pub(super) fn look_alike(a: &Window, b: &Window) -> bool {
+    let (own, other) = (a.sum / a.count, b.sum / b.count);
+    (own - other).abs() <= own.abs() * 1e-12
 }
 
 /// Which of the `sums` at the times `shared` may count a sample twice. Parts that fill a window complete each other, and
 /// more samples than that have a schedule of their own, unless they are a constant window again. `fullest` is the
 /// largest count among the parts.
 pub(super) fn after_addition(sums: Run<'_>, shared: &[TimeRange], fullest: f64) -> Vec<TimeRange> {
-    let usual = sums.usual_count();
+    let usual = sums.steady_count();
     let is_uncertain = |sum: &&Window| {
         usual.is_some_and(|usual| sum.count < usual.min(fullest))
             || (sum.min == sum.max && fullest > 1.0 && sum.count == 2.0 * fullest)

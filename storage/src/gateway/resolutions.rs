@@ -4,7 +4,10 @@
 
 use crate::{
     block::{add_interval, outside},
-    chunk::windows::{whole_windows, with_neighbours},
+    chunk::{
+        aggregate::RESOLUTION_1H,
+        windows::{whole_windows, with_neighbours},
+    },
 };
 use model::{
     matcher::Matcher,
@@ -96,7 +99,23 @@ pub(super) fn candidates(blocks: &[&Lineage], range: TimeRange, resolution: Reso
                 !block.sources.iter().all(is_held)
             }
         };
-        found.extend(indexes.iter().filter(is_needed));
+        let (mut needed, mut held): (Vec<usize>, Vec<usize>) = indexes.iter().partition(is_needed);
+        // A block that is read in place of some windows may share their time with others that went into them.
+        let mut next = 0;
+        while let Some(block) = needed.get(next).map(|index| blocks[*index]) {
+            next += 1;
+            let is_related = |a: &Lineage, b: &Lineage| {
+                a.block.range.overlaps(b.block.range) && a.sources.iter().any(|source| has(b, source))
+            };
+            let coarser = better.clone().filter(|other| other.resolution > block.resolution);
+            for coarse in coarser.filter(|coarse| is_related(block, coarse)) {
+                let span = whole_windows(block.block.range, coarse.resolution).intersect(range);
+                let shares =
+                    |other: &Lineage| !span.is_empty() && other.block.range.overlaps(span) && is_related(other, coarse);
+                needed.extend(held.extract_if(.., |other| shares(blocks[*other])));
+            }
+        }
+        found.append(&mut needed);
     }
     found.sort_unstable();
     found
@@ -156,14 +175,26 @@ pub fn choose_resolutions(blocks: &[&Lineage], range: TimeRange, resolution: Res
 fn uncovered_backfill(coarse: &Lineage, finer: &[&Lineage]) -> Vec<TimeRange> {
     let mut uncovered = Vec::new();
     for (span, late) in coarse.backfill.iter().filter(|(_, late)| !late.is_empty()) {
-        let holders = finer.iter().filter(|block| block.block.range.overlaps(*span));
-        let mut held = holders
-            .flat_map(|block| &block.sources)
-            .filter(|source| has(coarse, source));
         let added = coarse.backfill.iter().filter(|(other, _)| other.overlaps(*span));
         let is_original = |source: &u64| added.clone().all(|(_, late)| !late.contains(source));
-        if !(span.is_empty() || held.clone().any(is_original) && held.any(|source| late.contains(source))) {
-            add_interval(&mut uncovered, *span);
+        let holders = |is_wanted: &dyn Fn(&u64) -> bool| {
+            let holds = |block: &&&Lineage| block.sources.iter().any(|id| has(coarse, id) && is_wanted(id));
+            Vec::from_iter(finer.iter().filter(holds).copied())
+        };
+        let (mut covered, with_late) = (Vec::new(), holders(&|source| late.contains(source)));
+        for original in holders(&is_original).into_iter().flat_map(spans) {
+            for late in with_late
+                .iter()
+                .map(|block| whole_windows(block.block.range, RESOLUTION_1H))
+            {
+                let both = whole_windows(original, coarse.resolution).intersect(late);
+                if !both.is_empty() {
+                    add_interval(&mut covered, both);
+                }
+            }
+        }
+        for rest in outside(*span, &covered).into_iter().filter(|rest| !rest.is_empty()) {
+            add_interval(&mut uncovered, rest);
         }
     }
     uncovered
@@ -223,10 +254,14 @@ mod tests {
             ("backfill that reaches further", "raw 1-60 z, 5m 0-60 az +1-48:z", "0-60", default,
                 "raw 1-60 z without 1-48, 5m 0-60 az without 48-60"),
             ("backfill beside its raw neighbours", "raw 48-96 bz, 5m 0-96 abz +50-51:z", "50-51", default, "raw 48-96 bz"),
+            ("backfill across the edge of expired data", "raw 40-56 z, raw 48-96 b, 5m 0-96 abz +40-56:z", "0-96", default,
+                "raw 40-56 z without 40-48, raw 48-96 b, 5m 0-96 abz without 48-96"),
             ("more backfill", "raw 1-2 yz, 5m 0-48 az +1-2:z", "1-2", default, "raw 1-2 yz, 5m 0-48 az"),
             ("merged across expired data", "raw 0-96 bz +2-48:, 5m 0-96 abz +2-4:", "0-96", default,
                 "raw 0-96 bz, 5m 0-96 abz without 0-2 without 48-96"),
             ("a late sample in raw data", "raw 0-48 az, 5m 0-48 a", "0-9", five_minutes, "raw 0-48 az"),
+            ("a late sample beside its neighbour", "raw 0-46 a, raw 45-48 bz, raw 48-96 c, 1h 0-96 abc", "0-96", one_hour,
+                "raw 0-46 a, raw 45-48 bz, 1h 0-96 abc without 0-48"),
             ("a late block", "raw 0-48 a, raw 2-4 z, 5m 0-48 a", "0-9", five_minutes, "raw 2-4 z, 5m 0-48 a"),
             ("a preferred level", "raw 0-48 a, 5m 0-48 a, 1h 0-48 a, raw 48-50 b", "0-50", one_hour, "1h 0-48 a, raw 48-50 b"),
             ("no fallback", "5m 0-48 a, raw 48-50 b", "0-50", Resolution::RAW, "raw 48-50 b"),

@@ -9,6 +9,7 @@ use crate::{
         ChunkError,
         aggregate::ENCODING_AGGREGATE,
         decode, encode_samples,
+        note::Note,
         windows::{retain_windows, window_of},
     },
 };
@@ -89,9 +90,9 @@ pub fn remove_intervals(chunk: Chunk, intervals: &[TimeRange], out: &mut Vec<Chu
         return Ok(());
     }
     if chunk.encoding == ENCODING_AGGREGATE {
-        out.extend(retain_windows(&chunk, |at| {
-            !intervals.iter().any(|interval| interval.contains(at))
-        })?);
+        let mut kept = retain_windows(&chunk, |at| !intervals.iter().any(|interval| interval.contains(at)))?;
+        Note::of([&chunk]).attach(&mut kept);
+        out.append(&mut kept);
         return Ok(());
     }
     let mut samples = SampleBuffer::default();

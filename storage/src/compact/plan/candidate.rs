@@ -100,7 +100,12 @@ impl Candidate {
 
     /// Whether some of its windows were combined from others, which is less exact than downsampling their samples.
     pub(super) fn has_combined_windows(&self) -> bool {
+        self.has_combined_windows_in(Timestamp::MIN, Timestamp::MAX)
+    }
+
+    pub(super) fn has_combined_windows_in(&self, min_time: Timestamp, max_time: Timestamp) -> bool {
         let mut sections = self.sections.clone();
+        sections.retain(|section| section.overlaps(min_time, max_time));
         sections.sort_by_key(|section| section.min_time);
         !sections.is_sorted_by(|a, b| a.max_time <= b.min_time)
     }

@@ -116,18 +116,41 @@ impl<'a> Planner<'a> {
             return Vec::new();
         }
         group.sort_by_key(|block| (block.min_time, block.ulid));
-        let (mut runs, mut end) = (Vec::<Vec<&Candidate>>::new(), Timestamp::MIN);
+        let mut runs = Vec::<Vec<&Candidate>>::new();
         for block in group.drain(..) {
-            match runs.last_mut().filter(|_| block.min_time < end) {
+            let takes = |run: &&mut Vec<&Candidate>| {
+                run.iter().any(|other| block.min_time < other.max_time)
+                    && self.hides_no_windows(&[&run[..], &[block]].concat())
+            };
+            match runs.iter_mut().find(takes) {
                 Some(run) => run.push(block),
                 None => runs.push(vec![block]),
             }
-            end = end.max(block.max_time);
         }
         if let Some(index) = runs.iter().position(|run| run.len() > 1) {
             *group = runs.remove(index);
         }
         runs.concat()
+    }
+
+    /// Whether merged raw blocks would hold all samples of the windows that they replace in queries and rebuilds. A raw
+    /// block stands for the windows that were made from it, so it must not grow into those whose raw data has expired.
+    fn hides_no_windows(&self, group: &[&Candidate]) -> bool {
+        let job = Job::new(Kind::Merge, group);
+        let is_safe = |block: &Candidate, windows: &Candidate| {
+            let (min, max) = (job.min_time.max(windows.min_time), job.max_time.min(windows.max_time));
+            block.min_time <= min && max <= block.max_time && !windows.has_combined_windows_in(min, max)
+        };
+        group.iter().filter(|block| block.resolution == 0).all(|block| {
+            let lacks_raw = |other: &&Candidate| self.without_raw.iter().any(|windows| windows.ulid == other.ulid);
+            let mut derived = self.lineage.relatives(block).filter(lacks_raw);
+            derived.all(|windows| is_safe(block, windows))
+        })
+    }
+
+    /// Whether overlapping blocks may become one.
+    pub(super) fn may_join(&self, group: &[&Candidate]) -> bool {
+        self.has_mergeable_span(group) && self.hides_no_windows(group)
     }
 
     /// Merges a block that no range holds, such as an imported one, with those that overlap it.
@@ -142,7 +165,7 @@ impl<'a> Planner<'a> {
             {
                 if other.ulid != long.ulid && !taken.contains(&other.ulid) && group.len() < INPUTS_MAX {
                     group.push(other);
-                    if !self.has_mergeable_span(&group) || !self.keeps_origins_apart(&group) {
+                    if !self.may_join(&group) || !self.keeps_origins_apart(&group) {
                         group.pop();
                     }
                 }
@@ -172,7 +195,7 @@ impl<'a> Planner<'a> {
         allowed.next_back().unwrap_or(RANGES[0])
     }
 
-    /// Whether overlapping blocks may become one: it is not much longer than the longest of them.
+    /// Whether the merge of overlapping blocks is not much longer than the longest of them.
     pub(super) fn has_mergeable_span(&self, group: &[&Candidate]) -> bool {
         let length = |block: &&Candidate| block.max_time.saturating_sub(block.min_time);
         let longest = group.iter().map(length).max().unwrap_or(0);

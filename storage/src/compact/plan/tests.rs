@@ -192,6 +192,39 @@ fn backfill_is_never_taken_for_all_the_data_of_its_time() {
 }
 
 #[test]
+fn raw_blocks_do_not_grow_into_windows_whose_raw_data_has_expired() {
+    let raw = |number, hours: std::ops::Range<i64>| Candidate {
+        min_time: hours.start * HOUR,
+        max_time: hours.end * HOUR,
+        ..block(number, 0)
+    };
+    // Upload 0 has expired, and upload 1 begins at hour 48.
+    let windows = Candidate {
+        resolution: RESOLUTION_5M,
+        sources: [0, 1].map(|number| Ulid::from_parts(1, number)).into(),
+        ..raw(9, 0..96)
+    };
+    for (name, backfill, expected) in [
+        ("in the expired time", vec![2..4], vec![(2, 2), (48, 48)]),
+        ("at two times", vec![2..4, 6..8], vec![(2, 2), (6, 2), (48, 48)]),
+        ("ring copies", vec![2..4, 2..4], vec![(2, 2), (48, 48)]),
+        ("across the edge", vec![40..56], vec![(40, 16), (48, 48)]),
+        ("in no aligned range", vec![-10..56], vec![(-10, 66), (48, 48)]),
+        ("beside raw data", vec![50..52], vec![(48, 48)]),
+        (
+            "all of these",
+            vec![2..4, 40..56, 60..62],
+            vec![(2, 2), (40, 16), (48, 48)],
+        ),
+    ] {
+        let mut blocks = vec![windows.clone(), raw(1, 48..96)];
+        blocks.extend((2..).zip(backfill).map(|(number, hours)| raw(number, hours)));
+        let (all, blocks) = forecast(blocks, &policy(90 * DAY, [0; 3]));
+        assert_eq!((spans(&blocks, 0), all.obstacles), (expected, vec![]), "{name}");
+    }
+}
+
+#[test]
 fn raw_data_waits_for_a_deletion_that_can_still_be_cancelled() {
     let covered = Candidate {
         has_undecided_deletion: true,

@@ -1,0 +1,105 @@
+//! What the compactor records in an aggregate chunk about windows that it combined.
+//!
+//! The note follows the last sample of the count aggregate, where no decoder looks, so it travels through StoreAPI and
+//! through Thanos. It is a list of entries (a kind byte and two big-endian times), their number, and [`MAGIC`].
+
+use super::{
+    aggregate::{self, Aggregate, ENCODING_AGGREGATE, RESOLUTION_5M},
+    windows::{resolution_of, window_of},
+};
+use model::{
+    select::Chunk,
+    time::{TimeRange, Timestamp},
+};
+
+const MAGIC: &[u8; 8] = b"NTXNOTE1";
+const ENTRY_BYTES: usize = 17;
+
+/// Entries of one kind in a chunk. Further ones are joined with the last.
+const ENTRIES_MAX: usize = 16;
+
+const ADDED: u8 = 0;
+const UNCERTAIN: u8 = 1;
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Note {
+    /// The first and the last sample of each run of backfill that was added to other windows.
+    pub(crate) added: Vec<TimeRange>,
+    /// The windows whose count and sum may be wrong.
+    pub(crate) uncertain: Vec<TimeRange>,
+}
+
+/// The samples and the note entries of a count aggregate.
+fn split(counts: &[u8]) -> (&[u8], &[u8]) {
+    let parts = || {
+        let (entries, rest) = counts.strip_suffix(MAGIC)?.split_last()?;
+        rest.split_at_checked(rest.len().checked_sub(usize::from(*entries) * ENTRY_BYTES)?)
+    };
+    parts().unwrap_or((counts, &[]))
+}
+
+impl Note {
+    /// The notes of all `chunks` together.
+    pub(crate) fn of<'a>(chunks: impl IntoIterator<Item = &'a Chunk>) -> Self {
+        let mut note = Self::default();
+        for chunk in chunks.into_iter().filter(|chunk| chunk.encoding == ENCODING_AGGREGATE) {
+            let Ok(Some((_, counts))) = aggregate::find(&chunk.data, Aggregate::Count) else {
+                continue;
+            };
+            for [kind, times @ ..] in split(counts).1.as_chunks::<ENTRY_BYTES>().0 {
+                let times = times.as_chunks().0;
+                let span = TimeRange::new(i64::from_be_bytes(times[0]), i64::from_be_bytes(times[1]));
+                match *kind {
+                    ADDED => note.added.push(span),
+                    UNCERTAIN => note.uncertain.push(span),
+                    _ => {}
+                }
+            }
+        }
+        note
+    }
+
+    /// Times at which backfill had a sample. The edge of a window may stand for an unknown time, and is left out.
+    pub(crate) fn sample_times(&self) -> impl Iterator<Item = Timestamp> {
+        let is_inside = |at: &Timestamp| {
+            let window = window_of(*at, RESOLUTION_5M);
+            window.min < *at && *at < window.max
+        };
+        let ends = self.added.iter().flat_map(|span| [span.min, span.max]);
+        ends.filter(is_inside)
+    }
+
+    /// Replaces the note of each aggregate chunk by the entries that concern its time.
+    pub(crate) fn attach(&self, chunks: &mut [Chunk]) {
+        if self.added.is_empty() && self.uncertain.is_empty() {
+            return;
+        }
+        for chunk in chunks.iter_mut().filter(|chunk| chunk.encoding == ENCODING_AGGREGATE) {
+            let own = TimeRange::new(window_of(chunk.min_time, resolution_of(chunk)).min, chunk.max_time);
+            let entries = [(ADDED, &self.added), (UNCERTAIN, &self.uncertain)];
+            let entries = entries.map(|(kind, spans)| encode(kind, spans, own)).concat();
+            let mut parts = Aggregate::ALL.map(|part| aggregate::find(&chunk.data, part).ok().flatten());
+            let Some((encoding, counts)) = parts[0].filter(|_| !entries.is_empty()) else {
+                continue;
+            };
+            let number = [(entries.len() / ENTRY_BYTES) as u8];
+            let counts = [split(counts).0, &entries, &number, MAGIC].concat();
+            parts[0] = Some((encoding, &counts));
+            *chunk = aggregate::encode(TimeRange::new(chunk.min_time, chunk.max_time), parts);
+        }
+    }
+}
+
+/// The entries for those of the `spans` that overlap `range`.
+fn encode(kind: u8, spans: &[TimeRange], range: TimeRange) -> Vec<u8> {
+    let spans = spans.iter().filter(|span| span.overlaps(range));
+    let mut spans = Vec::from_iter(spans.map(|span| (span.min, span.max)));
+    spans.sort_unstable();
+    spans.dedup();
+    if let Some(end) = spans.iter().skip(ENTRIES_MAX - 1).map(|(_, max)| *max).max() {
+        spans.truncate(ENTRIES_MAX);
+        spans[ENTRIES_MAX - 1].1 = end;
+    }
+    let entry = |(min, max): &(i64, i64)| [&[kind][..], &min.to_be_bytes(), &max.to_be_bytes()].concat();
+    spans.iter().flat_map(entry).collect()
+}

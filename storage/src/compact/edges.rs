@@ -1,0 +1,94 @@
+//! Finds counters that a merge of HA replicas would leave with a false step at an end of the block.
+//!
+//! Inside a block, [`rebase`](super::rebase) joins replicas that count from different bases. Two blocks join only if
+//! both have the samples of the same replica where they meet, and once the replica label is gone no query can tell.
+
+use super::{replicas::ReplicaHistory, series::Part};
+use crate::{
+    block::BlockMeta,
+    chunk::{ChunkSamples, sample_count},
+};
+use model::{
+    sample::SampleBuffer,
+    select::{Chunk, Samples as _},
+    time::{TimeRange, Timestamp},
+};
+
+/// A series or a block that ends further from an edge does not continue across it.
+const NEAR_MS: u64 = 300_000;
+
+/// Replicas whose speeds differ by a smaller share can stand in for each other.
+const SPEED_TOLERANCE: f64 = 1e-3;
+
+/// The start and the end of a block, each with the replica that the merged block beyond it prefers, if there is one.
+#[derive(Clone, Default)]
+pub(super) struct Edges(Vec<(Timestamp, Option<Vec<String>>)>);
+
+impl Edges {
+    /// The edges of a raw block among the `others` of its stream.
+    pub(super) fn of(block: &BlockMeta, others: &[&BlockMeta]) -> Self {
+        let edge = |at: Timestamp, facing: fn(&BlockMeta) -> Timestamp| {
+            let neighbours = others.iter().filter(|other| facing(other).abs_diff(at) <= NEAR_MS);
+            let preferred = neighbours.map(|other| ReplicaHistory::of(other).preferred);
+            (at, preferred.filter(|values| !values.is_empty()).min())
+        };
+        Self(vec![
+            edge(block.min_time, |other| other.max_time),
+            edge(block.max_time, |other| other.min_time),
+        ])
+    }
+
+    /// The part of a counter that would put another base at an edge. The merged block prefers the replica `preferred`.
+    pub(super) fn false_step<'a>(&self, parts: &'a [Part], preferred: &[String]) -> Option<&'a Part> {
+        self.0.iter().find_map(|(at, neighbour)| {
+            let expected = neighbour.as_deref().unwrap_or(preferred);
+            let reaching = parts.iter().filter(|part| reaches(&part.chunks, *at));
+            let used = reaching.min_by_key(|part| replica_of(part))?;
+            if replica_of(used).is_empty() || replica_of(used) == expected {
+                return None;
+            }
+            let [own, other] = [expected, replica_of(used)].map(|replica| speed(parts, replica));
+            let is_alike = |(own, other): (f64, f64)| (own - other).abs() <= own * SPEED_TOLERANCE;
+            // The samples are then shifted to where the expected replica would have been.
+            let is_shifted = expected == preferred && own.zip(other).is_some_and(is_alike);
+            (!is_shifted).then_some(used)
+        })
+    }
+}
+
+/// The replica whose base a part has; empty if that is unknown.
+fn replica_of(part: &Part) -> &[String] {
+    match part.replica.iter().all(String::is_empty) {
+        true => part.base.as_deref().unwrap_or_default(),
+        false => &part.replica,
+    }
+}
+
+/// Whether the chunks begin or end within two scrape intervals of `at`.
+fn reaches(chunks: &[Chunk], at: Timestamp) -> bool {
+    let is_near = |chunk: &Chunk| {
+        let intervals = sample_count(chunk.encoding, &chunk.data).map_or(0, |count| (count as u64).saturating_sub(1));
+        let reach = (2 * chunk.max_time.abs_diff(chunk.min_time)).checked_div(intervals);
+        chunk.min_time.abs_diff(at).min(chunk.max_time.abs_diff(at)) <= reach.unwrap_or(NEAR_MS)
+    };
+    chunks.first().into_iter().chain(chunks.last()).any(is_near)
+}
+
+/// The increase of a replica's counter per millisecond, apart from resets and outages.
+fn speed(parts: &[Part], replica: &[String]) -> Option<f64> {
+    let own = parts.iter().filter(|part| replica_of(part) == replica);
+    let chunks = Vec::from_iter(own.flat_map(|part| part.chunks.iter().cloned()));
+    let (chunks, mut samples) = (ChunkSamples::new(chunks, "compaction".into()), SampleBuffer::default());
+    chunks.read(TimeRange::ALL, &mut samples).ok()?;
+    let floats = samples.timestamps.iter().copied().zip(samples.values.iter().copied());
+    let histograms = samples.histograms.iter();
+    let points = Vec::from_iter(floats.chain(histograms.map(|sample| (sample.at, sample.histogram.count))));
+    let (mut rise, mut elapsed) = (0.0, 0);
+    for pair in points.windows(2) {
+        let (step, interval) = (pair[1].1 - pair[0].1, pair[1].0.abs_diff(pair[0].0));
+        if step >= 0.0 && interval <= NEAR_MS {
+            (rise, elapsed) = (rise + step, elapsed + interval);
+        }
+    }
+    (elapsed > 0).then(|| rise / elapsed as f64)
+}
