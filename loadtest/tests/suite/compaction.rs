@@ -301,8 +301,9 @@ fn mistakes_are_shown_first_and_undone() -> Result<()> {
         &*format!("--id={merged}"),
         r#"--rewrite.to-delete-config=[{matchers: '{absent!="x"}'}]"#,
     ];
-    let refusal = site.run("tools bucket rewrite", &rewrite).unwrap_err().to_string();
-    assert!(refusal.contains("--rewrite.semantics"), "{refusal}");
+    let output = site.command("tools bucket rewrite", &rewrite)?.output()?;
+    assert!(output.status.success() && String::from_utf8(output.stderr)?.contains("--rewrite.semantics"));
+    assert!(String::from_utf8(output.stdout)?.contains("would delete 1200 samples"));
     assert!(
         site.run("tools bucket rewrite --delete-blocks", &rewrite)?
             .contains("no series matches")

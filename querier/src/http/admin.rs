@@ -6,12 +6,12 @@ use super::{
     answer::{Answer, ApiError, ErrorKind},
     catalogue,
     lookup::selectors,
-    params::Asked,
+    params::{Asked, FORM_BYTES_MAX, receive},
 };
 use crate::{dedup::Reading, service::Querier};
 use ::http::{HeaderValue, StatusCode, header};
 use axum::{
-    extract::State,
+    extract::{Request, State},
     response::{IntoResponse, Response},
 };
 use dry_run::Affected;
@@ -26,12 +26,24 @@ use std::sync::Arc;
 /// The response header with the id of a deletion.
 const ID_HEADER: &str = "x-narthex-deletion-id";
 
-pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Response, ApiError> {
+/// Parts of names, and whole names, by which other tools restrict a deletion.
+const RESTRICTING_PARTS: [&str; 12] = [
+    "dry", "preview", "simulat", "start", "match", "select", "filter", "label", "tenant", "before", "after", "older",
+];
+const RESTRICTING_NAMES: [&str; 18] = [
+    "from", "to", "since", "until", "begin", "stop", "time", "endtime", "mint", "maxt", "mintime", "maxtime", "range",
+    "query", "limit", "test", "check", "noop",
+];
+
+pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, request: Request) -> Result<Response, ApiError> {
+    let (parts, body) = request.into_parts();
+    let body = receive(body, FORM_BYTES_MAX, |error| ApiError::bad_data(error)).await?;
+    let asked = Asked::with_body(parts, body.clone()).await?;
     let admin = enabled(&querier)?;
     if asked.all("match[]").next().is_none() {
         return Err(ApiError::bad_data("no match[] parameter provided"));
     }
-    refuse_unread(&asked, "/api/v1/admin/tsdb/delete_series")?;
+    let ignored = ignored_by_deletion(&asked, &body)?;
     let (is_dry_run, purge) = (switch(&asked, "dry_run")?, switch(&asked, "purge")?);
     let range = asked.range()?;
     if range.is_empty() {
@@ -47,6 +59,14 @@ pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, asked: As
     let (deletion, series) = (receipt.id.as_deref(), receipt.deleted.series);
     tracing::info!(tenant, deletion, series, "deleted series");
     let mut response = empty_unless_warned(receipt.deleted.unreached);
+    // Not in the body, because that would change the status that clients of earlier releases expect.
+    for warning in ignored {
+        tracing::warn!(tenant, deletion, "delete_series: {warning}");
+        let value = HeaderValue::from_str(&format!("299 narthex {}", quote(&warning)));
+        response
+            .headers_mut()
+            .extend(value.ok().map(|value| (header::WARNING, value)));
+    }
     if let Some(id) = deletion.and_then(|id| HeaderValue::from_str(id).ok()) {
         response.headers_mut().insert(ID_HEADER, id);
     }
@@ -63,26 +83,63 @@ fn empty_unless_warned(warnings: Vec<String>) -> Response {
     answer.into_response()
 }
 
-/// Refuses what would otherwise be ignored, such as a mistyped `dry_run`.
-fn refuse_unread(asked: &Asked, path: &str) -> Result<(), ApiError> {
+/// Refuses the unknown parameters for which `is_refused` holds, and returns the others.
+fn unknown_parameters<'a>(
+    asked: &'a Asked,
+    path: &str,
+    is_refused: fn(&str) -> bool,
+) -> Result<Vec<&'a str>, ApiError> {
     let call = catalogue::call(path);
-    let mut names = asked.pairs().iter().map(|(name, _)| name.as_str());
-    if let Some(name) = names.find(|name| !call.names(name)) {
-        let known = Vec::from_iter(call.parameters.iter().map(|parameter| parameter.name)).join(", ");
-        return Err(ApiError::bad_data(format!(
-            "unknown parameter {}; the parameters are {known}",
-            quote(name)
-        )));
-    }
-    let text = |name| asked.headers.get(name).and_then(|value| value.to_str().ok());
-    let has_body = text(header::CONTENT_LENGTH).is_some_and(|length| length != "0")
-        || asked.headers.contains_key(header::TRANSFER_ENCODING);
-    let media_type = text(header::CONTENT_TYPE).unwrap_or("").trim().to_ascii_lowercase();
+    let names = asked.pairs().iter().map(|(name, _)| name.as_str());
+    let unknown = Vec::from_iter(names.filter(|name| !call.names(name)));
+    let Some(name) = unknown.iter().find(|name| is_refused(name)) else {
+        return Ok(unknown);
+    };
+    let known = Vec::from_iter(call.parameters.iter().map(|parameter| parameter.name)).join(", ");
+    Err(ApiError::bad_data(format!(
+        "unknown parameter {}; the parameters are {known}",
+        quote(name)
+    )))
+}
+
+/// Warnings about what a deletion does not read. Fails if that may have been meant to spare samples.
+fn ignored_by_deletion(asked: &Asked, body: &[u8]) -> Result<Vec<String>, ApiError> {
+    let unknown = unknown_parameters(asked, "/api/v1/admin/tsdb/delete_series", may_restrict)?;
+    let warning = |name: &&str| format!("unknown parameter {} was ignored", quote(name));
+    let mut warnings = Vec::from_iter(unknown.first().map(warning));
+    let media_type = asked
+        .headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok());
+    let media_type = media_type.unwrap_or("").trim().to_ascii_lowercase();
     let forms = ["application/x-www-form-urlencoded", "multipart/form-data"];
-    match has_body && !forms.iter().any(|form| media_type.starts_with(form)) {
-        true => Err(ApiError::bad_data(format!("the request body must be {}", forms[0]))),
-        false => Ok(()),
+    if !body.is_empty() && !forms.iter().any(|form| media_type.starts_with(form)) {
+        let text = String::from_utf8_lossy(body);
+        if text.split(|c: char| !c.is_ascii_alphanumeric()).any(may_restrict) {
+            return Err(ApiError::bad_data(format!("the request body must be {}", forms[0])));
+        }
+        warnings.push(format!("the request body was ignored, because it is not {}", forms[0]));
     }
+    Ok(warnings)
+}
+
+/// Whether a name looks like that of a dry run, a purge, a time, a selector or a tenant.
+fn may_restrict(name: &str) -> bool {
+    let letters = name
+        .to_ascii_lowercase()
+        .replace(|c: char| !c.is_ascii_alphanumeric(), "");
+    let is_similar = |word: &&str| {
+        // The same but for one letter, or for two that are swapped.
+        let same_start = letters.bytes().zip(word.bytes()).take_while(|(a, b)| a == b).count();
+        let ends = letters.bytes().rev().zip(word.bytes().rev());
+        let same = same_start + ends.take_while(|(a, b)| a == b).count();
+        let tolerated = if word.len() > 4 { 2 } else { 1 };
+        same + tolerated >= letters.len().max(word.len()) && letters.len() > 2
+    };
+    let has_part = RESTRICTING_PARTS.iter().any(|part| letters.contains(part));
+    has_part
+        || RESTRICTING_NAMES.contains(&&*letters)
+        || ["dryrun", "purge", "start", "end", "match"].iter().any(is_similar)
 }
 
 /// A flag that is off by default, and that must not be empty or ambiguous.
@@ -126,7 +183,7 @@ async fn count(
 
 pub(super) async fn cancel_deletion(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Response, ApiError> {
     let admin = enabled(&querier)?;
-    refuse_unread(&asked, "/api/v1/admin/tsdb/cancel_deletion")?;
+    unknown_parameters(&asked, "/api/v1/admin/tsdb/cancel_deletion", |_| true)?;
     let id = asked.first("id");
     if id.is_empty() || asked.all("id").count() > 1 {
         return Err(ApiError::parameter("id", "the id of one deletion is required"));

@@ -130,6 +130,37 @@ async fn each_operation_reaches_who_does_it() {
 }
 
 #[tokio::test]
+async fn a_deletion_ignores_only_what_cannot_have_been_meant_to_restrict_it() {
+    let notes = Arc::new(Notes::default());
+    let api = api(&notes);
+    let (uri, json) = (
+        "/api/v1/admin/tsdb/delete_series?match[]=up",
+        [("content-type", "application/json")],
+    );
+    for name in [
+        "dry-run",
+        "DryRun",
+        "prge",
+        "strat",
+        "ends",
+        "end_time",
+        "from",
+        "match",
+        "extra_label",
+    ] {
+        let reply = api.call(Method::POST, &format!("{uri}&{name}=1"), &[], "").await;
+        assert_eq!(reply.status, 400, "{name}");
+    }
+    assert_eq!(api.call(Method::POST, uri, &json, r#"{"end": 5}"#).await.status, 400);
+    assert_eq!(*notes.calls.lock(), [""; 0]);
+    for (parameter, body) in [("&_=1", ""), ("&timeout=5s", ""), ("&authKey=a", ""), ("", "{}")] {
+        let reply = api.call(Method::POST, &format!("{uri}{parameter}"), &json, body).await;
+        assert_eq!(reply.status, StatusCode::NO_CONTENT, "{parameter}");
+        assert!(reply.headers["warning"].to_str().unwrap().contains("was ignored"));
+    }
+}
+
+#[tokio::test]
 async fn mistakes_delete_nothing() {
     let notes = Arc::new(Notes::default());
     let api = api(&notes);

@@ -1,17 +1,16 @@
 //! `narthex tools backup`: uploads the heads of a running node or cluster, and copies its bucket.
 
 use super::{
-    bucket::Location,
+    bucket::{Location, open_given},
     server::{Credentials, call, server},
 };
 use crate::{
     backup::{create, deletions::describe, manifest::Limits},
     ops::{banner::say, views::flush::Flushed},
-    settings::bucket,
 };
 use anyhow::{Context, bail};
 use clap::Args;
-use config::{Secret, reload};
+use config::Secret;
 use model::env::Env;
 use object_store::ObjectStore;
 use serde_json::Value;
@@ -40,12 +39,8 @@ pub(super) struct BackupLocation {
 
 impl BackupLocation {
     pub(super) fn open(&self, env: &Env) -> anyhow::Result<Arc<dyn ObjectStore>> {
-        let text = match (&self.backup_config, &self.backup_config_file) {
-            (Some(text), _) => text.expose().to_owned(),
-            (None, Some(path)) => reload::read(env, path)?,
-            (None, None) => bail!("give --objstore-backup.config-file"),
-        };
-        Ok(bucket::open_document(&text, env).context("the backup bucket")?.store)
+        let store = open_given(env, &self.backup_config, &self.backup_config_file).context("the backup bucket")?;
+        store.context("give --objstore-backup.config-file")
     }
 }
 

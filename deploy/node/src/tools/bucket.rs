@@ -5,7 +5,7 @@ use crate::{env, ops::banner::say, settings::bucket};
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use config::{Secret, reload};
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::StreamExt as _;
 use model::env::{Env, Fs};
 use object_store::{ObjectStore, ObjectStoreExt as _};
 use serde_json::{Value, json};
@@ -18,9 +18,9 @@ use std::{
 use storage::{
     block::{Block, BlockMeta, META_FILE},
     bucket::{
-        BlockListing, BucketError, DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE,
-        NO_QUERY_MARK_FILE, NoCompactMark, NoDownsampleMark, NoQueryMark, block_object, list_blocks, mark_for_deletion,
-        read_meta, write_mark,
+        BlockListing, DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE,
+        NoCompactMark, NoDownsampleMark, NoQueryMark, block_object, list_blocks, mark_for_deletion, read_meta,
+        write_mark,
     },
     compact::{BlockEditor, CompactError, Outcome, Repair, file_problems, missing_successors, verify_local},
 };
@@ -276,13 +276,25 @@ impl BlockTool {
 
 impl Location {
     pub(super) fn open(&self, env: &Env) -> anyhow::Result<Arc<dyn ObjectStore>> {
-        let text = match (&self.config, &self.config_file) {
-            (Some(text), _) => text.expose().to_owned(),
-            (None, Some(path)) => reload::read(env, path)?,
-            (None, None) => return Ok(bucket::open_own(&self.data_dir, env)?.store),
-        };
-        Ok(bucket::open_document(&text, env)?.store)
+        match open_given(env, &self.config, &self.config_file)? {
+            Some(store) => Ok(store),
+            None => Ok(bucket::open_own(&self.data_dir, env)?.store),
+        }
     }
+}
+
+/// The bucket of a pair of flags `--NAME.config` and `--NAME.config-file`; `None` if neither is given.
+pub(super) fn open_given(
+    env: &Env,
+    inline: &Option<Secret>,
+    file: &Option<PathBuf>,
+) -> anyhow::Result<Option<Arc<dyn ObjectStore>>> {
+    let text = match (inline, file) {
+        (Some(text), _) => text.expose().to_owned(),
+        (None, Some(path)) => reload::read(env, path)?,
+        (None, None) => return Ok(None),
+    };
+    Ok(Some(bucket::open_document(&text, env)?.store))
 }
 
 /// A temporary directory that is removed when dropped.
@@ -311,20 +323,18 @@ async fn find(options: &Options, env: &Env) -> anyhow::Result<(Arc<dyn ObjectSto
     let listed = list_blocks(&*store).await?;
     let reads = listed.into_values().map(|listing| async {
         let meta = match listing.is_complete() {
-            true => match read_meta(&*store, listing.ulid).await {
-                Err(BucketError::Store { what, error }) if !matches!(error, object_store::Error::NotFound { .. }) => {
-                    return Err(BucketError::Store { what, error });
-                }
-                read => read.map_err(|error| error.to_string()),
-            },
+            true => read_meta(&*store, listing.ulid).await.map_err(|error| {
+                tracing::warn!(block = %listing.ulid, %error, "cannot read {META_FILE}");
+                error.to_string()
+            }),
             false => Err(format!("{META_FILE} is missing: the upload is not complete")),
         };
-        Ok(Found { listing, meta })
+        Found { listing, meta }
     });
     let mut blocks: Vec<Found> = futures::stream::iter(reads)
         .buffer_unordered(READS_IN_FLIGHT)
-        .try_collect()
-        .await?;
+        .collect()
+        .await;
     blocks.sort_by_key(|block| block.listing.ulid);
     Ok((store, blocks))
 }

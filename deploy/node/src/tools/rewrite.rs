@@ -41,7 +41,7 @@ pub(crate) struct Rewrite {
     /// The same YAML inline
     #[arg(long = "rewrite.to-relabel-config", value_name = "YAML", allow_hyphen_values = true)]
     relabel: Option<String>,
-    /// How the deletions are read. Needed only for a block on which the two differ; `thanos` on a Thanos command line
+    /// How the deletions are read. Default: `query`, or `thanos` on a Thanos command line
     #[arg(long = "rewrite.semantics", value_enum, value_name = "NAME")]
     semantics: Option<Reading>,
     /// Replace the blocks. Without this flag, only print what would change
@@ -70,9 +70,9 @@ impl Rewrite {
         }
         for id in self.id.iter().filter(|_| self.semantics.is_none()) {
             if let Some(series) = editor.ambiguous_series(*id, &rewrite).await? {
-                bail!(
-                    "Thanos and a query differ on whether the deletions match the series {series} of block {id}: Thanos \
-                     spares a series that lacks a label of the selector, and relabels first. Choose with \
+                eprintln!(
+                    "warning: the deletions are read as in a query. Thanos would differ on the series {series} of block \
+                     {id}: it spares a series that lacks a label of the selector, and relabels first. Choose with \
                      --rewrite.semantics=thanos or --rewrite.semantics=query"
                 );
             }

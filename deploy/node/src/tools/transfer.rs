@@ -1,6 +1,6 @@
 //! `narthex tools bucket replicate` and `upload-blocks`: copy blocks into a bucket. Both can be repeated.
 
-use super::bucket::Location;
+use super::bucket::{Location, open_given};
 use crate::{
     backup::{
         copy::{copy_block, get, get_optional, put},
@@ -9,11 +9,11 @@ use crate::{
         objects::{self, Kind},
     },
     ops::banner::say,
-    settings::{bucket, duration, label},
+    settings::{duration, label},
 };
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
-use config::{Secret, reload};
+use config::Secret;
 use model::{env::Env, external::TENANT_LABEL, matcher::Matcher, tenant::DEFAULT_TENANT};
 use object_store::ObjectStore;
 use std::{
@@ -63,14 +63,13 @@ pub(crate) struct Replicate {
 impl Replicate {
     /// The exit code is 1 if a block could not be copied.
     pub(super) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
-        let text = match (&self.target, &self.target_file) {
-            (Some(text), _) => text.expose().to_owned(),
-            (None, Some(path)) => reload::read(env, path)?,
-            (None, None) => bail!("give --objstore-to.config-file"),
-        };
         let selector = self.matcher.as_deref().map(promql::parse::parse_selector).transpose();
         let selector = selector.context("--matcher")?.unwrap_or_default();
-        let (source, target) = (self.bucket.open(env)?, bucket::open_document(&text, env)?.store);
+        let (source, target) = (
+            self.bucket.open(env)?,
+            open_given(env, &self.target, &self.target_file)?,
+        );
+        let target = target.context("give --objstore-to.config-file")?;
         let mut listed = Inventory::read(&*source, &Inventory::default()).await?;
         listed.find_orphans(&*source).await?;
         let mut blocks = Vec::from_iter(listed.live());
