@@ -1,5 +1,6 @@
 //! State shared by the parts of an ingester: the head, the WAL, local blocks, and what the commit lock guards.
 
+mod changes;
 pub(crate) mod local_blocks;
 pub(crate) mod ended_series;
 pub(crate) mod late_memory;
@@ -7,7 +8,6 @@ pub(crate) mod replica_label;
 pub(crate) mod spill;
 pub(crate) mod ended_history;
 pub(crate) mod deletions;
-mod changes;
 
 use crate::{
     head::{

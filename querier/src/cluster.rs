@@ -13,7 +13,7 @@ use futures::{
     FutureExt as _,
     future::{BoxFuture, Either, join, join_all, select},
 };
-use model::env::Env;
+use model::{env::Env, time::TimeRange};
 use parking_lot::RwLock;
 use proto::grpc::inspect::{self, InspectError};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -63,6 +63,16 @@ pub struct Report<R> {
     pub outcome: Outcome<R>,
     /// Identifies a process that is reachable by several paths; `None` if it did not respond.
     process: Option<u64>,
+    /// Grows when the sources of the process change. Always 0 from earlier releases.
+    #[serde(default)]
+    epoch: u64,
+}
+
+impl<R> Report<R> {
+    /// Differs between two reports if the process has restarted or changed its sources meanwhile, even if only briefly.
+    pub(crate) fn continuity(&self) -> u64 {
+        self.process.unwrap_or(0).wrapping_add(self.epoch)
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -134,6 +144,23 @@ impl Cluster {
         self.sets.iter().flat_map(|set| set.statuses()).collect()
     }
 
+    /// For each range, a hash of what this process believes its endpoints to hold there. It is part of its data versions.
+    pub fn scope_versions(&self, ranges: &[TimeRange]) -> Vec<u64> {
+        let mut sums = vec![0u64; ranges.len()];
+        for endpoint in self.sets.iter().flat_map(|set| set.endpoints()) {
+            for (sum, version) in sums.iter_mut().zip(endpoint.scope_versions(ranges)) {
+                *sum = sum.wrapping_add(version);
+            }
+        }
+        sums
+    }
+
+    /// Asks the endpoints that seem to lack a part of `range` whether they still do.
+    pub(crate) async fn refresh_scopes(&self, range: TimeRange) {
+        let endpoints = Vec::from_iter(self.sets.iter().flat_map(|set| set.endpoints()));
+        join_all(endpoints.iter().map(|endpoint| endpoint.refresh_scope(range))).await;
+    }
+
     /// Sends `request` to every process. The first report is that of this one.
     pub async fn gather<T: Topic>(&self, request: &T, timeout: Duration) -> Vec<Report<T::Reply>> {
         let envelope = Envelope {
@@ -142,7 +169,12 @@ impl Cluster {
             hops: 0,
             timeout,
         };
-        let typed = |Report { node, outcome, process }| {
+        let typed = |Report {
+                         node,
+                         outcome,
+                         process,
+                         epoch,
+                     }| {
             let outcome = match outcome {
                 Outcome::Reply(reply) => match serde_json::from_value(reply) {
                     Ok(reply) => Outcome::Reply(reply),
@@ -153,7 +185,12 @@ impl Cluster {
                 Outcome::TimedOut => Outcome::TimedOut,
                 Outcome::Failed(reason) => Outcome::Failed(reason),
             };
-            Report { node, outcome, process }
+            Report {
+                node,
+                outcome,
+                process,
+                epoch,
+            }
         };
         self.everywhere(&envelope).await.into_iter().map(typed).collect()
     }
@@ -194,6 +231,7 @@ impl Cluster {
             node: self.address.clone(),
             outcome,
             process: Some(self.process),
+            epoch: self.sets.iter().map(|set| set.epoch()).sum(),
         }
     }
 
@@ -227,6 +265,7 @@ impl Cluster {
             node,
             outcome,
             process: None,
+            epoch: 0,
         }]
     }
 }

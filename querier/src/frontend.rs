@@ -116,11 +116,36 @@ pub(crate) enum Versions {
     Unsplittable,
 }
 
+/// Begins the versions of a querier that also reports which versions an evaluation has read.
+pub(crate) const CONFIRMING: &str = "2-";
+
+/// The parameter by which a frontend asks for that, and the last member of the response, which has them.
+pub(crate) const CELLS_PARAMETER: &str = "cells";
+pub(crate) const VERSIONS_MEMBER: &str = ",\"narthexVersions\":";
+
+/// For each cell, the version of the data that an evaluation has read; `None` if that is not certain.
+pub(crate) type Read = Vec<Option<String>>;
+
+impl Versions {
+    pub(crate) fn texts(&self) -> &[String] {
+        match self {
+            Self::Exact(texts) | Self::Foreign(texts) => texts,
+            Self::Unavailable | Self::Unsplittable => &[],
+        }
+    }
+
+    /// Those of the versions `before` an evaluation that still hold.
+    pub(crate) fn unchanged(&self, before: &[String]) -> Read {
+        let same = |(index, old): (usize, &String)| self.texts().get(index).filter(|new| *new == old).cloned();
+        before.iter().enumerate().map(same).collect()
+    }
+}
+
 /// Why a response was not cut into cells.
 pub(crate) enum Uncut {
     /// It is an error, which the whole query would have too.
     Error,
-    /// It met a limit or a full queue, perhaps only because several parts ran at once.
+    /// The whole query may end otherwise: the part met a limit or a full queue, or one of several possible errors.
     Refused,
     /// It has warnings, is too large, or depends on its range.
     Unmergeable,
@@ -135,6 +160,14 @@ pub(crate) trait Backend: Sync {
 
     /// Evaluates some of the steps, or with `None` the query as it was sent.
     fn evaluate(&self, steps: Option<TimeRange>) -> impl Future<Output = Self::Response> + Send;
+
+    /// Like [`Self::evaluate`], for a result that is to be cached in consecutive `cells` with the versions `before`.
+    fn evaluate_cells(
+        &self,
+        steps: Option<TimeRange>,
+        cells: &[TimeRange],
+        before: &[String],
+    ) -> impl Future<Output = (Self::Response, Read)> + Send;
 
     fn cut(&self, response: &Self::Response, cutter: &mut Cutter) -> Result<(), Uncut>;
 
@@ -194,6 +227,17 @@ struct Plan<'a> {
     id: Key,
     grid: Grid,
     keys: Vec<Option<Key>>,
+    /// Of each cell; empty if they are unknown.
+    versions: Vec<String>,
+    /// Makes the keys expire if a source cannot report changes.
+    period: String,
+}
+
+impl Plan<'_> {
+    fn key(&self, index: usize, version: &str) -> Key {
+        let start = self.grid.cell(index).min.to_le_bytes();
+        digest(&[&self.id, &start, version.as_bytes(), self.period.as_bytes()])
+    }
 }
 
 pub(crate) fn digest(parts: &[&[u8]]) -> Key {
@@ -303,36 +347,44 @@ impl Frontend {
     async fn plan<'a>(&self, query: &'a RangeQuery, backend: &impl Backend) -> Option<(Plan<'a>, Option<Key>)> {
         let grid = Grid::new(query.start, query.end, query.step_ms, self.split_ms())?;
         let widths = [grid.step_ms, grid.cell_ms].map(i64::to_le_bytes).concat();
-        let id = digest(&[b"cell format 1", &query.identity, &widths]);
+        let id = digest(&[b"cell format 2", &query.identity, &widths]);
         let second = self.env.clock.monotonic().as_secs().to_be_bytes();
         if self.whole.lock().get(&id).is_some_and(|until| *until > second[..]) {
             return None;
         }
         let cells = Vec::from_iter((0..grid.cells()).map(|index| grid.cell(index)));
         let (now, ttl) = (self.env.clock.now(), millis(self.settings.foreign_ttl));
+        let mut period = String::new();
         let (versions, age_min) = match backend.versions(&cells).await {
             Versions::Exact(versions) if versions.len() == cells.len() => (Some(versions), Some(SETTLED_MS)),
-            Versions::Foreign(mut versions) if versions.len() == cells.len() && ttl > 0 => {
+            Versions::Foreign(versions) if versions.len() == cells.len() && ttl > 0 => {
                 // The version changes once per TTL, at a time that differs between queries.
                 let jitter = i64::from(u32::from_le_bytes([id[0], id[1], id[2], id[3]]));
-                let period = format!(" {ttl} {}", now.saturating_add(jitter).div_euclid(ttl));
-                versions.iter_mut().for_each(|version| version.push_str(&period));
+                period = format!(" {ttl} {}", now.saturating_add(jitter).div_euclid(ttl));
                 (Some(versions), Some(millis(self.settings.foreign_freshness)))
             }
             Versions::Exact(_) | Versions::Foreign(_) | Versions::Unavailable => (None, None),
             Versions::Unsplittable => return None,
         };
         let has_cache = self.settings.cache_bytes > 0 || self.settings.redis.is_some();
+        let mut plan = Plan {
+            query,
+            id,
+            grid,
+            keys: Vec::new(),
+            versions: versions.unwrap_or_default(),
+            period,
+        };
         let key = |(index, cell): (usize, &TimeRange)| {
             let is_settled = query.reach.data(*cell).max < now.saturating_sub(age_min?);
-            let version = versions.as_ref()?[index].as_bytes();
-            (has_cache && is_settled).then(|| digest(&[&id, &cell.min.to_le_bytes(), version]))
+            (has_cache && is_settled).then(|| plan.key(index, &plan.versions[index]))
         };
-        let keys = cells.iter().enumerate().map(key).collect();
+        plan.keys = cells.iter().enumerate().map(key).collect();
         // With the versions in the key, nobody shares a query that began before their own write.
         let times = [grid.steps.min, grid.steps.max].map(i64::to_le_bytes).concat();
-        let flight_key = versions.map(|versions| digest(&[&id, &times, versions.join(",").as_bytes()]));
-        Some((Plan { query, id, grid, keys }, flight_key))
+        let flight_key =
+            age_min.map(|_| digest(&[&id, &times, plan.versions.join(",").as_bytes(), plan.period.as_bytes()]));
+        Some((plan, flight_key))
     }
 
     fn flight(&self, key: Key) -> Arc<Flight> {
@@ -366,13 +418,21 @@ impl Frontend {
                 return None;
             }
             self.metrics.parts.inc();
-            let response = backend.evaluate((!is_whole).then(|| grid.span(&part))).await;
-            Some((part, response))
+            let steps = (!is_whole).then(|| grid.span(&part));
+            // The cells that are too new for the cache are the last ones.
+            let stored = part.start..part.start + plan.keys[part.clone()].iter().map_while(Option::as_ref).count();
+            let cells = Vec::from_iter(stored.clone().map(|index| grid.cell(index)));
+            let (response, read) = match stored.is_empty() {
+                true => (backend.evaluate(steps).await, Read::new()),
+                false => backend.evaluate_cells(steps, &cells, &plan.versions[stored]).await,
+            };
+            Some((part, response, read))
         };
         let parts = Vec::from_iter(parts.into_iter().map(evaluate));
         let mut responses = stream::iter(parts).buffer_unordered(self.settings.parallelism.max(1));
         let mut entries = Vec::new();
-        while let Some((part, response)) = responses.next().await.flatten() {
+        while let Some((part, response, read)) = responses.next().await.flatten() {
+            let first = part.start;
             let mut cutter = Cutter::new(grid, part, RESULT_BYTES_MAX);
             let encoded: Option<Vec<(usize, Bytes)>> = match backend.cut(&response, &mut cutter) {
                 Err(Uncut::Error) => return Some(Served::Whole(response)),
@@ -390,7 +450,8 @@ impl Frontend {
                 return None;
             };
             for (index, encoded) in encoded {
-                entries.extend(plan.keys[index].map(|key| (key, encoded.clone())));
+                let version = read.get(index - first).and_then(Option::as_ref);
+                entries.extend(version.map(|version| (plan.key(index, version), encoded.clone())));
                 cells[index] = Cell::decode(encoded);
             }
         }

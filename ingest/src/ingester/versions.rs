@@ -20,11 +20,13 @@ impl Ingester {
         let mut common = DefaultHasher::new();
         (core.salt, core.external_labels(tenant)).hash(&mut common);
         let retained = core.retained(tenant, TimeRange::ALL).min;
+        let additions = core.blocks.addition_versions(tenant, ranges);
         let blocks = core.blocks.of(tenant, TimeRange::ALL);
         let blocks = Vec::from_iter(blocks.iter().filter(|block| !block.state().elsewhere));
         let version = |(index, range): (usize, &TimeRange)| {
             let mut hasher = common.clone();
             changes.as_ref().map(|changes| changes[index]).hash(&mut hasher);
+            additions.as_ref().map(|additions| additions[index]).hash(&mut hasher);
             retained
                 .min(range.max.saturating_add(1))
                 .max(range.min)

@@ -8,6 +8,7 @@ mod lazy;
 pub(crate) use lazy::{LazyBlock, RESTORED_HINT, Summary};
 pub(crate) use readers::Pin;
 
+use super::changes::Changes;
 use crate::lock::Mutex;
 use lazy::OpenBlocks;
 use model::{
@@ -260,6 +261,8 @@ pub(crate) struct LocalBlocks {
     saving: Mutex<()>,
     /// Blocks added so far. Changes under the lock of `blocks`.
     added: AtomicU64,
+    /// Where blocks were added. Without it, a data version would return to an earlier one when they are removed.
+    additions: Mutex<BTreeMap<Tenant, Changes>>,
     readers: Arc<Readers>,
     /// The last mark that was given out.
     last_mark: Mutex<u32>,
@@ -287,6 +290,7 @@ impl LocalBlocks {
             unshipped,
             saving: Mutex::default(),
             added: AtomicU64::new(0),
+            additions: Mutex::default(),
             readers: Arc::default(),
             last_mark: Mutex::new(0),
             needs_log: AtomicBool::new(false),
@@ -395,7 +399,19 @@ impl LocalBlocks {
             unshipped: self.unshipped.clone(),
         });
         blocks.insert(&block);
+        let mut additions = self.additions.lock();
+        additions
+            .entry(block.tenant.clone())
+            .or_default()
+            .record(block.range().min);
         block
+    }
+
+    /// For each range, a number that grows when a block is added in or before it. Read it before the blocks.
+    pub(crate) fn addition_versions(&self, tenant: &Tenant, ranges: &[TimeRange]) -> Option<Vec<u64>> {
+        let mut additions = self.additions.lock();
+        let changes = additions.get_mut(tenant)?;
+        Some(ranges.iter().map(|range| changes.version(range.max)).collect())
     }
 
     /// All blocks, oldest first.

@@ -3,6 +3,7 @@
 mod inventory;
 mod session;
 mod thanos;
+mod versions;
 
 use super::{
     EndpointSettings,

@@ -8,7 +8,10 @@ use parking_lot::Mutex;
 use proto::grpc::identity::Verifier;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 /// Endpoints asked at the same time what they hold.
@@ -30,6 +33,8 @@ pub struct EndpointSet {
     fanout: Arc<Fanout>,
     held: Mutex<BTreeMap<String, Endpoint>>,
     gaps: Arc<Mutex<Gaps>>,
+    /// How often the endpoints have changed.
+    changes: AtomicU64,
     verifier: OnceLock<Arc<dyn Verifier>>,
 }
 
@@ -69,6 +74,7 @@ impl EndpointSet {
             replicated,
             fanout,
             held: Mutex::default(),
+            changes: AtomicU64::new(0),
             verifier: OnceLock::new(),
         }
     }
@@ -110,6 +116,7 @@ impl EndpointSet {
         }
         self.gaps.lock().unusable = unusable;
         if changed {
+            self.changes.fetch_add(1, Ordering::SeqCst);
             let source = |(address, endpoint): (&String, &Endpoint)| {
                 let select = Arc::new(endpoint.clone());
                 match self.replicated {
@@ -119,6 +126,11 @@ impl EndpointSet {
             };
             self.fanout.set_group(self.group, held.iter().map(source).collect());
         }
+    }
+
+    /// A number that grows whenever reads may have used other sources than before.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.changes.load(Ordering::SeqCst)
     }
 
     /// Asks every endpoint what it holds.

@@ -83,12 +83,18 @@ pub(crate) fn merge(grid: &Grid, cells: &[Cell], account: Option<Arc<dyn Account
     })
 }
 
-/// An info does not say which step caused it. It certainly applies if its evaluation lies inside the query; otherwise
-/// it only may, and the result is known only if another evaluation confirms it.
+/// An info does not say which step caused it. It certainly applies if its evaluation lies inside the query and is current;
+/// otherwise it only may, and the result is known only if another evaluation confirms it.
 fn merge_infos(grid: &Grid, cells: &[Cell]) -> Option<Vec<String>> {
+    // The data that caused it may be in another cell of that evaluation, which has changed since.
+    let is_current = |cell: &&Cell| {
+        let mut others = cells.iter().filter(|other| other.steps.overlaps(cell.evaluated));
+        others.all(|other| other.evaluated == cell.evaluated && other.infos == cell.infos)
+    };
     let inside = cells
         .iter()
-        .filter(|cell| cell.evaluated.intersect(grid.steps) == cell.evaluated);
+        .filter(|cell| !cell.infos.is_empty() && cell.evaluated.intersect(grid.steps) == cell.evaluated)
+        .filter(is_current);
     let certain = BTreeSet::from_iter(inside.flat_map(|cell| &cell.infos));
     let are_all_certain = cells
         .iter()

@@ -1,7 +1,7 @@
 //! Decides whether a range query may be evaluated in parts, and which samples each part can read.
 
 use model::{label::METRIC_NAME, matcher::MatchOp, time::TimeRange};
-use promql::ast::{AggregateOp, At, DurationExpr, DurationTimes, Expr, Function, Shift, VectorSelector};
+use promql::ast::{AggregateOp, At, BinaryOp, DurationExpr, DurationTimes, Expr, Function, Shift, VectorSelector};
 
 /// The samples that an evaluation may read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -59,6 +59,7 @@ fn moved(range: TimeRange, min_by: i64, max_by: i64) -> TimeRange {
 impl Walk {
     fn visit(&mut self, expr: &Expr, mut when: When) -> Option<()> {
         match expr {
+            Expr::Subquery(_) | Expr::Unary(_) if expr.children().any(may_mix_names) => return None,
             Expr::Vector(selector) => self.select(selector, 0, when)?,
             Expr::Matrix(matrix) => self.select(&matrix.selector, self.duration(&matrix.range)?, when)?,
             Expr::Subquery(subquery) => {
@@ -130,6 +131,22 @@ impl Walk {
     }
 }
 
+/// Whether the result can have series that differ only in name, type or unit. A range function or a sign drops those,
+/// and then fails on such series even if they lie in different parts of the query.
+fn may_mix_names(expr: &Expr) -> bool {
+    let is_metadata = |name: &str| [METRIC_NAME, "__type__", "__unit__"].contains(&name);
+    let mixes = match expr {
+        Expr::Binary(binary) => {
+            let mut included = binary.matching.iter().flat_map(|matching| &matching.include);
+            binary.op == BinaryOp::Or || included.any(|name| is_metadata(name))
+        }
+        // The label that `label_replace`, `label_join` or `count_values` writes.
+        Expr::String(text) => is_metadata(&text.value),
+        _ => false,
+    };
+    mixes || expr.children().any(may_mix_names)
+}
+
 fn mentions_range(duration: &DurationExpr) -> bool {
     use promql::ast::DurationKind::{Binary, MaxOf, MinOf, Number, Range, Sign, Step};
     match &duration.kind {
@@ -175,6 +192,10 @@ mod tests {
             "topk(scalar(b), a)",
             "rate({job='a'}[1m])",
             "info(a)",
+            "rate((a or b)[10m:1m])",
+            "-(a or b)",
+            "rate(label_replace(a, '__name__', '$1', 'b', '(.*)')[10m:1m])",
+            "rate((a * on() group_left(__name__) b)[10m:1m])",
         ] {
             assert_eq!(seconds(unsplittable), None, "{unsplittable}");
         }

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     cluster::{Outcome, topics::DataVersions},
     dedup::{Downsampling, Reading},
-    frontend::{Backend, Cutter, PointKind, RangeQuery, Reach, Uncut, Versions},
+    frontend::{Backend, CONFIRMING, Cutter, PointKind, RangeQuery, Reach, Read, Uncut, Versions},
     service::{
         Querier,
         evaluate::{EvaluateError, Evaluated, hold_syntax},
@@ -178,6 +178,7 @@ impl<'a> Evaluation<'a> {
             evaluation: self,
             reach,
             semantics: xxh3_64(semantics.as_bytes()),
+            continuity: AtomicU64::new(0),
         };
         Some((query, local))
     }
@@ -200,12 +201,13 @@ pub(super) struct Local<'a> {
     reach: Reach,
     /// A hash of the settings that results depend on, which a frontend in another process does not know.
     semantics: u64,
+    /// Stands for the processes and their sources when the versions were read before the evaluation.
+    continuity: AtomicU64,
 }
 
-impl Backend for Local<'_> {
-    type Response = Result<Evaluated, EvaluateError>;
-
-    async fn versions(&self, steps: &[TimeRange]) -> Versions {
+impl Local<'_> {
+    /// The current versions. Adds the processes that have reported them to `continuity`.
+    async fn gather(&self, steps: &[TimeRange], continuity: &mut u64) -> Versions {
         let Evaluation { querier, asked, .. } = self.evaluation;
         let clock = &querier.env.clock;
         if clock.monotonic() < *querier.versions_retry_at.lock() {
@@ -219,6 +221,7 @@ impl Backend for Local<'_> {
         // A sum, so that all members of a ring compute the same versions and can share a cache.
         let (mut sums, mut is_foreign) = (vec![self.semantics; steps.len()], false);
         for report in querier.cluster().gather(&request, VERSIONS_TIMEOUT).await {
+            *continuity = continuity.wrapping_add(report.continuity());
             let versions = match report.outcome {
                 Outcome::Reply(Some(versions)) if versions.len() == steps.len() => versions,
                 Outcome::Foreign | Outcome::NotServed => {
@@ -235,11 +238,45 @@ impl Backend for Local<'_> {
                 *sum = sum.wrapping_add(version);
             }
         }
-        let versions = sums.iter().map(|sum| format!("{sum:016x}")).collect();
+        let versions = sums.iter().map(|sum| format!("{CONFIRMING}{sum:016x}")).collect();
         match is_foreign {
             true => Versions::Foreign(versions),
             false => Versions::Exact(versions),
         }
+    }
+}
+
+impl Backend for Local<'_> {
+    type Response = Result<Evaluated, EvaluateError>;
+
+    async fn versions(&self, steps: &[TimeRange]) -> Versions {
+        if let Some((first, last)) = steps.first().zip(steps.last()) {
+            let range = self.reach.data(TimeRange::new(first.min, last.max));
+            self.evaluation.querier.cluster().refresh_scopes(range).await;
+        }
+        let mut continuity = 0;
+        let versions = self.gather(steps, &mut continuity).await;
+        self.continuity.store(continuity, Ordering::Relaxed);
+        versions
+    }
+
+    /// Versions never repeat within a process, so those that are the same afterwards held throughout.
+    async fn evaluate_cells(
+        &self,
+        steps: Option<TimeRange>,
+        cells: &[TimeRange],
+        before: &[String],
+    ) -> (Self::Response, Read) {
+        let (response, mut continuity) = (self.evaluate(steps).await, 0);
+        if !response
+            .as_ref()
+            .is_ok_and(|evaluated| evaluated.result.warnings.is_empty())
+        {
+            return (response, Read::new());
+        }
+        let mut read = self.gather(cells, &mut continuity).await.unchanged(before);
+        read.retain(|_| continuity == self.continuity.load(Ordering::Relaxed));
+        (response, read)
     }
 
     async fn evaluate(&self, steps: Option<TimeRange>) -> Self::Response {
@@ -256,7 +293,9 @@ impl Backend for Local<'_> {
             Ok(evaluated) => &evaluated.result,
             Err(
                 EvaluateError::Full(_)
-                | EvaluateError::Query(QueryError::PoolExhausted(_) | QueryError::Select(SelectError::Limit(_))),
+                | EvaluateError::Query(
+                    QueryError::Execution(_) | QueryError::PoolExhausted(_) | QueryError::Select(SelectError::Limit(_)),
+                ),
             ) => return Err(Uncut::Refused),
             Err(_) => return Err(Uncut::Error),
         };

@@ -59,6 +59,9 @@ const ACCEPTED_PERIOD: Duration = Duration::from_secs(3);
 /// A downstream that does not report data versions is asked again after this long.
 const FOREIGN_PERIOD: Duration = Duration::from_secs(60);
 
+/// For this long after a downstream has reported data versions, a 404 is a failure and no sign of another server.
+const NATIVE_PERIOD: Duration = Duration::from_secs(600);
+
 /// The downstream server and how it is called.
 pub struct Downstream {
     /// Its URL without credentials. It is part of cache keys.
@@ -83,6 +86,8 @@ struct Proxy {
     accepted: Recent,
     /// Callers to whom the downstream does not report data versions.
     foreign: Recent,
+    /// Has the digest of the downstream URL while that is known to report data versions.
+    native: Recent,
 }
 
 /// The routes of the query API. Of `settings`, those about queues, timeouts, look-back, slow queries and CORS apply.
@@ -120,6 +125,7 @@ pub fn routes_within(
         activity: Activity::new(env.clone(), settings.slow_query),
         accepted: Recent::new(ACCEPTED_PERIOD),
         foreign: Recent::new(FOREIGN_PERIOD),
+        native: Recent::new(NATIVE_PERIOD),
         env,
         settings,
         downstream,

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     fanout::timing::{SourceTimes, measure},
-    frontend::{Backend as _, CELLS_MAX, Served, Versions},
+    frontend::{Backend as _, CELLS_MAX, CELLS_PARAMETER, Served, VERSIONS_MEMBER, Versions},
     service::{
         Late, Querier,
         evaluate::{EvaluateError, Evaluated, Spent},
@@ -72,6 +72,27 @@ pub(super) async fn versions(State(querier): State<Arc<Querier>>, asked: Asked) 
     }))
 }
 
+/// The cells for which a frontend in another process wants to know the versions that the evaluation has read.
+fn cells_of(asked: &Asked, times: Times) -> Result<Vec<TimeRange>, ApiError> {
+    let Times::Range { step_ms, .. } = times else {
+        return Ok(Vec::new());
+    };
+    let text = asked.first(CELLS_PARAMETER);
+    if text.is_empty() {
+        return Ok(Vec::new());
+    }
+    let cells = || {
+        let numbers = text.split(',').map(|number| number.parse().ok());
+        let [first, width, count] = <[i64; 3]>::try_from(numbers.collect::<Option<Vec<_>>>()?).ok()?;
+        let is_valid = width >= step_ms && (1..=CELLS_MAX as i64).contains(&count);
+        first.checked_add(width.checked_mul(count)?).filter(|_| is_valid)?;
+        let starts = (0..count).map(|index| first + index * width);
+        Some(starts.map(|min| TimeRange::new(min, min + width - step_ms)).collect())
+    };
+    let expected = format!("expected FIRST,WIDTH,COUNT, with at most {CELLS_MAX} cells of at least one step");
+    cells().ok_or_else(|| ApiError::parameter(CELLS_PARAMETER, expected))
+}
+
 /// Start, end and step of a range query.
 pub(super) fn range_of(asked: &Asked) -> Result<(Timestamp, Timestamp, i64), ApiError> {
     let start = asked.time("start")?;
@@ -110,7 +131,17 @@ async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) 
         SourceTimes::new(),
     );
     let has_layouts = !matches!(times, Times::Range { .. }) && asked.flag("histogram_layout", false)?;
+    let (cells, mut read) = (cells_of(asked, times)?, Vec::new());
     let serve = async {
+        if let Times::Range { start, end, .. } = times
+            && !cells.is_empty()
+            && let Some((_, local)) = evaluation.splittable(start, end)
+        {
+            let before = Box::pin(local.versions(&cells)).await;
+            let response;
+            (response, read) = Box::pin(local.evaluate_cells(None, &cells, before.texts())).await;
+            return Some(Served::Whole(response));
+        }
         if let Times::Range { start, end, .. } = times
             && let Some(frontend) = querier.frontend.get()
             && (stats, limit) == (Stats::None, 0)
@@ -154,6 +185,12 @@ async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) 
     }
     tail.raw("}");
     tail.out.extend(Answer::tail(&mut result.warnings, &mut result.infos));
+    if !read.is_empty() {
+        tail.out.pop();
+        tail.raw(VERSIONS_MEMBER)
+            .raw(&serde_json::json!(read).to_string())
+            .raw("}");
+    }
     let mut json = Answer::new().json;
     let writer = ValueWriter::new(&mut json, result.value, tail.out).with_layouts(has_layouts);
     Ok(respond(

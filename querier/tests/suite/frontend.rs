@@ -476,6 +476,56 @@ async fn a_cached_result_needs_the_same_headers_and_recently_accepted_credential
 }
 
 #[tokio::test]
+async fn behind_a_load_balancer_a_result_is_stored_under_the_versions_that_it_read() {
+    let (lagging, current) = (Data::new(memory(1.0)), Data::new(memory(1.0)));
+    current.replace(Arc::new(memory(2.0)));
+    let routers = [&lagging, &current].map(|data| Front::embedded(data, QuerierSettings::default(), 3600).api.router);
+    // Versions come from the current querier unless they are missing, and results from the one that is chosen.
+    let (chosen, is_missing) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let (index, missing) = (chosen.clone(), is_missing.clone());
+    let balancer = Router::new().fallback(async move |request: axum::extract::Request| {
+        let index = match request.uri().path() {
+            "/api/v1/query_versions" if missing.load(SeqCst) == 1 => return StatusCode::NOT_FOUND.into_response(),
+            "/api/v1/query_versions" => 1,
+            _ => index.load(SeqCst),
+        };
+        routers[index].clone().oneshot(request).await.unwrap()
+    });
+    let (front, uri) = (Front::proxy(balancer, env(), 86_400), hours("m_total", 0, 4));
+    let stale = front.checked(&uri).await;
+    chosen.store(1, SeqCst);
+    assert_ne!(front.checked(&uri).await.text(), stale.text());
+    assert_eq!(front.counter("cache_hits"), 0);
+    front.checked(&uri).await;
+    assert!(front.counter("cache_hits") > 0);
+    for (factor, missing) in [(3.0, 1), (4.0, 1), (5.0, 0), (6.0, 0)] {
+        is_missing.store(missing, SeqCst);
+        current.replace(Arc::new(memory(factor)));
+        front.checked(&uri).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_result_that_raced_with_a_change_is_not_stored() {
+    let slow = Memory {
+        delay: Duration::from_millis(200),
+        ..memory(1.0)
+    };
+    let (data, uri) = (Data::new(slow), hours("m_total", 0, 4));
+    for front in Front::both(&data, QuerierSettings::default(), 86_400) {
+        let write = async {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            data.1.fetch_add(1, SeqCst);
+        };
+        tokio::join!(front.get(&uri, &[]), write);
+        // Another process that shares the cache may still be at the old version.
+        data.1.fetch_sub(1, SeqCst);
+        front.get(&uri, &[]).await;
+        assert_eq!(front.counter("cache_hits"), 0);
+    }
+}
+
+#[tokio::test]
 async fn a_label_name_cannot_change_the_downstream_route() {
     let echo = Router::new().fallback(async |request: axum::extract::Request| request.uri().to_string());
     let front = Front::proxy(echo, env(), 86_400);

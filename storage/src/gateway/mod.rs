@@ -27,6 +27,7 @@ mod merge;
 mod view;
 mod batch;
 mod freshness;
+mod reversals;
 mod state;
 mod history;
 mod coverage;

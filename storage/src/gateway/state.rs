@@ -4,6 +4,7 @@ use super::{
     choose::{Chosen, around, choose},
     failure::Failure,
     remote::RemoteBlock,
+    reversals::Reversals,
 };
 use crate::bucket::BlockListing;
 use model::{label::Labels, select::Resolution, tenant::Tenant, time::TimeRange};
@@ -102,6 +103,8 @@ pub(super) struct State {
     pub(super) writers: HashMap<Ulid, String>,
     /// Served blocks that another one has replaced.
     pub(super) replaced: HashSet<Ulid>,
+    /// Where a change was undone since the start.
+    pub(super) reversals: Reversals,
     /// Deletion requests that cannot be read.
     pub(super) unreadable_deletions: Vec<Ulid>,
     /// Blocks that cannot be served.

@@ -439,6 +439,8 @@ impl Shared {
         report.aside = state.aside.len();
         report.hidden = state.hidden.values().sum();
         let told = self.state();
+        let (old, new) = ((&told.by_tenant, &told.replaced), (&state.by_tenant, &state.replaced));
+        state.reversals = told.reversals.clone().after(old, new);
         for (ulid, block) in &state.aside {
             if told.aside.get(ulid).is_none_or(|known| known.reason != block.reason) {
                 tracing::warn!(block = %ulid, reason = block.reason, "skipping an unreadable block");

@@ -1,7 +1,6 @@
 //! Data versions: what the query result cache validates its entries with.
 
-use super::{Gateway, remote::RemoteBlock};
-use crate::chunk::windows::with_neighbours;
+use super::{Gateway, remote::RemoteBlock, reversals::reach};
 use model::{tenant::Tenant, time::TimeRange};
 use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
@@ -10,7 +9,7 @@ use std::{
 
 impl Gateway {
     /// For each range, a hash of the tenant's blocks in it, with their labels and pending deletions. Gateways with the
-    /// same view of the bucket agree on it. `None` while the bucket fails or blocks in the ranges are missing.
+    /// same view of the bucket agree on it, unless one saw a change undone. `None` while the bucket fails or blocks in the ranges are missing.
     pub fn data_versions(&self, tenant: &Tenant, ranges: &[TimeRange]) -> Option<Vec<u64>> {
         let (shared, state) = (&self.shared, self.shared.state());
         let Some(hull) = ranges
@@ -23,7 +22,6 @@ impl Gateway {
         if !shared.is_current(&state) || !state.warnings(tenant, hull).is_empty() {
             return None;
         }
-        let span = |block: &RemoteBlock| with_neighbours(block.meta().range(), block.meta().resolution());
         let hash = |block: &Arc<RemoteBlock>| {
             let mut hasher = DefaultHasher::new();
             (block.ulid(), state.replaced.contains(&block.ulid()), &block.visible).hash(&mut hasher);
@@ -33,10 +31,11 @@ impl Gateway {
                     (&*matcher.name, matcher.op.as_str(), &*matcher.value).hash(&mut hasher);
                 }
             }
-            (span(block), hasher.finish())
+            (reach(block), hasher.finish())
         };
         let blocks = state.by_tenant.get(tenant).into_iter().flatten();
-        let blocks = Vec::from_iter(blocks.filter(|block| span(block).overlaps(hull)).map(hash));
+        let mut blocks = Vec::from_iter(blocks.filter(|block| reach(block).overlaps(hull)).map(hash));
+        blocks.extend(state.reversals.of(tenant));
         let version = |range: &TimeRange| {
             let overlapping = blocks.iter().filter(|(span, _)| span.overlaps(*range));
             overlapping.fold(0, |sum: u64, (_, hash)| sum.wrapping_add(*hash))

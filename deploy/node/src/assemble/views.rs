@@ -45,6 +45,7 @@ impl Build<'_> {
     pub(super) fn serve_views(&self, local: &Local, reading: &Reading) {
         let cluster = &reading.cluster;
         let (ingester, gateway, fanout) = (local.ingester.clone(), local.gateway.clone(), reading.fanout.clone());
+        let own = Arc::downgrade(cluster);
         let versions = move |request: DataVersions| {
             if request.tenants.len().saturating_mul(request.ranges.len()) > VERSIONS_MAX {
                 return Err(format!("a request may ask for at most {VERSIONS_MAX} versions"));
@@ -53,7 +54,8 @@ impl Build<'_> {
                 return Ok(None);
             }
             let ranges = Vec::from_iter(request.ranges.iter().map(|(min, max)| TimeRange::new(*min, *max)));
-            let mut sums = vec![0u64; ranges.len()];
+            let Some(cluster) = own.upgrade() else { return Ok(None) };
+            let mut sums = cluster.scope_versions(&ranges);
             for id in &request.tenants {
                 let tenant = tenant(id)?;
                 let head = ingester.iter().map(|ingester| ingester.data_versions(&tenant, &ranges));

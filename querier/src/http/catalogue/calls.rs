@@ -56,6 +56,13 @@ pub(in crate::http) const CALLS: &[Call] = &[
             DEDUP,
             REPLICA_LABELS,
             RESOLUTION,
+            parameter(
+                "cells",
+                Kind::Text,
+                "For caches: the first time and the width in milliseconds, and the number, of ranges of steps. The \
+                 response then ends with `narthexVersions`, the data versions that the evaluation has read for them.",
+                "1709247600000,3600000,1",
+            ),
         ],
         answer: Answered::Data(shapes::RANGE),
     },

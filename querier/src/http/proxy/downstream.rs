@@ -183,9 +183,9 @@ impl Proxy {
 }
 
 /// Bytes of a response, charged to the current read.
-struct Buffer {
-    bytes: Vec<u8>,
-    hold: Hold,
+pub(super) struct Buffer {
+    pub(super) bytes: Vec<u8>,
+    pub(super) hold: Hold,
 }
 
 impl AsRef<[u8]> for Buffer {

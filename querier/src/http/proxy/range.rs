@@ -2,11 +2,12 @@
 
 use super::{
     Proxy,
-    downstream::{Incoming, Outgoing},
+    downstream::{Buffer, Incoming, Outgoing},
 };
 use crate::{
     frontend::{
-        Backend, Cutter, Key, PointKind, RESULT_BYTES_MAX, RangeQuery, Reach, Served, Uncut, Versions, digest, time_of,
+        Backend, CELLS_PARAMETER, CONFIRMING, Cutter, Key, PointKind, RESULT_BYTES_MAX, RangeQuery, Reach, Read,
+        Served, Uncut, VERSIONS_MEMBER, Versions, digest, time_of,
     },
     guards::ClaimAccount,
     http::{
@@ -20,6 +21,7 @@ use crate::{
 };
 use ::http::{HeaderMap, Method, StatusCode, header};
 use axum::{extract::State, response::Response};
+use bytes::Bytes;
 use model::{
     matcher::compiles_quickly,
     quota::{Hold, TRY_AGAIN},
@@ -44,6 +46,9 @@ use std::{
 const ADDRESS_BYTES_MAX: usize = 8000;
 
 const VERSIONS_BYTES_MAX: usize = 1 << 20;
+
+/// The versions of the most cells fit into this many bytes at the end of a response.
+const MEMBER_BYTES_MAX: usize = 8 << 10;
 
 /// Parameters that are not part of a cache key.
 const TIMES: [&str; 4] = ["start", "end", "step", "timeout"];
@@ -150,7 +155,7 @@ impl Remote<'_> {
         let (asked, text) = (self.asked, self.asked.first("query"));
         // These describe one evaluation, or cut its result.
         let is_whole_only = |(name, value): &(String, String)| {
-            ["stats", "limit", "analyze", "explain", "trace"].contains(&&**name)
+            ["stats", "limit", "analyze", "explain", "trace", CELLS_PARAMETER].contains(&&**name)
                 && !["", "0", "false"].contains(&&**value)
         };
         if is_no_store(&asked.headers)
@@ -175,7 +180,11 @@ impl Remote<'_> {
     }
 
     async fn query(&self, steps: Option<TimeRange>, buffer_bytes: usize) -> Result<Incoming, ApiError> {
-        let form = match steps {
+        self.send(self.form_for(steps), true, buffer_bytes).await
+    }
+
+    fn form_for(&self, steps: Option<TimeRange>) -> String {
+        match steps {
             Some(TimeRange { min, max }) => {
                 format!(
                     "{}&start={}&end={}",
@@ -185,8 +194,52 @@ impl Remote<'_> {
                 )
             }
             None => self.form(&[]),
+        }
+    }
+
+    /// Whether the downstream is known not to report data versions.
+    fn is_foreign(&self) -> bool {
+        let (proxy, now) = (self.proxy, self.proxy.env.clock.monotonic());
+        proxy.foreign.holds(&self.caller(), now) && !proxy.native.holds(&self.downstream(), now)
+    }
+
+    fn downstream(&self) -> Key {
+        digest(&[self.proxy.downstream.url.as_bytes()])
+    }
+
+    /// After a failure the query is not split, since the downstream has not said that it may be.
+    async fn request_versions(&self, steps: &[TimeRange]) -> Versions {
+        let (proxy, mut form) = (self.proxy, self.form(&["start", "end", "steps[]"]));
+        form.extend(
+            steps
+                .iter()
+                .map(|steps| format!("&steps[]={},{}", steps.min, steps.max)),
+        );
+        let request = Outgoing::form(Method::POST, "/api/v1/query_versions", form, self.headers.clone());
+        let response = proxy.send(&request, false, VERSIONS_BYTES_MAX).await;
+        let now = proxy.env.clock.monotonic();
+        let is_native = proxy.native.holds(&self.downstream(), now);
+        let Ok(Incoming::Buffered(parts, body)) = response else {
+            return Versions::Unsplittable;
         };
-        self.send(form, true, buffer_bytes).await
+        let is_unknown_route = match parts.status.as_u16() {
+            200 => match serde_json::from_slice::<Envelope<Versions>>(&body) {
+                Ok(reply) => {
+                    proxy.native.record(self.downstream(), now);
+                    return reply.data;
+                }
+                Err(_) => false,
+            },
+            // VictoriaMetrics's status for an unknown path; Narthex's errors are JSON.
+            400 => !body.starts_with(b"{") && body.windows(16).any(|text| text == b"unsupported path"),
+            404 | 405 | 501 => true,
+            _ => false,
+        };
+        match is_unknown_route {
+            _ if is_native || parts.status.is_server_error() && !is_unknown_route => Versions::Unsplittable,
+            true => Versions::Foreign(vec![String::new(); steps.len()]),
+            false => Versions::Unavailable,
+        }
     }
 
     /// Sends a range query, and notes whether the downstream accepted the caller.
@@ -264,6 +317,23 @@ fn cut_matrix(body: &[u8], cutter: &mut Cutter) -> Option<()> {
     Some(())
 }
 
+/// Removes the versions from the end of a response, and returns them.
+fn take_versions(body: &mut Bytes) -> Option<Read> {
+    let tail = body.len().saturating_sub(MEMBER_BYTES_MAX);
+    let mut windows = body[tail..].windows(VERSIONS_MEMBER.len());
+    let start = tail + windows.rposition(|window| window == VERSIONS_MEMBER.as_bytes())?;
+    let list = body[start + VERSIONS_MEMBER.len()..]
+        .trim_ascii_end()
+        .strip_suffix(b"}")?;
+    let read = serde_json::from_slice(list).ok()?;
+    let hold = Hold::of(start).ok()?;
+    *body = Bytes::from_owner(Buffer {
+        bytes: [&body[..start], b"}"].concat(),
+        hold,
+    });
+    Some(read)
+}
+
 /// Whether a response says that the downstream has too much to do at once.
 fn is_overload(status: StatusCode, body: &[u8]) -> bool {
     let says = |text: &str| body.windows(text.len()).any(|window| window == text.as_bytes());
@@ -274,32 +344,52 @@ impl Backend for Remote<'_> {
     type Response = Result<Incoming, ApiError>;
 
     async fn versions(&self, steps: &[TimeRange]) -> Versions {
-        let (proxy, foreign) = (self.proxy, || Versions::Foreign(vec![String::new(); steps.len()]));
-        if proxy.foreign.holds(&self.caller(), proxy.env.clock.monotonic()) {
-            return foreign();
+        match self.is_foreign() {
+            true => Versions::Foreign(vec![String::new(); steps.len()]),
+            false => self.request_versions(steps).await,
         }
-        let mut form = self.form(&["start", "end", "steps[]"]);
-        form.extend(
-            steps
-                .iter()
-                .map(|steps| format!("&steps[]={},{}", steps.min, steps.max)),
+    }
+
+    /// Behind a load balancer, only the querier that evaluates can tell which versions it has read.
+    async fn evaluate_cells(
+        &self,
+        steps: Option<TimeRange>,
+        cells: &[TimeRange],
+        before: &[String],
+    ) -> (Self::Response, Read) {
+        let is_foreign = before.iter().all(String::is_empty);
+        if is_foreign && self.is_foreign() {
+            return (self.evaluate(steps).await, vec![Some(String::new()); cells.len()]);
+        }
+        let step_ms = range_of(self.asked).map_or(0, |(_, _, step_ms)| step_ms);
+        let (first, width) = (cells[0].min, cells[0].max - cells[0].min + step_ms);
+        let form = format!(
+            "{}&{CELLS_PARAMETER}={first},{width},{}",
+            self.form_for(steps.or(self.aligned)),
+            cells.len()
         );
-        let request = Outgoing::form(Method::POST, "/api/v1/query_versions", form, self.headers.clone());
-        let Ok(Incoming::Buffered(parts, body)) = proxy.send(&request, false, VERSIONS_BYTES_MAX).await else {
-            return Versions::Unavailable;
+        let mut response = self.send(form, true, RESULT_BYTES_MAX).await;
+        let read = match &mut response {
+            Ok(Incoming::Buffered(parts, body)) if parts.status == StatusCode::OK => take_versions(body),
+            _ => Some(Read::new()),
         };
-        let is_unknown_route = match parts.status.as_u16() {
-            200 => return serde_json::from_slice(&body).map_or(Versions::Unavailable, |reply: Envelope<_>| reply.data),
-            // VictoriaMetrics's status for an unknown path; Narthex's errors are JSON.
-            400 => !body.starts_with(b"{") && body.windows(16).any(|text| text == b"unsupported path"),
-            404 | 405 | 501 => true,
-            _ => false,
+        let read = match read {
+            Some(read) if !is_foreign => read,
+            _ if before.iter().any(|version| version.starts_with(CONFIRMING)) => Read::new(),
+            Some(read) if read.is_empty() => read,
+            // Another server, or an earlier release. A route that is still unknown after a query has succeeded was not
+            // just missing for a moment.
+            _ => {
+                let read = self.request_versions(cells).await.unchanged(before);
+                if is_foreign && read.iter().all(Option::is_some) {
+                    self.proxy
+                        .foreign
+                        .record(self.caller(), self.proxy.env.clock.monotonic());
+                }
+                read
+            }
         };
-        if !is_unknown_route {
-            return Versions::Unavailable;
-        }
-        proxy.foreign.record(self.caller(), proxy.env.clock.monotonic());
-        foreign()
+        (response, read.into_iter().take(cells.len()).collect())
     }
 
     async fn evaluate(&self, steps: Option<TimeRange>) -> Self::Response {
@@ -308,7 +398,11 @@ impl Backend for Remote<'_> {
 
     fn cut(&self, response: &Self::Response, cutter: &mut Cutter) -> Result<(), Uncut> {
         match response {
-            Ok(Incoming::Buffered(parts, body)) if is_overload(parts.status, body) => Err(Uncut::Refused),
+            Ok(Incoming::Buffered(parts, body))
+                if parts.status == StatusCode::UNPROCESSABLE_ENTITY || is_overload(parts.status, body) =>
+            {
+                Err(Uncut::Refused)
+            }
             Ok(Incoming::Buffered(parts, _)) if parts.status != StatusCode::OK => Err(Uncut::Error),
             Ok(Incoming::Buffered(parts, body)) if !is_no_store(&parts.headers) => {
                 let _hold = Hold::of(CUT_BYTES_PER_BYTE * body.len()).map_err(|_| Uncut::Refused)?;

@@ -1,0 +1,52 @@
+//! The part of a data version that lies in the querier: a read skips an endpoint by its last description.
+
+use super::Endpoint;
+use futures::future::{Either, select};
+use model::time::TimeRange;
+use std::{
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    pin::pin,
+    time::Duration,
+};
+
+/// How long a query waits for a new description.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(100);
+
+impl Endpoint {
+    /// For each range, a hash of what decides whether a read of it skips this endpoint.
+    pub(crate) fn scope_versions(&self, ranges: &[TimeRange]) -> Vec<u64> {
+        let info = self.shared.health.read().info.clone();
+        // Ring members are never skipped.
+        let Some(info) = info.filter(|_| self.shared.settings.between_nodes.is_none()) else {
+            return vec![0; ranges.len()];
+        };
+        let mut common = DefaultHasher::new();
+        (info.serves_series, &info.label_sets).hash(&mut common);
+        let version = |range: &TimeRange| {
+            let (mut hasher, held) = (common.clone(), info.range.intersect(*range));
+            (!held.is_empty()).then_some((held.min, held.max)).hash(&mut hasher);
+            hasher.finish()
+        };
+        ranges.iter().map(version).collect()
+    }
+
+    /// Renews the description of a Narthex process that seems to lack a part of `range`. The parts of a query would
+    /// otherwise skip it where the whole query does not.
+    pub(crate) async fn refresh_scope(&self, range: TimeRange) {
+        let shared = &self.shared;
+        let info = {
+            let health = shared.health.read();
+            health
+                .info
+                .clone()
+                .filter(|_| health.check(shared.env.clock.monotonic()).is_ok())
+        };
+        if shared.settings.between_nodes.is_none()
+            && info.is_some_and(|info| info.isolates_tenants && info.range.intersect(range) != range)
+            && let Either::Left((Ok(info), _)) =
+                select(pin!(shared.client.info()), shared.env.clock.sleep(REFRESH_TIMEOUT)).await
+        {
+            let _ = shared.told_of_itself(Ok(info));
+        }
+    }
+}

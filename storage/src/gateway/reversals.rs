@@ -1,0 +1,74 @@
+//! Remembers where a change to the served blocks was undone, so that a data version does not return to an earlier one.
+
+use super::remote::RemoteBlock;
+use crate::chunk::windows::with_neighbours;
+use model::{tenant::Tenant, time::TimeRange};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
+use ulid::Ulid;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// Beyond this, a tenant's entries become one, which only invalidates more than necessary.
+const ENTRIES_MAX: usize = 256;
+
+/// The served blocks of each tenant, and those among them that are replaced.
+type Served<'a> = (&'a HashMap<Tenant, Vec<Arc<RemoteBlock>>>, &'a HashSet<Ulid>);
+
+/// For each tenant, time spans with a number that is added to their versions.
+#[derive(Default, Clone)]
+pub(super) struct Reversals(HashMap<Tenant, Vec<(TimeRange, u64)>>);
+
+/// The times in which a block can change a result.
+pub(super) fn reach(block: &RemoteBlock) -> TimeRange {
+    with_neighbours(block.meta().range(), block.meta().resolution())
+}
+
+impl Reversals {
+    pub(super) fn of(&self, tenant: &Tenant) -> &[(TimeRange, u64)] {
+        self.0.get(tenant).map_or(&[], Vec::as_slice)
+    }
+
+    /// With the changes of one sync. New blocks, compactions and new deletions only lead forward, and add nothing.
+    pub(super) fn after(mut self, (before, was_replaced): Served<'_>, (now, is_replaced): Served<'_>) -> Self {
+        for (tenant, old_blocks) in before {
+            let new_blocks = now.get(tenant).map_or(&[][..], Vec::as_slice);
+            let by_id: HashMap<Ulid, &RemoteBlock> = new_blocks.iter().map(|new| (new.ulid(), &**new)).collect();
+            for old in old_blocks {
+                let (id, deletions) = (old.ulid(), old.deletions.selectors());
+                let succeeds = |new: &Arc<RemoteBlock>| {
+                    new.meta().resolution() == old.meta().resolution()
+                        && new.sources.len() > old.sources.len()
+                        && old.sources.iter().all(|source| new.has_source(source))
+                };
+                let is_forward = match by_id.get(&id) {
+                    Some(new) => {
+                        (is_replaced.contains(&id) || !was_replaced.contains(&id))
+                            && new.visible == old.visible
+                            && new.deletions.selectors().starts_with(deletions)
+                    }
+                    None => was_replaced.contains(&id) || new_blocks.iter().any(succeeds),
+                };
+                if !is_forward {
+                    self.add(tenant, id, reach(old));
+                }
+            }
+        }
+        self
+    }
+
+    fn add(&mut self, tenant: &Tenant, block: Ulid, span: TimeRange) {
+        let entries = self.0.entry(tenant.clone()).or_default();
+        let earlier = entries.iter().filter(|(other, _)| other.overlaps(span));
+        let seed = earlier.fold(0u64, |sum, (_, number)| sum.wrapping_add(*number));
+        entries.push((span, xxh3_64_with_seed(&block.to_bytes(), seed)));
+        if entries.len() > ENTRIES_MAX {
+            let join = |(a, sum): (TimeRange, u64), (b, number): (TimeRange, u64)| {
+                let hull = TimeRange::new(a.min.min(b.min), a.max.max(b.max));
+                (hull, xxh3_64_with_seed(&number.to_le_bytes(), sum))
+            };
+            *entries = Vec::from_iter(entries.iter().copied().reduce(join));
+        }
+    }
+}
