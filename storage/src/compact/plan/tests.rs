@@ -205,20 +205,20 @@ fn raw_blocks_do_not_grow_into_windows_whose_raw_data_has_expired() {
         ..raw(9, 0..96)
     };
     for (name, backfill, expected) in [
-        ("in the expired time", vec![2..4], vec![(2, 2), (48, 48)]),
-        ("at two times", vec![2..4, 6..8], vec![(2, 2), (6, 2), (48, 48)]),
-        ("ring copies", vec![2..4, 2..4], vec![(2, 2), (48, 48)]),
-        ("across the edge", vec![40..56], vec![(40, 16), (48, 48)]),
-        ("in no aligned range", vec![-10..56], vec![(-10, 66), (48, 48)]),
-        ("beside raw data", vec![50..52], vec![(48, 48)]),
+        ("in the expired time", vec![(2, 4)], vec![(2, 2), (48, 48)]),
+        ("at two times", vec![(2, 4), (6, 8)], vec![(2, 2), (6, 2), (48, 48)]),
+        ("ring copies", vec![(2, 4), (2, 4)], vec![(2, 2), (48, 48)]),
+        ("across the edge", vec![(40, 56)], vec![(40, 16), (48, 48)]),
+        ("in no aligned range", vec![(-10, 56)], vec![(-10, 66), (48, 48)]),
+        ("beside raw data", vec![(50, 52)], vec![(48, 48)]),
         (
             "all of these",
-            vec![2..4, 40..56, 60..62],
+            vec![(2, 4), (40, 56), (60, 62)],
             vec![(2, 2), (40, 16), (48, 48)],
         ),
     ] {
         let mut blocks = vec![windows.clone(), raw(1, 48..96)];
-        blocks.extend((2..).zip(backfill).map(|(number, hours)| raw(number, hours)));
+        blocks.extend((2..).zip(backfill).map(|(number, (min, max))| raw(number, min..max)));
         let (all, blocks) = forecast(blocks, &policy(90 * DAY, [0; 3]));
         assert_eq!((spans(&blocks, 0), all.obstacles), (expected, vec![]), "{name}");
     }
