@@ -175,6 +175,34 @@ pub(crate) fn commit_late(core: &Core, batch: &WriteBatch, committed: &mut Commi
     wal.submit(&mut log);
 }
 
+/// Appends samples of known series that were copied from other replicas, and returns how many. It leaves out those that
+/// a write has overtaken, which would go to the out-of-order buffers.
+pub(crate) fn append_missed(core: &Core, batch: &WriteBatch) -> u64 {
+    let Some(wal) = core.wal() else { return 0 };
+    let (durable, now, mut committed) = (wal.durable(), core.env.clock.now(), Committed::default());
+    let mut committer = core.committer.lock_behind();
+    let mut log = wal.log();
+    log.prepare();
+    let tenant = core.ensure_tenant(&mut committer, &batch.tenant, now);
+    let state = &mut committer.tenants[tenant as usize];
+    let acceptable = state.advance(now, &core.settings);
+    let step = Step {
+        core,
+        batch,
+        tenant,
+        acceptable,
+        durable,
+    };
+    let oldest_before = std::mem::replace(&mut state.oldest, i64::MAX);
+    let mut late = LateStep::refusing(core, &batch.tenant, acceptable);
+    step.resolve(&mut committer, &mut log, &mut committed);
+    step.floats(&mut committer, &mut log, &mut committed, &mut late);
+    step.histograms(&mut committer, &mut log, &mut committed, &mut late);
+    committer.tenants[tenant as usize].end_commit(oldest_before);
+    wal.submit(&mut log);
+    committed.written
+}
+
 /// One commit under way.
 struct Step<'a> {
     core: &'a Core,

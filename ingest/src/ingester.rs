@@ -52,6 +52,7 @@ mod coverage;
 mod series_limits;
 mod health;
 mod deletions;
+mod holes;
 #[cfg(test)]
 mod tests;
 

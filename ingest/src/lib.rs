@@ -20,6 +20,7 @@ mod wal;
 mod series_admission;
 mod state;
 mod commit;
+mod holes;
 mod select;
 mod checkpoint;
 mod replay;
@@ -32,6 +33,7 @@ mod any_bytes;
 mod bench;
 
 pub use head::HeadMemory;
+pub use holes::Replicas;
 pub use ingester::{Ingester, OpenError, ReplayProgress};
 pub use labelled::Labelled;
 pub use maintenance::CutError;

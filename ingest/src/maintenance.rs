@@ -14,6 +14,7 @@ mod ship;
 mod local_retention;
 mod undo;
 mod deletions;
+mod holes;
 pub(crate) mod recovery;
 
 use crate::{
@@ -273,6 +274,7 @@ impl Maintenance {
     pub(crate) async fn delete(self: &Arc<Self>, deletion: Deletion) -> Result<Deleted, AdminError> {
         let deleted = self.in_turn(async move |this| {
             let deleted = this.delete_everywhere(deletion.clone()).await;
+            this.keep_unfilled(&deletion);
             this.note_change(&deletion);
             deleted
         });

@@ -158,6 +158,8 @@ pub(crate) struct TenantState {
     pub(crate) ends: Ends,
     /// The writes and deletions that may invalidate cached query results.
     pub(crate) changes: Changes,
+    /// The newest time that a deletion without a record may have reached, here or on another replica.
+    pub(crate) deleted_until: Timestamp,
     /// Series created since the start, by replay too.
     pub(crate) series_created: u64,
     /// About what the replay has put into memory for it, without samples.
@@ -224,6 +226,7 @@ impl TenantState {
             oldest: i64::MAX,
             ends: Ends::default(),
             changes: Changes::default(),
+            deleted_until: i64::MIN,
             series_created: 0,
             replayed_bytes: 0,
             behind: None,

@@ -106,6 +106,16 @@ impl Replicator {
         self.view.read().as_ref().map(|view| Arc::clone(&view.placement))
     }
 
+    /// The placement that is followed and this node's number in it, if it takes series.
+    pub fn own_placement(&self) -> Option<(Arc<Placement>, NodeIndex)> {
+        let view = self.view.read().clone()?;
+        let own = view
+            .takers
+            .iter()
+            .position(|taker| matches!(taker, view::Taker::Near))?;
+        Some((Arc::clone(&view.placement), own as NodeIndex))
+    }
+
     /// The number of this process, by which others know that two addresses lead to it.
     pub fn process(&self) -> u64 {
         self.shared.process

@@ -115,6 +115,12 @@ impl<'a> LateStep<'a> {
         }
     }
 
+    /// A step that stores nothing, because it takes every sample for one of the future.
+    pub(crate) fn refusing(core: &'a Core, tenant: &'a Tenant, mut acceptable: Acceptable) -> Self {
+        acceptable.max = Timestamp::MIN;
+        Self::new(core, tenant, acceptable, None, 0)
+    }
+
     /// Judges a sample that is not newer than the newest of its series and, when it is new, stores it.
     pub(crate) fn sample(&mut self, shard: &mut Shard, place: usize, at: Timestamp, value: LateValue) -> Judged {
         match known(shard, place, at, &value) {

@@ -155,15 +155,6 @@ impl Hot {
         2 + usize::from(self.words) * 8 + usize::from(self.register_bits.div_ceil(8))
     }
 
-    /// What staggers the end of the open chunk. Series numbers differ between replicas; scrape times do not, and they
-    /// differ between targets.
-    fn stagger(&self) -> u64 {
-        match self.is_replicated {
-            true => (self.open_begin() as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32,
-            false => self.number,
-        }
-    }
-
     /// Whether the open chunk must end before a sample at `at`. Chunks are about as long as Prometheus's, so that blocks look like its own.
     #[inline(always)]
     pub(crate) fn must_cut(&mut self, at: Timestamp) -> bool {
@@ -174,7 +165,10 @@ impl Hot {
             return true;
         }
         if self.count == PREDICT_AT {
-            self.end = predict_end(self.span, self.end, self.stagger());
+            self.end = match self.is_replicated {
+                true => aligned_end(self.open_begin(), self.span),
+                false => predict_end(self.span, self.end, self.number),
+            };
         }
         at.saturating_sub(self.open_begin()) >= i64::from(self.end) || self.count >= SAMPLES_MAX
     }
@@ -517,6 +511,25 @@ fn predict_end(span: u32, end: u32, number: u64) -> u32 {
     (f64::from(end) / parts.floor() * (1.0 - shorter)) as u32
 }
 
+/// [`predict_end`] for a replica. The ends lie on a grid that depends only on the scrape interval, so copies that began a
+/// chunk at different samples, after a missed write or an early cut, begin a later one together again.
+///
+/// The grid is staggered by the offset of the scrapes within their interval, which differs between targets.
+fn aligned_end(begin: Timestamp, span: u32) -> u32 {
+    let measured = i64::from(span) / i64::from(PREDICT_AT - 1);
+    // Rounding removes the jitter of the scrapes.
+    let unit = if measured < 875 { 10 } else { 250 };
+    let interval = ((measured + unit / 2) / unit * unit).max(1);
+    let parts = (BLOCK_RANGE_MS / (interval * CHUNK_SAMPLES as i64)).max(1);
+    let length = BLOCK_RANGE_MS / parts;
+    let shift = begin.rem_euclid(interval) * length / (6 * interval);
+    let offset = begin.rem_euclid(BLOCK_RANGE_MS);
+    match (offset + i64::from(span) + shift) / length + 1 {
+        part if part < parts => (part * length - shift - offset) as u32,
+        _ => window_end(begin),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -641,6 +654,34 @@ mod tests {
         };
         assert_ne!(ends(1), ends(20 * NEIGHBOURS));
         assert_eq!(replica(1), replica(20 * NEIGHBOURS));
+    }
+
+    #[test]
+    fn replicas_end_their_chunks_together_again_after_a_hole() {
+        // The scrapes that begin a chunk, for a target with this offset and some jitter.
+        let begins = |offset: i64, missed: std::ops::Range<i64>| {
+            let (mut hot, mut blocks, mut first) = (Hot::new(1, 0), Blocks::new(), 0);
+            hot.is_replicated = true;
+            let begins = |index: &i64| {
+                let at = index * 15_000 + offset + index * index % 8;
+                if hot.must_cut(at) {
+                    hot.close(&mut blocks, first);
+                }
+                let begins = hot.append(&mut blocks, at, 0);
+                first = if begins { hot.first_block(&blocks) } else { first };
+                begins
+            };
+            Vec::from_iter((0..480).filter(|index| !missed.contains(index)).filter(begins))
+        };
+        assert_eq!(begins(100, 0..0), [0, 120, 240, 360]);
+        assert_eq!(begins(7600, 0..0), [0, 110, 230, 350]);
+        for offset in [100, 7600] {
+            let whole = begins(offset, 0..0);
+            assert_eq!(begins(offset, 50..60), whole);
+            for missed in [0..50, 0..100, 10..14, 105..125] {
+                assert_eq!(begins(offset, missed.clone()).last(), whole.last(), "{missed:?}");
+            }
+        }
     }
 
     fn ends_of(mut hot: Hot) -> Vec<(i64, u16)> {

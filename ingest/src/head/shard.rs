@@ -7,9 +7,11 @@ mod delete;
 mod idle;
 mod known;
 mod read;
+mod splice;
 mod window;
 
 pub(crate) use known::{Lookup, is_same_histogram};
+pub(crate) use splice::{Sample, decode_samples};
 
 use super::{
     chunk::{Blocks, FLAG_FREE, FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS, Hashed, Hot, NEVER, Paused},

@@ -105,6 +105,9 @@ impl Maintenance {
                 uncovered.extend(blocks.iter().map(|local| local.ulid));
             }
             let deleted = this.apply_record(record, deletion.clone()).await;
+            if deleted.is_err() || !request.has_members() {
+                this.keep_unfilled(&deletion);
+            }
             this.note_change(&deletion);
             deleted
         });

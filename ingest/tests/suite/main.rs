@@ -12,6 +12,7 @@ mod delete;
 mod ended;
 mod histograms;
 mod history;
+mod holes;
 mod inventories;
 mod lost_blocks;
 mod many_tenants;

@@ -20,6 +20,7 @@ mod recover;
 mod gaps;
 mod identity;
 mod repair;
+mod holes;
 mod backfill;
 mod outages;
 mod cost;

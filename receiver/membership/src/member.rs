@@ -27,6 +27,7 @@ mod gossip;
 mod file;
 mod custody;
 mod repair;
+mod holes;
 pub mod http;
 mod lifecycle;
 mod usage;
@@ -382,9 +383,13 @@ impl Membership {
         let has_ring = self.has_ring();
         let asked = (self.group.clone(), self.bucket.clone(), self.gossip.clone());
         let served = self.served.clone();
+        let (gate, process) = (self.gate.clone(), self.replicator.process());
         let answerer: Answerer = Arc::new(move |question| {
             if let Some((prefix, respond)) = served.lock().iter().find(|(prefix, _)| question.starts_with(prefix)) {
                 return Box::pin(std::future::ready(Ok(respond(&question[prefix.len()..]))));
+            }
+            if has_ring && question.starts_with(holes::PREFIX) {
+                return Box::pin(holes::respond(gate.clone(), process, question));
             }
             let asked = has_ring.then(|| asked.clone());
             Box::pin(async move {

@@ -119,6 +119,9 @@ impl Build<'_> {
         let peers = GrpcPeers::verified(self.security.clone(), membership.verifier());
         membership.share_limits(Arc::new(peers), self.stop.clone());
         membership.follow(&self.settings.base, self.stop.clone());
+        if self.settings.cluster_fill_holes {
+            membership.fill_holes(self.stop.clone(), &mut self.registry);
+        }
         Ok(Some(membership))
     }
 

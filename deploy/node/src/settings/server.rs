@@ -38,6 +38,11 @@ pub struct ServerSettings {
     #[arg(long = "query.distributed", env = "NARTHEX_QUERY_DISTRIBUTED", value_name = "BOOL", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Querying")]
     pub query_distributed: bool,
 
+    /// After missed writes, copy the samples that this member lacks from the other members' heads, so that queries can
+    /// read one copy of each series again
+    #[arg(long = "cluster.fill-holes", env = "NARTHEX_CLUSTER_FILL_HOLES", value_name = "BOOL", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Cluster")]
+    pub cluster_fill_holes: bool,
+
     /// Data directory of a stopped Thanos receiver or ruler. At start-up, its WAL and the blocks that it has not uploaded
     /// are imported into the bucket; default: --data.dir
     #[arg(

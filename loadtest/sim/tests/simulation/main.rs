@@ -88,6 +88,8 @@ fn seeds_pass() {
     let failed = results.iter().filter(|result| result.is_err()).count();
     assert!(!results.is_empty(), "NARTHEX_SEEDS names no seed");
     assert_eq!(failed, 0, "`make sim SEED=N` replays a seed with its log");
+    let has_filled = totals.contains_key("holes_filled");
+    assert!(has_filled || results.len() < 4, "no member copied missed samples");
 }
 
 #[test]

@@ -28,6 +28,7 @@ const DRILLS_END: Duration = Duration::from_secs(85);
 const DEADLINE: Duration = Duration::from_secs(400);
 
 const CACHE_HITS: &str = "narthex_frontend_cache_hits_total ";
+const SAMPLES_FILLED: &str = "narthex_ingest_samples_filled_total ";
 
 /// Returns the report of a run that kept all guarantees.
 pub(crate) fn run(seed: u64) -> Result<String> {
@@ -140,6 +141,11 @@ async fn drive(operator: &Operator<'_>) -> Result<()> {
             .await?;
         }
     }
+    for machine in cluster.with_role(&[Role::Receive]) {
+        if counter(&machine, SAMPLES_FILLED).await > 0 {
+            world::trace("holes_filled", machine.ip);
+        }
+    }
     // A run that has not come this far would prove little.
     operator
         .last_response
@@ -168,17 +174,22 @@ async fn drive(operator: &Operator<'_>) -> Result<()> {
                 .map(|tenant| expect_complete(operator, tenant, &machine, Query::History)),
         )
         .await?;
-        let metrics = machine.get("/metrics").await;
-        let lines = metrics.iter().flat_map(|(_, text)| text.lines());
-        let has_hit = lines
-            .filter_map(|line| line.strip_prefix(CACHE_HITS))
-            .any(|count| count != "0");
+        let has_hit = counter(&machine, CACHE_HITS).await > 0;
         if round >= 3 && (has_hit || is_reckless) {
             break;
         }
         world::sleep_ms(500..501).await;
     }
     Ok(())
+}
+
+/// The value of a counter; 0 if the machine does not respond.
+async fn counter(machine: &Machine, name: &str) -> u64 {
+    let metrics = machine.get("/metrics").await;
+    let mut lines = metrics.iter().flat_map(|(_, text)| text.lines());
+    lines
+        .find_map(|line| line.strip_prefix(name)?.parse().ok())
+        .unwrap_or(0)
 }
 
 /// Repeats a query until it has no warning, except about the disks that a reckless operator has lost.

@@ -1,0 +1,207 @@
+//! Inserts missed samples among the in-order samples of a series. The chunks are encoded again, as if the samples had
+//! arrived in time, so they equal those of a replica that missed nothing.
+
+use super::Shard;
+use crate::head::{
+    chunk::{FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS},
+    late::LateValue,
+};
+use model::{
+    histogram::{Histogram, ResetHint},
+    sample::SampleBuffer,
+    time::{TimeRange, Timestamp},
+};
+use storage::chunk::{self, ChunkError, HistogramChunk};
+
+/// The byte of a histogram chunk that tells whether the counter was reset before its first sample.
+const RESET_HEADER: usize = 2;
+
+/// A sample of either type.
+pub(crate) type Sample = (Timestamp, LateValue);
+
+/// Appends the samples of a chunk.
+pub(crate) fn decode_samples(encoding: u8, data: &[u8], out: &mut Vec<Sample>) -> Result<(), ChunkError> {
+    let mut buffer = SampleBuffer::default();
+    chunk::decode(encoding, data, TimeRange::ALL, &mut buffer)?;
+    let floats = buffer.values.iter().map(|value| LateValue::Float(value.to_bits()));
+    out.extend(buffer.timestamps.iter().copied().zip(floats));
+    let histograms = buffer.histograms.into_iter();
+    out.extend(histograms.map(|sample| (sample.at, LateValue::Histogram(sample.histogram))));
+    Ok(())
+}
+
+impl Shard {
+    /// Inserts samples, which ascend, and retains those that it inserted. It leaves out those at a known timestamp, after
+    /// the newest sample, or before the end of a chunk that is in a block.
+    pub(crate) fn splice(&mut self, place: usize, missed: &mut Vec<Sample>) {
+        let Some(open) = self.open_chunk(place) else {
+            return missed.clear();
+        };
+        let sealed = &self.cold[place].sealed;
+        let uncut = sealed
+            .iter()
+            .rposition(|chunk| chunk.block != 0)
+            .map_or(0, |cut| cut + 1);
+        let cut_until = uncut.checked_sub(1).map(|cut| sealed[cut].max_time());
+        missed.retain(|(at, _)| {
+            Some(*at) > cut_until && *at < open.max_time && self.late.lookup(place, *at, &self.sealed).is_none()
+        });
+        let Some(&(oldest, _)) = missed.first() else { return };
+        // The chunk that was open when the oldest was missed, and all later ones.
+        let begun = sealed.partition_point(|chunk| chunk.min_time < oldest) + usize::from(open.min_time < oldest);
+        let first = begun.saturating_sub(1).max(uncut);
+        let mut open_data = Vec::new();
+        self.copy_open(place, &mut open_data);
+        let chunks = sealed[first..].iter();
+        let chunks = chunks.map(|chunk| (chunk.encoding, self.sealed.view(chunk)));
+        let (mut samples, mut header) = (Vec::new(), None);
+        for (encoding, data) in chunks.chain([(open.encoding, &open_data[..])]) {
+            header = header.or(data.get(RESET_HEADER).copied());
+            if decode_samples(encoding, data, &mut samples).is_err() {
+                return missed.clear();
+            }
+        }
+        missed.retain(|(at, _)| samples.binary_search_by_key(at, |(at, _)| *at).is_err());
+        if missed.is_empty() {
+            return;
+        }
+        let header = header.filter(|_| samples.first().is_some_and(|(at, _)| *at < missed[0].0));
+        samples.extend_from_slice(missed);
+        samples.sort_by_key(|(at, _)| *at);
+        self.encode_again(place, first, &samples, header);
+    }
+
+    /// Replaces the chunks from `first` on. `header` is the [`RESET_HEADER`] to keep if a histogram comes first.
+    fn encode_again(&mut self, place: usize, first: usize, samples: &[Sample], mut header: Option<u8>) {
+        let (hot, cold) = (&mut self.hot[place], &mut self.cold[place]);
+        // The WAL encodes the next float against this one.
+        let last_bits = hot.last_bits;
+        hot.close(&mut self.blocks, cold.first_block);
+        hot.flags &= !(FLAG_HISTOGRAM | FLAG_OPEN_HISTOGRAMS);
+        self.histograms.remove(&place);
+        cold.sealed.drain(first..).for_each(|chunk| self.sealed.remove(&chunk));
+        if let Some(hashed) = self.hashed.get_mut(place) {
+            *hashed = Default::default();
+        }
+        for (at, value) in samples {
+            match (value, header.take()) {
+                (LateValue::Float(bits), _) => _ = self.append_float(place, *at, *bits),
+                (LateValue::Histogram(histogram), header) => {
+                    self.append_histogram(place, *at, histogram);
+                    if let Some(chunk) = header.and_then(|header| begin_with_header(*at, histogram, header)) {
+                        self.histograms.insert(place, chunk);
+                    }
+                }
+            }
+        }
+        self.hot[place].last_bits = last_bits;
+    }
+}
+
+/// A chunk that begins with a known [`RESET_HEADER`], which came from a previous chunk that may have left the head.
+fn begin_with_header(at: Timestamp, histogram: &Histogram, header: u8) -> Option<HistogramChunk> {
+    let reset = Histogram {
+        reset_hint: ResetHint::Reset,
+        ..histogram.clone()
+    };
+    let same = HistogramChunk::begin(at, histogram, None);
+    let candidates = [
+        HistogramChunk::begin(at, histogram, Some(&same)),
+        HistogramChunk::begin(at, &reset, None),
+    ];
+    let mut candidates = candidates.into_iter();
+    candidates.find(|chunk| chunk.data().get(RESET_HEADER) == Some(&header))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::head::chunk::Hot;
+    use model::{histogram::Span, sample::STALE_NAN_BITS};
+    use proptest::prelude::*;
+    use std::sync::Arc;
+
+    fn shard_of<'a>(samples: impl IntoIterator<Item = &'a Sample>) -> Shard {
+        let mut shard = Shard::counting(Arc::default());
+        shard.insert(0, Hot::new(1, 0));
+        shard.hot[0].is_replicated = true;
+        append(&mut shard, samples);
+        shard
+    }
+
+    fn append<'a>(shard: &mut Shard, samples: impl IntoIterator<Item = &'a Sample>) {
+        for (at, value) in samples {
+            match value {
+                LateValue::Float(bits) => shard.append_float(0, *at, *bits),
+                LateValue::Histogram(histogram) => shard.append_histogram(0, *at, histogram),
+            };
+        }
+    }
+
+    /// Runs of floats and of counter histograms, with resets and staleness markers.
+    fn series(runs: &[(bool, usize)], jitter: i64) -> Vec<Sample> {
+        let mut samples = Vec::new();
+        for &(is_histogram, length) in runs {
+            for step in 0..length {
+                let (number, count) = (samples.len() as i64, (step % 170 * 1000) as f64);
+                let histogram = Histogram {
+                    integer: true,
+                    count: 2.0 * count,
+                    sum: count / 7.0,
+                    positive_spans: vec![Span { offset: 0, length: 2 }],
+                    positive_buckets: vec![count; 2],
+                    ..Histogram::default()
+                };
+                let value = match (is_histogram, step + 1 == length) {
+                    (_, true) => LateValue::Float(STALE_NAN_BITS),
+                    (true, _) => LateValue::Histogram(Arc::new(histogram)),
+                    (false, _) => LateValue::Float((count / 7.0).to_bits()),
+                };
+                samples.push((number * 15_000 + number * number % 7 * jitter, value));
+            }
+        }
+        samples
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 64, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+        #[test]
+        fn filled_chunks_equal_those_without_a_hole(
+            runs in proptest::collection::vec((any::<bool>(), 4usize..400), 1..4),
+            holes in proptest::collection::vec((0usize..1200, 1usize..40), 1..4),
+            (jitter, later) in (0i64..3, 0usize..100),
+        ) {
+            let all = series(&runs, jitter);
+            let (before, after) = all.split_at(all.len() - later % (all.len() / 2));
+            let is_missed = |index: usize| {
+                let has = |(from, length): &(usize, usize)| (from % before.len()..).take(*length).any(|at| at == index);
+                index + 1 < before.len() && holes.iter().any(has)
+            };
+            let of = |missed: bool| (0..).zip(before).filter(move |(index, _)| is_missed(*index) == missed);
+            let mut shard = shard_of(of(false).map(|(_, sample)| sample));
+            shard.contents(0, TimeRange::ALL, 7);
+            let mut offered = before.to_vec();
+            shard.splice(0, &mut offered);
+            prop_assert_eq!(offered.len(), of(true).count());
+            append(&mut shard, after);
+            let mut whole = shard_of(&all);
+            prop_assert_eq!(shard.all_chunks(0), whole.all_chunks(0));
+            prop_assert_eq!(shard.contents(0, TimeRange::ALL, 7), whole.contents(0, TimeRange::ALL, 7));
+        }
+    }
+
+    #[test]
+    fn known_cut_and_newer_timestamps_are_left_out() {
+        let float = |at: Timestamp, bits| (at, LateValue::Float(bits));
+        let mut shard = shard_of(&[float(10, 1), float(30, 1)]);
+        shard.mark_window(0, &[0], (0, 100), 7);
+        append(&mut shard, &[float(50, 1), float(80, 1)]);
+        shard.insert_late(0, 60, LateValue::Float(1));
+        let mut offered = Vec::from_iter((1..10).map(|step| float(step * 10, 2)));
+        shard.splice(0, &mut offered);
+        assert_eq!(offered, [float(40, 2), float(70, 2)]);
+        let read = crate::head::late::merged(&mut shard.all_chunks(0)).unwrap();
+        assert_eq!(read.timestamps, [10, 30, 40, 50, 60, 70, 80]);
+        assert_eq!(read.values, [1, 1, 2, 1, 1, 2, 1].map(f64::from_bits));
+    }
+}

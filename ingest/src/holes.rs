@@ -1,0 +1,374 @@
+//! Fills the holes that missed writes left in the head, from the heads of the other replicas.
+//!
+//! Series are compared a page at a time, by the digests of their chunks, and peers return the chunks that differ. A
+//! sample is taken only if a write quorum of the peers hold it with the same value, so it is durable without this
+//! replica and cannot change a vote. No series is created.
+
+pub(crate) mod messages;
+
+use crate::{
+    codec::Cursor,
+    commit::append_missed,
+    head::{
+        late::LateValue,
+        shard::{Sample, decode_samples, is_same_histogram, place},
+    },
+    state::Core,
+};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use messages::{ChunkData, RESPONSE_BYTES_MAX, Request, chunks_since, digest_of, read_chunks};
+use model::{
+    external::rewrite_selectors,
+    label::Labels,
+    matcher::Matcher,
+    memory::{Charge, Consumer, Demand},
+    push::{SeriesId, WriteBatch},
+    sample::{FloatSample, HistogramSample},
+    tenant::Tenant,
+    time::{TimeRange, Timestamp, block_start},
+};
+use std::{collections::BTreeMap, mem::discriminant};
+use storage::chunk::{Chunks, is_histogram, sample_count};
+
+/// A page ends at this many series, or when their labels and digests take this many bytes.
+const PAGE_SERIES: usize = 1024;
+const PAGE_BYTES: usize = 256 << 10;
+
+/// Samples that are newer than their series are committed in batches of about this size.
+const BATCH_SAMPLES: usize = 1024;
+
+/// Decoding makes a chunk of histograms at most this many times larger.
+const HISTOGRAM_GROWTH: usize = 64;
+
+/// The other replicas of an ingester's series. Peers are known by number.
+pub trait Replicas: Send + Sync {
+    /// How many replicas make a write quorum; `None` once fewer peers than that are left.
+    fn quorum(&self) -> Option<usize>;
+
+    /// For each series, the available peers that own it; none if this ingester does not own it.
+    fn peers_of(&self, tenant: &Tenant, series: &[Labels]) -> Vec<Vec<usize>>;
+
+    /// Passes a request to a peer's [`Ingester::differing_chunks`](crate::Ingester::differing_chunks), with a timeout.
+    fn send(&self, peer: usize, request: Vec<u8>) -> BoxFuture<'_, Option<Bytes>>;
+}
+
+/// Series that are compared together.
+pub(crate) struct Page {
+    tenant: Tenant,
+    quorum: usize,
+    series: Vec<Compared>,
+    /// How many of the given slots it covers.
+    slots: usize,
+    pub(crate) requests: BTreeMap<usize, Vec<u8>>,
+    _charge: Charge,
+}
+
+struct Compared {
+    /// Its position among the given slots.
+    position: usize,
+    slot: u32,
+    number: u64,
+    labels: Labels,
+    peers: Vec<usize>,
+}
+
+/// What became of a page.
+pub(crate) struct Filled {
+    /// How many of its slots are done. The others did not fit into a response.
+    pub(crate) slots: usize,
+    pub(crate) samples: u64,
+}
+
+/// The oldest time at which a sample of the tenant may be inserted.
+///
+/// It is after all local blocks, because replay assumes that a block has every in-order sample in its span. It is not
+/// before this node's first sample, because the node knows nothing of earlier deletions.
+fn oldest_fillable(core: &Core, tenant: &Tenant) -> Option<Timestamp> {
+    let committer = core.committer.lock_behind();
+    let first = committer.tenants.iter().map(|state| state.oldest).min()?;
+    let state = committer.tenants.iter().find(|state| state.tenant == *tenant)?;
+    let from = state.acceptable(core.env.clock.now(), &core.settings).min;
+    let from = from.max(first).max(state.deleted_until.saturating_add(1));
+    drop(committer);
+    let blocks = core.blocks.of(tenant, TimeRange::new(from, Timestamp::MAX));
+    let ends = blocks.iter().map(|local| local.range().max.saturating_add(1));
+    Some(ends.fold(from, Timestamp::max))
+}
+
+impl Page {
+    /// Describes the first of the series in `slots` to their other owners.
+    pub(crate) fn new(
+        core: &Core,
+        tenant: Tenant,
+        slots: &[u32],
+        (replicas, quorum): (&dyn Replicas, usize),
+    ) -> Result<Self, String> {
+        let charge = core.env.memory().charge(Consumer::Backfill);
+        let grow = |bytes| {
+            charge
+                .try_grow(Demand::Backfill, bytes)
+                .map_err(|error| error.to_string())
+        };
+        grow(2 * PAGE_BYTES)?;
+        let from = oldest_fillable(core, &tenant).unwrap_or(Timestamp::MAX);
+        let (mut series, mut digests, mut covered, mut bytes) = (Vec::new(), Vec::new(), 0, 0);
+        for (position, &slot) in slots.iter().enumerate().take(PAGE_SERIES) {
+            if bytes >= PAGE_BYTES {
+                break;
+            }
+            covered += 1;
+            let Some((number, labels)) = identify(core, &tenant, slot) else {
+                continue;
+            };
+            let Some((chunks, _)) = own_chunks(core, (slot, number), from) else {
+                continue;
+            };
+            bytes += labels.text_len() + 8 * (labels.len() + chunks.len());
+            digests.push(Vec::from_iter(chunks.iter().map(digest_of)));
+            series.push((position, slot, number, labels));
+        }
+        let labels = Vec::from_iter(series.iter().map(|(.., labels)| labels.clone()));
+        let peers = replicas.peers_of(&tenant, &labels);
+        let (mut requests, mut compared) = (BTreeMap::new(), Vec::new());
+        for (((position, slot, number, labels), digests), peers) in series.into_iter().zip(digests).zip(peers) {
+            if peers.len() < quorum {
+                continue;
+            }
+            for peer in &peers {
+                if !requests.contains_key(peer) {
+                    grow(PAGE_BYTES + RESPONSE_BYTES_MAX)?;
+                }
+                let request = requests.entry(*peer).or_insert_with(|| Request::new(&tenant, from));
+                request.push(&labels, &digests);
+            }
+            compared.push(Compared {
+                position,
+                slot,
+                number,
+                labels,
+                peers,
+            });
+        }
+        let requests = requests.into_iter().map(|(peer, request)| (peer, request.bytes));
+        Ok(Self {
+            tenant,
+            quorum,
+            series: compared,
+            slots: covered,
+            requests: requests.collect(),
+            _charge: charge,
+        })
+    }
+
+    /// The outcome if the responses have too few chunks to fill anything.
+    pub(crate) fn unchanged(&self, responses: &BTreeMap<usize, Bytes>) -> Option<Filled> {
+        let mut is_unchanged = true;
+        let slots = self.walk(responses, |_, _| {
+            is_unchanged = false;
+            Ok(())
+        });
+        let slots = slots.ok().filter(|_| is_unchanged)?;
+        Some(Filled { slots, samples: 0 })
+    }
+
+    /// Visits the series for which a quorum sent chunks. Returns how many slots the responses cover.
+    fn walk<'a>(
+        &self,
+        responses: &'a BTreeMap<usize, Bytes>,
+        mut visit: impl FnMut(&Compared, &[Vec<ChunkData<'a>>]) -> Result<(), String>,
+    ) -> Result<usize, String> {
+        let mut cursors = BTreeMap::from_iter(responses.iter().map(|(peer, bytes)| (peer, Cursor::new(bytes))));
+        for series in &self.series {
+            let mut copies = Vec::new();
+            for peer in &series.peers {
+                let Some(cursor) = cursors.get_mut(peer) else { continue };
+                if cursor.is_empty() {
+                    return Ok(series.position.max(1));
+                }
+                let chunks = read_chunks(cursor).map_err(|damage| format!("invalid response: {damage}"))?;
+                copies.extend((!chunks.is_empty()).then_some(chunks));
+            }
+            if copies.len() >= self.quorum {
+                visit(series, &copies)?;
+            }
+        }
+        Ok(self.slots)
+    }
+
+    /// Inserts what the responses agree on. No cut, checkpoint or deletion may run meanwhile.
+    pub(crate) fn fill(&self, core: &Core, responses: &BTreeMap<usize, Bytes>) -> Result<Filled, String> {
+        let from = oldest_fillable(core, &self.tenant).unwrap_or(Timestamp::MAX);
+        let deletions = deletions(core, &self.tenant, from)?;
+        let mut filler = Filler::new(core, &self.tenant);
+        let slots = self.walk(responses, |series, copies| {
+            let Some((own, newest)) = own_chunks(core, (series.slot, series.number), from) else {
+                return Ok(());
+            };
+            let own = Vec::from_iter(own.iter().map(|chunk| (chunk.encoding, &chunk.data[..])));
+            let bytes = copies.iter().flatten().chain(&own).chain(&own).map(decoded_bytes).sum();
+            let grown = filler.charge.try_grow(Demand::Backfill, bytes);
+            grown.map_err(|error| error.to_string())?;
+            let matches = |matcher: &Matcher| matcher.matches(series.labels.get(&matcher.name).unwrap_or(""));
+            let deleted = deletions.iter().filter(|(selector, _)| selector.iter().all(matches));
+            let deleted = Vec::from_iter(deleted.map(|(_, range)| *range));
+            let mut missed = agreed(copies, self.quorum);
+            missed.retain(|(at, _)| *at >= from && !deleted.iter().any(|range| range.contains(*at)));
+            filler.insert(series, missed, newest);
+            Ok(())
+        });
+        let samples = filler.finish();
+        core.metrics.samples_filled.inc_by(samples);
+        slots.map(|slots| Filled { slots, samples })
+    }
+}
+
+/// The number and labels of the series in a slot, if it is the tenant's.
+fn identify(core: &Core, tenant: &Tenant, slot: u32) -> Option<(u64, Labels)> {
+    let index = core.head.index.read();
+    let labels = index.labels(slot).filter(|_| index.tenant_of(slot) == Some(tenant))?;
+    Some((index.number(slot), labels))
+}
+
+/// The chunks of a series, and the time of its newest sample.
+fn own_chunks(core: &Core, (slot, number): (u32, u64), from: Timestamp) -> Option<(Chunks, Timestamp)> {
+    let shard = core.head.shard(slot)?;
+    let shard = shard.lock_behind();
+    let newest = shard.series(place(slot), number)?.last_at;
+    Some((chunks_since(&shard, place(slot), from), newest))
+}
+
+/// The selectors and time ranges of the tenant's recorded deletions. Peers may not have applied them yet.
+fn deletions(core: &Core, tenant: &Tenant, from: Timestamp) -> Result<Vec<(Vec<Matcher>, TimeRange)>, String> {
+    let mut found = Vec::new();
+    for record in core.deletions.all() {
+        let range = record.request.requested_range();
+        if record.request.tenant() == tenant.as_str() && range.max >= from {
+            let selectors = record.request.matchers().map_err(|error| error.to_string())?;
+            let selectors = rewrite_selectors(&selectors, &record.visible());
+            found.extend(selectors.into_iter().map(|selector| (selector, range)));
+        }
+    }
+    Ok(found)
+}
+
+/// An upper estimate of the memory that the samples of a chunk take.
+fn decoded_bytes(&(encoding, data): &ChunkData<'_>) -> usize {
+    let samples = usize::from(sample_count(encoding, data).unwrap_or(0));
+    match is_histogram(encoding) {
+        true => samples * 256 + data.len() * HISTOGRAM_GROWTH,
+        false => samples * 2 * size_of::<Sample>(),
+    }
+}
+
+/// The samples, ascending, that `quorum` copies hold and none contradicts. A damaged copy holds nothing.
+fn agreed(copies: &[Vec<ChunkData<'_>>], quorum: usize) -> Vec<Sample> {
+    let mut all = Vec::new();
+    for chunks in copies {
+        let mut samples = Vec::new();
+        let decode = |(encoding, data): &ChunkData<'_>| decode_samples(*encoding, data, &mut samples);
+        if chunks.iter().try_for_each(decode).is_ok() {
+            samples.sort_by_key(|(at, _)| *at);
+            samples.dedup_by_key(|(at, _)| *at);
+            all.append(&mut samples);
+        }
+    }
+    all.sort_by_key(|(at, _)| *at);
+    let is_same = |pair: &[Sample]| match (&pair[0].1, &pair[1].1) {
+        (LateValue::Histogram(one), LateValue::Histogram(other)) => is_same_histogram(one, other),
+        (one, other) => one == other,
+    };
+    let votes = all.chunk_by(|(one, _), (other, _)| one == other);
+    let agreed = votes.filter(|votes| votes.len() >= quorum && votes.windows(2).all(is_same));
+    agreed.map(|votes| votes[0].clone()).collect()
+}
+
+/// Inserts the missed samples of one tenant.
+///
+/// Those before the newest sample of their series are not logged: replay would put them into out-of-order buffers,
+/// where they make the chunks differ. A restart fetches them again. Newer ones are committed like any write.
+struct Filler<'a> {
+    core: &'a Core,
+    batch: WriteBatch,
+    /// Covers the batch and the series at hand.
+    charge: Charge,
+    /// The oldest inserted sample of each two-hour window.
+    windows: BTreeMap<Timestamp, Timestamp>,
+    samples: u64,
+}
+
+impl<'a> Filler<'a> {
+    fn new(core: &'a Core, tenant: &Tenant) -> Self {
+        Self {
+            core,
+            batch: WriteBatch {
+                tenant: tenant.clone(),
+                ..WriteBatch::default()
+            },
+            charge: core.env.memory().charge(Consumer::Backfill),
+            windows: BTreeMap::new(),
+            samples: 0,
+        }
+    }
+
+    fn insert(&mut self, series: &Compared, mut missed: Vec<Sample>, newest: Timestamp) {
+        let newer = missed.split_off(missed.partition_point(|(at, _)| *at <= newest));
+        if let Some(shard) = self.core.head.shard(series.slot) {
+            shard.lock_behind().splice(place(series.slot), &mut missed);
+        }
+        self.samples += missed.len() as u64;
+        for (at, _) in missed {
+            let oldest = self.windows.entry(block_start(at)).or_insert(at);
+            *oldest = at.min(*oldest);
+        }
+        let id = SeriesId::Known(self.core.series_ref(series.slot, series.number));
+        // A commit takes floats first, so it gets only one type of a series.
+        for run in newer.chunk_by(|(_, one), (_, other)| discriminant(one) == discriminant(other)) {
+            if run[0].0 > newer[0].0 {
+                self.commit();
+            }
+            for (at, value) in run.iter().cloned() {
+                match value {
+                    LateValue::Float(bits) => {
+                        let value = f64::from_bits(bits);
+                        self.batch.floats.push(FloatSample { at, value, start: 0 });
+                    }
+                    LateValue::Histogram(histogram) => {
+                        let start = 0;
+                        self.batch.histograms.push(HistogramSample { at, start, histogram });
+                    }
+                }
+            }
+            self.batch.finish_series(id.clone());
+        }
+        let is_full = self.batch.floats.len() + self.batch.histograms.len() >= BATCH_SAMPLES;
+        if is_full || self.charge.bytes() > self.core.env.memory().small_bytes() {
+            self.commit();
+        }
+        if self.batch.series.is_empty() {
+            self.charge.set(0);
+        }
+    }
+
+    fn commit(&mut self) {
+        if !self.batch.series.is_empty() {
+            self.samples += append_missed(self.core, &self.batch);
+            self.batch.clear();
+        }
+    }
+
+    /// Returns the number of samples that were inserted.
+    fn finish(mut self) -> u64 {
+        self.commit();
+        let mut committer = self.core.committer.lock_behind();
+        let mut tenants = committer.tenants.iter_mut();
+        if let Some(state) = tenants.find(|state| state.tenant == self.batch.tenant) {
+            for at in self.windows.into_values() {
+                state.note_chunk(at);
+                let oldest_before = std::mem::replace(&mut state.oldest, at);
+                state.end_commit(oldest_before);
+            }
+        }
+        self.samples
+    }
+}

@@ -1,0 +1,77 @@
+//! Both sides of the exchange by which a replica gets the samples that it missed.
+
+use super::Ingester;
+use crate::holes::{
+    Page, Replicas,
+    messages::{RESPONSE_BYTES_MAX, respond},
+};
+use bytes::Bytes;
+use futures::future::join_all;
+use model::{
+    memory::{Consumer, Demand},
+    tenant::Tenant,
+};
+use std::{collections::BTreeMap, sync::Arc};
+
+impl Ingester {
+    /// Compares the series of the head with their other replicas, and inserts the samples that a write quorum of those
+    /// hold. Returns how many that were. A tenant that fails does not stop the others.
+    pub async fn fill_holes(&self, replicas: Arc<dyn Replicas>) -> Result<u64, String> {
+        let (mut samples, mut failure) = (0, None);
+        for (tenant, _) in self.series_by_tenant().into_iter().filter(|(_, series)| *series > 0) {
+            match self.fill_tenant(&tenant, &replicas).await {
+                Ok(filled) => samples += filled,
+                Err(reason) => failure = Some(format!("tenant {tenant}: {reason}")),
+            }
+        }
+        failure.map_or(Ok(samples), Err)
+    }
+
+    async fn fill_tenant(&self, tenant: &Tenant, replicas: &Arc<dyn Replicas>) -> Result<u64, String> {
+        let quorum = || replicas.quorum().ok_or("too few replicas respond");
+        quorum()?;
+        let (selection, charge) = (self.core.head.find(tenant, &[]), self.core.env.memory());
+        let charge = charge.charge(Consumer::Backfill);
+        let grown = charge.try_grow(Demand::Backfill, selection.len() * size_of::<u32>());
+        grown.map_err(|error| error.to_string())?;
+        let (slots, mut done, mut samples) = (Arc::new(selection.candidates()), 0, 0);
+        while done < slots.len() {
+            let (quorum, inputs) = (quorum()?, (tenant.clone(), Arc::clone(&slots), Arc::clone(replicas)));
+            let page = self.maintenance.blocking(move |core| {
+                let (tenant, slots, replicas) = inputs;
+                Page::new(core, tenant, &slots[done..], (&*replicas, quorum))
+            });
+            let mut page = page.await?;
+            let send = async |(peer, request)| Some((peer, replicas.send(peer, request).await?));
+            let sent = Vec::from_iter(std::mem::take(&mut page.requests).into_iter().map(send));
+            let responses = BTreeMap::from_iter(join_all(sent).await.into_iter().flatten());
+            let filled = match page.unchanged(&responses) {
+                Some(unchanged) => unchanged,
+                None => {
+                    self.admit(tenant)?;
+                    self.maintenance.fill(page, responses).await?
+                }
+            };
+            (done, samples) = (done + filled.slots, samples + filled.samples);
+        }
+        Ok(samples)
+    }
+
+    /// Responds to a request of another replica's [`Self::fill_holes`], once the samples in the response are durable.
+    pub async fn differing_chunks(&self, request: Bytes) -> Result<Vec<u8>, String> {
+        let wal = self.core.serving_wal().ok_or_else(|| self.core.not_ready())?;
+        if !self.core.deletions.unapplied.lock().is_empty() {
+            return Err("a deletion that this node missed is not applied yet".to_owned());
+        }
+        let charge = self.core.env.memory().charge(Consumer::Reads);
+        let grown = charge.try_grow(Demand::LargeRead, 2 * (request.len() + RESPONSE_BYTES_MAX));
+        grown.map_err(|error| error.to_string())?;
+        let response = self.maintenance.blocking(move |core| {
+            let response = respond(core, &request).map_err(|damage| format!("invalid request: {damage}"))?;
+            Ok((response, core.wal().map_or(0, |wal| wal.log().sequence()), charge))
+        });
+        let (response, sequence, _charge) = response.await?;
+        wal.wait(sequence).await.map_err(|reason| reason.to_string())?;
+        Ok(response)
+    }
+}

@@ -1,0 +1,46 @@
+//! Keeps the filling of holes apart from cuts, checkpoints and deletions.
+
+use super::Maintenance;
+use crate::{
+    holes::{Filled, Page},
+    state::{Core, millis},
+    wal::tombstones::Deletion,
+};
+use bytes::Bytes;
+use std::{collections::BTreeMap, sync::Arc};
+use tokio::sync::oneshot;
+
+impl Maintenance {
+    /// Runs work on a thread of normal priority, since commits wait for the locks that it takes.
+    pub(crate) async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Core) -> Result<T, String> + Send + 'static,
+    ) -> Result<T, String> {
+        let (core, (sender, receiver)) = (Arc::clone(&self.core), oneshot::channel());
+        let work = move || drop(sender.send(work(&core)));
+        self.core.env.spawn.blocking("holes", Box::new(work)).await;
+        receiver.await.map_err(|_| "the task was interrupted")?
+    }
+
+    /// See [`Page::fill`].
+    pub(crate) async fn fill(
+        self: &Arc<Self>,
+        page: Page,
+        responses: BTreeMap<usize, Bytes>,
+    ) -> Result<Filled, String> {
+        let fill = move |core: &Core| page.fill(core, &responses);
+        self.in_turn(async |this| this.blocking(fill).await).await?
+    }
+
+    /// Keeps the time of a deletion without a record from being filled, since other replicas may apply it later.
+    pub(super) fn keep_unfilled(&self, deletion: &Deletion) {
+        let (now, mut committer) = (self.core.env.clock.now(), self.core.committer.lock());
+        let mut tenants = committer.tenants.iter_mut();
+        if let Some(state) = tenants.find(|state| state.tenant == deletion.tenant) {
+            let written_until = now
+                .max(state.newest)
+                .saturating_add(millis(self.core.settings.future_max));
+            state.deleted_until = state.deleted_until.max(deletion.range.max.min(written_until));
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! A replica copies what it missed from the others, and nothing else.
+
+use crate::{
+    histograms::{batch_of_histograms, histogram},
+    support::*,
+};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use ingest::{Ingester, Replicas};
+use model::{
+    admin::Administer as _,
+    env::memory::MemoryFs,
+    label::Labels,
+    matcher::Matcher,
+    memory::{Budget, Consumer},
+    sample::STALE_NAN,
+    select::{Chunk, SelectRequest, SelectTenants as _},
+    tenant::Tenant,
+    time::{TimeRange, Timestamp, block_start},
+};
+use prometheus_client::registry::Registry;
+use std::{ops::Range, sync::Arc};
+use storage::bucket::DeletionRequest;
+
+const TENANT: &str = "default-tenant";
+
+/// Peers that own every series but number 99. One that is `None` does not respond.
+struct Peers([Option<Arc<Ingester>>; 2]);
+
+impl Replicas for Peers {
+    fn quorum(&self) -> Option<usize> {
+        Some(2)
+    }
+
+    fn peers_of(&self, _: &Tenant, all: &[Labels]) -> Vec<Vec<usize>> {
+        let peers = |labels: &Labels| Vec::from_iter((0..2).filter(|_| *labels != series(99)));
+        all.iter().map(peers).collect()
+    }
+
+    fn send(&self, peer: usize, request: Vec<u8>) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(async move {
+            let response = self.0[peer].as_ref()?.differing_chunks(request.into()).await;
+            response.ok().map(Bytes::from)
+        })
+    }
+}
+
+async fn open(world: &World) -> Arc<Ingester> {
+    let (env, settings, bucket) = (world.env.clone(), world.settings.clone(), world.bucket.clone());
+    let opened = Ingester::open_replica(env, settings, Default::default(), bucket, &mut Registry::default());
+    let ingester = opened.unwrap();
+    wait_until("the ingester is ready", || ingester.is_ready()).await;
+    ingester
+}
+
+async fn replica() -> Arc<Ingester> {
+    open(&World::in_memory(&MemoryFs::new())).await
+}
+
+async fn fill(ingester: &Ingester, [one, other]: [&Arc<Ingester>; 2]) -> u64 {
+    let peers = Peers([Some(one.clone()), Some(other.clone())]);
+    ingester.fill_holes(Arc::new(peers)).await.unwrap()
+}
+
+fn at(scrape: i64) -> Timestamp {
+    block_start(NOW) + scrape * 15_000 + scrape % 3
+}
+
+async fn write(to: &[&Arc<Ingester>], tenant: &str, numbers: Range<usize>, scrapes: Range<i64>) {
+    let value = |scrape| (scrape as f64 + tenant.len() as f64) / 7.0;
+    let samples = Vec::from_iter(scrapes.map(|scrape| (at(scrape), value(scrape))));
+    let all = Vec::from_iter(numbers.map(|number| (series(number), &samples[..])));
+    for ingester in to {
+        assert_eq!(push(ingester, &batch_of(tenant, &all)).await.exceptions, []);
+    }
+}
+
+async fn chunks(ingester: &Ingester, tenant: &str) -> Vec<Chunk> {
+    let request = SelectRequest::new(vec![Matcher::not_equal("__name__", "")], TimeRange::ALL);
+    let select = ingester.tenant(&Tenant::new(tenant).unwrap());
+    let (mut set, mut all) = (select.select(request).await.unwrap(), Vec::new());
+    while let Some(batch) = set.next().await {
+        for series in batch.unwrap() {
+            (series.samples.for_each_chunk(&mut |chunk| all.push(chunk.clone()))).unwrap();
+        }
+    }
+    all
+}
+
+async fn counts(ingester: &Ingester, tenant: &str) -> Vec<usize> {
+    content(ingester, tenant).await.values().map(|of| of.len()).collect()
+}
+
+#[tokio::test]
+async fn replicas_that_each_missed_writes_end_with_equal_chunks() {
+    let (a, b, c, whole) = (replica().await, replica().await, replica().await, replica().await);
+    let steps: [(&[_], _); 6] = [
+        (&[&a, &b, &c, &whole], 0..20),
+        (&[&b, &c, &whole], 20..24),
+        (&[&a, &b, &c, &whole], 24..118),
+        (&[&a, &c, &whole], 118..122),
+        (&[&a, &b, &c, &whole], 122..200),
+        (&[&a, &b, &whole], 200..204),
+    ];
+    for (to, scrapes) in steps {
+        write(to, TENANT, 0..3, scrapes.clone()).await;
+        write(to, "second", 0..2, scrapes.clone()).await;
+        let sample = |scrape| (at(scrape), histogram(true, &[scrape as f64 * 1e6, 3.0]));
+        let histograms = batch_of_histograms(7, &Vec::from_iter(scrapes.map(sample)));
+        for ingester in to {
+            push(ingester, &histograms).await;
+        }
+    }
+    for ingester in [&a, &b, &whole] {
+        push(ingester, &batch(&[(series(7), &[(at(204), STALE_NAN)])])).await;
+    }
+    assert_eq!(fill(&a, [&b, &c]).await, 6 * 4);
+    assert_eq!(fill(&b, [&a, &c]).await, 6 * 4);
+    assert_eq!(fill(&c, [&a, &b]).await, 6 * 4 + 1);
+    assert_eq!(fill(&c, [&a, &b]).await, 0);
+    write(&[&a, &b, &c, &whole], TENANT, 0..3, 204..270).await;
+    for (ingester, tenant) in [&a, &b, &c].into_iter().flat_map(|of| [(of, TENANT), (of, "second")]) {
+        assert_eq!(chunks(ingester, tenant).await, chunks(&whole, tenant).await);
+    }
+}
+
+#[tokio::test]
+async fn pages_and_full_responses_leave_out_no_series() {
+    let (a, b, c) = (replica().await, replica().await, replica().await);
+    write(&[&a, &b, &c], TENANT, 100..1300, 0..1).await;
+    write(&[&b, &c], TENANT, 100..1300, 1..100).await;
+    let bytes: usize = chunks(&b, TENANT).await.iter().map(|chunk| chunk.data.len()).sum();
+    assert!(bytes / 1200 * 1024 > 512 << 10, "a page fits into a response");
+    assert_eq!(fill(&a, [&b, &c]).await, 1200 * 99);
+}
+
+#[tokio::test]
+async fn only_what_a_quorum_agrees_on_is_copied_into_series_that_are_owned() {
+    let (a, b, c) = (replica().await, replica().await, replica().await);
+    let of = |number, samples: &[(i64, f64)]| {
+        let samples = Vec::from_iter(samples.iter().map(|(scrape, value)| (at(*scrape), *value)));
+        batch(&[(series(number), &samples)])
+    };
+    push(&a, &of(0, &[(0, 1.0), (4, 9.0), (6, 1.0)])).await;
+    push(
+        &b,
+        &of(0, &[(0, 1.0), (1, 1.0), (2, 1.0), (3, 1.0), (4, 1.0), (7, 1.0)]),
+    )
+    .await;
+    push(&c, &of(0, &[(0, 1.0), (2, 2.0), (3, 1.0), (4, 1.0)])).await;
+    write(&[&a, &b, &c], TENANT, 99..100, 0..1).await;
+    write(&[&b, &c], TENANT, 98..100, 1..5).await;
+    let before = content(&a, TENANT).await;
+    let without_c = Arc::new(Peers([Some(b.clone()), None]));
+    assert_eq!(a.fill_holes(without_c).await, Ok(0));
+    assert_eq!(fill(&a, [&b, &c]).await, 1);
+    let mut after = content(&a, TENANT).await;
+    let filled = after.get_mut(&series(0).to_string()).unwrap().remove(&at(3));
+    assert_eq!((filled, after), (Some(1f64.to_bits()), before));
+}
+
+#[tokio::test]
+async fn samples_that_the_others_have_yet_to_delete_do_not_return() {
+    let (fs, b, c) = (MemoryFs::new(), replica().await, replica().await);
+    let mut world = World::in_memory(&fs);
+    let a = open(&world).await;
+    for tenant in [TENANT, "second"] {
+        write(&[&a, &b, &c], tenant, 0..2, 0..10).await;
+        write(&[&b, &c], tenant, 0..2, 10..12).await;
+        write(&[&a, &b, &c], tenant, 0..2, 12..20).await;
+    }
+    let (selectors, range) = (vec![vec![Matcher::equal("series", "0")]], TimeRange::new(at(5), at(10)));
+    let request = DeletionRequest::new(ulid::Ulid(7), &Tenant::default(), &selectors, range);
+    let request = request.with_members(["a".to_owned()].into(), NOW);
+    a.apply_deletion(&request).await.unwrap();
+    a.shutdown().await;
+    world.next_process(&fs);
+    let a = open(&world).await;
+    // A deletion from an earlier release leaves no record.
+    let second = Tenant::new("second").unwrap();
+    a.delete_series(&second, selectors, range).await.unwrap();
+    for tenant in [TENANT, "second"] {
+        write(&[&a, &b, &c], tenant, 0..2, 20..21).await;
+    }
+    fill(&a, [&b, &c]).await;
+    assert_eq!(counts(&a, TENANT).await, [15, 21]);
+    assert_eq!(counts(&a, "second").await, [15, 20]);
+}
+
+#[tokio::test]
+async fn a_restart_or_a_cut_after_a_fill_loses_no_write() {
+    let (fs, b, c) = (MemoryFs::new(), replica().await, replica().await);
+    let mut world = World::in_memory(&fs);
+    let mut a = open(&world).await;
+    let mut restart = async |ingester: Arc<Ingester>| {
+        ingester.shutdown().await;
+        world.next_process(&fs);
+        open(&world).await
+    };
+    write(&[&a, &b, &c], TENANT, 0..1, 0..10).await;
+    write(&[&b, &c], TENANT, 0..1, 10..12).await;
+    write(&[&a, &b, &c], TENANT, 0..1, 12..20).await;
+    write(&[&b, &c], TENANT, 0..1, 20..23).await;
+    assert_eq!(fill(&a, [&b, &c]).await, 5);
+    write(&[&a, &b, &c], TENANT, 0..1, 23..30).await;
+    a = restart(a).await;
+    assert_eq!(fill(&a, [&b, &c]).await, 2);
+    assert_eq!(chunks(&a, TENANT).await, chunks(&b, TENANT).await);
+    a.cut_now().await.unwrap();
+    assert_eq!(fill(&a, [&b, &c]).await, 0, "the samples of a block were copied again");
+    write(&[&b, &c], TENANT, 0..1, 30..32).await;
+    write(&[&a, &b, &c], TENANT, 0..1, 32..40).await;
+    assert_eq!(fill(&a, [&b, &c]).await, 2);
+    a.cut_now().await.unwrap();
+    a = restart(a).await;
+    assert_eq!(content(&a, TENANT).await, content(&b, TENANT).await);
+}
+
+#[tokio::test]
+async fn a_full_budget_or_a_bad_request_is_refused() {
+    let (mut world, budget) = (World::in_memory(&MemoryFs::new()), Budget::new(256 << 20));
+    world.env = world.env.with_memory(budget.clone());
+    let (a, b, c) = (open(&world).await, replica().await, replica().await);
+    write(&[&a, &b, &c], TENANT, 0..1, 0..1).await;
+    write(&[&b, &c], TENANT, 0..1, 1..3).await;
+    let taken = budget.charge(Consumer::Reads);
+    taken.grow(200 << 20);
+    let peers = Arc::new(Peers([Some(b.clone()), Some(c.clone())]));
+    assert!(a.fill_holes(peers).await.unwrap_err().contains("--memory.limit"));
+    assert!(
+        a.differing_chunks(Bytes::new())
+            .await
+            .unwrap_err()
+            .contains("--memory.limit")
+    );
+    drop(taken);
+    assert_eq!(fill(&a, [&b, &c]).await, 2);
+    assert_eq!(budget.charged(Consumer::Backfill), 0);
+    let truncated = a.differing_chunks(Bytes::from_static(b"\x01a\x00\x09")).await;
+    assert!(truncated.unwrap_err().starts_with("invalid request"));
+}

@@ -1,0 +1,149 @@
+//! A member that missed writes copies them from the others, so that queries read one copy of each series again.
+
+use crate::cluster::ring::{Cluster, Load, Node, PATIENCE, under_load};
+use anyhow::{Context as _, ensure};
+use loadtest::{
+    api::Api,
+    clock::now_ms,
+    http::{Client, form},
+    process::Launch,
+};
+use std::{
+    ops::Range,
+    thread,
+    time::{Duration, Instant},
+};
+
+const AGGREGATED: &str = "narthex_scan_series_total{outcome=\"aggregated\"}";
+const FILLED: &str = "narthex_ingest_samples_filled_total";
+
+fn eventually(mut check: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        match check() {
+            Err(_) if Instant::now() < deadline => thread::sleep(Duration::from_millis(100)),
+            result => return result,
+        }
+    }
+}
+
+fn headers(tenant: &str) -> [(String, String); 1] {
+    [("X-Scope-OrgID".to_owned(), tenant.to_owned())]
+}
+
+/// The sum of a metric over its series and over some nodes.
+fn total(nodes: &[Node], name: &str) -> anyhow::Result<f64> {
+    let mut total = 0.0;
+    for node in nodes {
+        let page = Client::new(&node.launch.url, &[], PATIENCE).get("/metrics")?.text();
+        for line in page.lines().filter(|line| line.starts_with(name)) {
+            total += line.rsplit(' ').next().context("a value")?.parse::<f64>()?;
+        }
+    }
+    Ok(total)
+}
+
+fn wait_connected(cluster: &Cluster) -> anyhow::Result<()> {
+    eventually(|| {
+        ensure!(total(&cluster.nodes, "narthex_receiver_peer_up{")? == 6.0);
+        Ok(())
+    })
+}
+
+fn value(launch: &Launch, tenant: &str, query: &str) -> anyhow::Result<f64> {
+    let answer = Api::new(&launch.url, &headers(tenant), PATIENCE).instant(query, now_ms())?;
+    ensure!(answer.warnings.is_empty(), "{:?}", answer.warnings);
+    Ok(answer.series.first().context("no result")?.samples[0].1)
+}
+
+#[test]
+fn series_are_aggregated_in_place_after_a_rolling_restart() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(3, 3)?;
+    wait_connected(&cluster)?;
+    let load = Load {
+        series: 400,
+        rate: 4_000.0,
+        retries: 20,
+        ..Load::default()
+    };
+    let written = under_load(&mut cluster, &load, |cluster, progress| {
+        for number in 0..3 {
+            progress.wait(1_200)?;
+            cluster.kill(number)?;
+            progress.wait(1_200)?;
+            cluster.restart(number)?;
+            wait_connected(cluster)?;
+        }
+        progress.wait(1_200)
+    })?;
+    let home = tempfile::tempdir()?;
+    let mut querier = Launch::narthex(home.path())?.with(&format!("--cluster.join={}", cluster.nodes[0].grpc));
+    querier.arguments.insert(0, "query".to_owned());
+    let querier = querier.start()?;
+    let samples = || {
+        let query = "sum(count_over_time(ledger_sample[2h]))";
+        value(querier.launch(), "default-tenant", query)
+    };
+    eventually(|| {
+        let before = total(&cluster.nodes, AGGREGATED)?;
+        assert_eq!(samples()?, written.outcome.samples as f64);
+        let aggregated = total(&cluster.nodes, AGGREGATED)? - before;
+        ensure!(aggregated >= 380.0, "{aggregated} of 400 series\n{}", cluster.logs());
+        Ok(())
+    })?;
+    assert!(total(&cluster.nodes, FILLED)? >= 2_400.0);
+    let findings = cluster.verify_whole(&written.ledger)?;
+    assert!(findings.is_clean(), "{findings}");
+    Ok(())
+}
+
+#[test]
+fn a_member_waits_for_a_dead_peer_and_leaves_out_deleted_samples() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(3, 3)?;
+    wait_connected(&cluster)?;
+    let (start, url) = (now_ms() - 60_000, cluster.nodes[0].launch.url.clone());
+    let post = |tenant: &str, path: &str, body: &str| {
+        eventually(|| {
+            let response = Client::new(&url, &headers(tenant), PATIENCE).post(path, "", body.as_bytes())?;
+            ensure!(response.status < 300, "{}", response.text());
+            Ok(())
+        })
+    };
+    let write = |scrapes: Range<i64>| {
+        [("a", 1), ("b", 100)].into_iter().try_for_each(|(tenant, value)| {
+            let times = scrapes.clone().map(|scrape| start + scrape * 1000);
+            let lines = times.map(|at| format!("kept {value} {at}\ndeleted {value} {at}\n"));
+            post(tenant, "/api/v1/import/prometheus", &lines.collect::<String>())
+        })
+    };
+    write(0..5)?;
+    eventually(|| {
+        ensure!(total(&cluster.nodes, "narthex_ingest_samples_written_total")? == 60.0);
+        Ok(())
+    })?;
+    cluster.kill(2)?;
+    write(5..8)?;
+    let deletion = form(&[("match[]", "deleted")]);
+    post("a", &format!("/api/v1/admin/tsdb/delete_series?{deletion}"), "")?;
+    cluster.kill(1)?;
+    cluster.restart(2)?;
+    write(8..10)?;
+    assert_eq!(total(&cluster.nodes[2..], FILLED)?, 0.0, "one peer is no quorum");
+
+    cluster.nodes[1]
+        .launch
+        .arguments
+        .push("--cluster.fill-holes=false".to_owned());
+    cluster.restart(1)?;
+    eventually(|| {
+        let filled = total(&cluster.nodes[2..], FILLED)?;
+        ensure!(filled == 9.0, "{filled} samples\n{}", cluster.logs());
+        Ok(())
+    })?;
+    assert_eq!(total(&cluster.nodes[1..2], FILLED)?, 0.0, "the flag is off");
+    for (tenant, name, expected) in [("a", "kept", 10.0), ("a", "deleted", 2.0), ("b", "deleted", 1000.0)] {
+        let found = value(&cluster.nodes[2].launch, tenant, &format!("sum_over_time({name}[5m])"))?;
+        assert_eq!(found, expected, "{name} of {tenant}");
+    }
+    Ok(())
+}

@@ -1,0 +1,316 @@
+//! Decides when this member fills the holes in its head, and from whom. [`Ingester::fill_holes`] does the rest.
+//!
+//! The [disk records](super::disks) tell that some member missed a write, but not which. So every member compares its
+//! head after it starts, and whenever those reports have stopped changing.
+//!
+//! [`Ingester::fill_holes`]: ingest::Ingester::fill_holes
+
+use super::{Gate, Membership};
+use bytes::Bytes;
+use cluster::peers::{Destination, Peers};
+use futures::future::BoxFuture;
+use ingest::Replicas;
+use model::{env::Clock, label::Labels, tenant::Tenant};
+use parking_lot::Mutex;
+use prometheus_client::{metrics::counter::Counter, registry::Registry};
+use receiver::{
+    reach::GrpcPeers,
+    replicate::quorum::Rule,
+    ring::{NodeIndex, Placement, series_hash::SeriesHasher},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use tokio_util::sync::CancellationToken;
+
+/// Older versions refuse requests that begin with it.
+pub(super) const PREFIX: &[u8] = b"holes:";
+
+const INTERVAL: Duration = Duration::from_millis(250);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A pass begins when nothing was missed for this long.
+const QUIET: Duration = Duration::from_secs(1);
+
+/// A pass that filled nothing is followed by a pause of this many times its duration.
+const PAUSE_FACTOR: u32 = 4;
+
+/// The least pause while a member is unreachable, since every write then reports a missed copy.
+const OUTAGE_PAUSE: Duration = Duration::from_secs(60);
+
+/// The pause after a failed pass doubles between these bounds.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
+
+/// A pass that filled something is repeated this often, because a router that still leaves this member out does not
+/// report it.
+const REPEATS: u32 = 2;
+const REPEAT_PAUSE: Duration = Duration::from_secs(5);
+
+/// Responds with the number of this process and the differing chunks.
+pub(super) async fn respond(gate: Arc<Gate>, process: u64, request: Bytes) -> Result<Bytes, String> {
+    if let Some(reason) = gate.refusal() {
+        return Err(reason.to_owned());
+    }
+    let chunks = gate.ingester.differing_chunks(request.slice(PREFIX.len()..)).await?;
+    Ok([&process.to_le_bytes()[..], &chunks].concat().into())
+}
+
+/// When the next pass is due, by the monotonic clock.
+#[derive(Default)]
+struct Schedule {
+    /// The digest of the reports of missed copies, and the number of unreachable members.
+    seen: Option<(u64, usize)>,
+    due: Option<Duration>,
+    /// The end of the last pass, and of the pause that its cost requires.
+    ended: Option<Duration>,
+    not_before: Duration,
+    failures: u32,
+    repeats: u32,
+}
+
+impl Schedule {
+    fn is_due(&mut self, now: Duration, (damage, away): (u64, usize)) -> bool {
+        if self.seen.replace((damage, away)) != Some((damage, away)) {
+            (self.due, self.failures, self.repeats) = (Some(now + QUIET), 0, 0);
+        }
+        let has_paused = away == 0 || self.ended.is_none_or(|ended| now >= ended + OUTAGE_PAUSE);
+        self.due.is_some_and(|due| now >= due.max(self.not_before)) && has_paused
+    }
+
+    /// Records a pass that filled so many samples; `None` if it failed.
+    fn record(&mut self, (began, now): (Duration, Duration), filled: Option<u64>) {
+        self.ended = Some(now);
+        if filled.is_none_or(|samples| samples == 0) {
+            self.not_before = now + (now - began) * PAUSE_FACTOR;
+        }
+        self.due = match filled {
+            None => {
+                self.failures += 1;
+                Some(now + RETRY_PAUSE_MAX.min(RETRY_PAUSE * (1 << (self.failures - 1).min(16))))
+            }
+            Some(1..) if self.repeats < REPEATS => {
+                self.repeats += 1;
+                Some(now + REPEAT_PAUSE)
+            }
+            Some(_) => None,
+        };
+    }
+}
+
+/// The other members during one pass.
+struct Owners {
+    placement: Arc<Placement>,
+    own: NodeIndex,
+    client: Arc<dyn Peers>,
+    clock: Arc<dyn Clock>,
+    state: Mutex<Responders>,
+}
+
+struct Responders {
+    /// The peers that were reachable and have not failed since.
+    available: BTreeSet<usize>,
+    /// The node as which each process has responded. Two addresses of one process are one copy.
+    processes: BTreeMap<u64, usize>,
+    failure: Option<String>,
+}
+
+impl Owners {
+    async fn exchange(&self, peer: usize, request: Vec<u8>) -> Result<Bytes, String> {
+        let node = &self.placement.nodes()[peer];
+        let to = Destination {
+            id: node.id,
+            address: node.address.clone(),
+        };
+        let response = tokio::select! {
+            biased;
+            response = self.client.send(to, [PREFIX, &request].concat().into()) => response,
+            () = self.clock.sleep(RESPONSE_TIMEOUT) => return Err(format!("no response within {RESPONSE_TIMEOUT:?}")),
+        };
+        let response = response.map_err(|error| error.to_string())?;
+        let process = u64::from_le_bytes(*response.first_chunk().ok_or("the response is too short")?);
+        match *self.state.lock().processes.entry(process).or_insert(peer) == peer {
+            true => Ok(response.slice(size_of::<u64>()..)),
+            false => Err("it is the same process as another member".to_owned()),
+        }
+    }
+}
+
+impl Replicas for Owners {
+    fn quorum(&self) -> Option<usize> {
+        let quorum = usize::from(Rule::new(self.placement.replication_factor()).accept_at());
+        (self.state.lock().available.len() >= quorum).then_some(quorum)
+    }
+
+    fn peers_of(&self, tenant: &Tenant, series: &[Labels]) -> Vec<Vec<usize>> {
+        let (available, mut hasher) = (self.state.lock().available.clone(), SeriesHasher::new(tenant.as_str()));
+        let Ok(placement) = self.placement.tenant(tenant) else {
+            return vec![Vec::new(); series.len()];
+        };
+        let everyone = placement.everyone();
+        let peers = |labels: &Labels| {
+            let owners = everyone.unwrap_or_else(|| placement.owners(hasher.hash(labels.iter())));
+            let peers = owners.iter().map(|owner| usize::from(*owner));
+            Vec::from_iter(peers.filter(|peer| owners.contains(&self.own) && available.contains(peer)))
+        };
+        series.iter().map(peers).collect()
+    }
+
+    fn send(&self, peer: usize, request: Vec<u8>) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(async move {
+            let fail = |reason: String| {
+                let mut state = self.state.lock();
+                state.available.remove(&peer);
+                state.failure = Some(format!("member {}: {reason}", self.placement.nodes()[peer].address));
+            };
+            self.exchange(peer, request).await.map_err(fail).ok()
+        })
+    }
+}
+
+impl Membership {
+    /// Copies the samples that this member missed from the other members, in the background until `stop` is cancelled.
+    pub fn fill_holes(self: &Arc<Self>, stop: CancellationToken, registry: &mut Registry) {
+        if !self.has_ring() {
+            return;
+        }
+        let (passes, failures) = (Counter::default(), Counter::default());
+        let help = "Comparisons of this member's head with the other members, to fill holes from missed writes";
+        registry.register("narthex_ring_fill_passes", help, passes.clone());
+        let help = "Such comparisons that were incomplete and are retried";
+        registry.register("narthex_ring_fill_failures", help, failures.clone());
+        let node = Arc::clone(self);
+        let task = async move {
+            stop.run_until_cancelled(node.fill_when_due(&passes, &failures)).await;
+        };
+        self.env.spawn.task("ring-holes", Box::pin(task));
+    }
+
+    async fn fill_when_due(&self, passes: &Counter, failures: &Counter) {
+        let client: Arc<dyn Peers> = Arc::new(GrpcPeers::verified(self.security.clone(), self.verifier.clone()));
+        let mut schedule = Schedule::default();
+        loop {
+            self.env.clock.sleep(INTERVAL).await;
+            let (began, damage) = (self.monotonic(), self.gossip.disks.read().damage());
+            if !schedule.is_due(began, (damage, self.away())) || !self.is_storing() || !self.ingester.is_ready() {
+                continue;
+            }
+            let Some(owners) = self.owners(&client).filter(|owners| owners.quorum().is_some()) else {
+                continue;
+            };
+            let filled = self.ingester.fill_holes(owners.clone()).await;
+            let filled = owners.state.lock().failure.take().map_or(filled, Err);
+            match &filled {
+                Ok(0) => {}
+                Ok(samples) => tracing::info!(samples, "copied missed samples from other members"),
+                Err(reason) => {
+                    failures.inc();
+                    if schedule.failures == 0 {
+                        tracing::info!(reason, "cannot check all series for missed samples; retrying");
+                    }
+                }
+            }
+            passes.inc();
+            schedule.record((began, self.monotonic()), filled.ok());
+        }
+    }
+
+    /// `None` unless this node holds one of several copies.
+    fn owners(&self, client: &Arc<dyn Peers>) -> Option<Arc<Owners>> {
+        let (placement, own) = self.replicator.own_placement()?;
+        let peers = BTreeMap::from_iter(self.replicator.peers());
+        let nodes = placement.nodes().iter().enumerate();
+        let available = nodes.filter(|(_, node)| peers.get(&node.address) == Some(&true));
+        let state = Mutex::new(Responders {
+            available: available.map(|(peer, _)| peer).collect(),
+            processes: BTreeMap::from([(self.replicator.process(), usize::from(own))]),
+            failure: None,
+        });
+        (placement.replication_factor() > 1).then(|| {
+            Arc::new(Owners {
+                placement,
+                own,
+                client: Arc::clone(client),
+                clock: self.env.clock.clone(),
+                state,
+            })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster::peers::PeerError;
+    use model::env::testing::TestClock;
+    use receiver::ring::thanos::{Algorithm, Rings};
+
+    /// The seconds at which passes begin, given the reports at each second and the outcome of each one-second pass.
+    fn passes(reports: impl Fn(u64) -> (u64, usize), filled: Option<u64>) -> Vec<u64> {
+        let mut schedule = Schedule::default();
+        let is_run = |second: &u64| {
+            let now = Duration::from_secs(*second);
+            let is_due = schedule.is_due(now, reports(*second));
+            if is_due {
+                schedule.record((now, now + Duration::from_secs(1)), filled);
+            }
+            is_due
+        };
+        (0..130).filter(is_run).collect()
+    }
+
+    /// Responds as process 7, except at `d:1`, where it never does.
+    struct OneProcess;
+
+    impl Peers for OneProcess {
+        fn send(&self, to: Destination, _: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>> {
+            match to.address.as_str() {
+                "d:1" => Box::pin(std::future::pending()),
+                _ => Box::pin(std::future::ready(Ok(7u64.to_le_bytes().to_vec().into()))),
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_other_owners_are_asked_and_a_process_counts_once() {
+        let rings = Rings::from_json(
+            r#"[{"endpoints": ["a:1", "b:1", "c:1", "d:1"]}]"#,
+            Algorithm::Hashmod,
+            3,
+        );
+        let owners = Owners {
+            placement: Arc::new(Placement::File(rings.unwrap())),
+            own: 0,
+            client: Arc::new(OneProcess),
+            clock: TestClock::new(0),
+            state: Mutex::new(Responders {
+                available: [1, 2, 3].into(),
+                processes: BTreeMap::new(),
+                failure: None,
+            }),
+        };
+        let series = Vec::from_iter((0..40).map(|number| Labels::new([("n", number.to_string())]).unwrap()));
+        let peers = || BTreeSet::from_iter(owners.peers_of(&Tenant::default(), &series));
+        assert_eq!(peers(), [vec![], vec![1, 2], vec![2, 3], vec![3, 1]].into());
+        assert_eq!(owners.send(3, Vec::new()).await, None);
+        assert_eq!(peers(), [vec![], vec![1], vec![1, 2], vec![2]].into());
+        assert_eq!(
+            (owners.send(1, Vec::new()).await, owners.quorum()),
+            (Some(Bytes::new()), Some(2))
+        );
+        assert_eq!((owners.send(2, Vec::new()).await, owners.quorum()), (None, None));
+    }
+
+    #[test]
+    fn passes_follow_reports_and_are_bounded() {
+        assert_eq!(passes(|_| (0, 0), Some(0)), [1]);
+        assert_eq!(passes(|_| (0, 0), Some(9)), [1, 7, 13]);
+        assert_eq!(passes(|_| (0, 0), None), [1, 6, 11, 20, 37, 70]);
+        assert_eq!(passes(|second| (second.min(40), 0), Some(0)), [41]);
+        assert_eq!(passes(|second| (second / 15, 1), Some(0)), [1, 62, 123]);
+        let returns = |second: u64| (second.min(20) / 5, usize::from(second < 20));
+        assert_eq!(passes(returns, Some(0)), [1, 21]);
+    }
+}
