@@ -73,6 +73,7 @@ impl Build<'_> {
         // Else every block would be set aside, and answers be empty.
         try_folder(env, &gateway_settings.cache_dir)?;
         let gateway = Gateway::new(env.clone(), store.clone(), gateway_settings, registry);
+        let gateway = gateway.with_header_disk_bytes(settings.headers.store_header_disk_bytes);
         let gateway = gateway.with_ha_labels(settings.query_replica_labels.clone());
         let name = match is_embedded {
             true => format!("{} {}", bucket.shown, env.rng.next_u64()),
