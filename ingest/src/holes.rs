@@ -245,7 +245,7 @@ fn deletions(core: &Core, tenant: &Tenant, from: Timestamp) -> Result<Vec<(Vec<M
         let range = record.request.requested_range();
         if record.request.tenant() == tenant.as_str() && range.max >= from {
             let selectors = record.request.matchers().map_err(|error| error.to_string())?;
-            let selectors = rewrite_selectors(&selectors, &record.visible());
+            let selectors = rewrite_selectors(selectors, &record.visible());
             found.extend(selectors.into_iter().map(|selector| (selector, range)));
         }
     }
