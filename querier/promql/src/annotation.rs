@@ -31,7 +31,7 @@ impl Repair {
         self.times = (self.times.0.min(other.times.0), self.times.1.max(other.times.1));
         self.bounds = (self.bounds.0.min(other.bounds.0), self.bounds.1.max(other.bounds.1));
         self.difference = self.difference.max(other.difference);
-        self.count += other.count;
+        self.count = self.count.saturating_add(other.count);
     }
 }
 
@@ -86,13 +86,16 @@ impl Annotations {
     }
 
     /// The notes for another process; `None` if one has counts that would have to be added up.
-    pub(crate) fn into_rendered(self) -> Option<Vec<RenderedNote>> {
+    pub(crate) fn into_rendered(self) -> Option<Vec<(RenderedNote, Option<Repair>)>> {
         let render = |(note, entry): (Note<'_>, Entry)| {
-            (entry.repair.is_none() && !matches!(note, Note::StartOverlap(_))).then(|| RenderedNote {
-                text: note.to_string(),
-                is_warning: note.is_warning(),
-                span: entry.span,
-            })
+            let text = match (&note, entry.repair) {
+                (Note::StartOverlap(_), _) => return None,
+                // The other process makes the note again, and adds up its repairs.
+                (Note::ForcedMonotonicity(metric), Some(_)) => metric.to_string(),
+                _ => note.to_string(),
+            };
+            let (is_warning, span) = (note.is_warning(), entry.span);
+            Some((RenderedNote { text, is_warning, span }, entry.repair))
         };
         self.in_order().map(render).collect()
     }

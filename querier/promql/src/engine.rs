@@ -251,6 +251,7 @@ impl Loaded {
             shared,
             notes: Annotations::default(),
             partials: self.partials,
+            relabeled: None,
         };
         let value = operator::value(&mut evaluator, plan, instant)?;
         drop(self.charge);

@@ -54,6 +54,7 @@ use std::sync::Arc;
 
 pub(crate) use aggregate::batch_series;
 pub(crate) use finish::{held, value};
+pub(crate) use histogram::BUCKET_LABEL;
 
 /// The series of a selection.
 pub(crate) struct Selected {
@@ -108,6 +109,8 @@ pub(crate) struct Evaluator<'a> {
     pub(crate) notes: Annotations,
     /// Aggregations that began while series were loaded, by the index of their selection.
     pub(crate) partials: Vec<Option<partial::Partial>>,
+    /// In the evaluation of a batch, a hash of each series that a label function returns.
+    pub(crate) relabeled: Option<Vec<u64>>,
 }
 
 /// What one thread needs for work on series; its memory is used again from series to series.

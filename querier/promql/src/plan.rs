@@ -215,6 +215,8 @@ pub(crate) struct PlanOptions {
 impl Plan {
     /// Plans `expr`, evaluated on `grid`.
     pub(crate) fn new(expr: &crate::ast::Expr, grid: Grid, options: PlanOptions) -> Result<Self, QueryError> {
-        build::plan(expr, grid, options)
+        let mut plan = build::plan(expr, grid, options)?;
+        plan.project_reductions(options.delayed_name_removal);
+        Ok(plan)
     }
 }

@@ -49,6 +49,7 @@ pub(super) struct Loader<'a> {
 /// A reduction in progress.
 struct Running {
     task: Option<Vec<u8>>,
+    joins_buckets: bool,
     partial: Mutex<Option<Partial>>,
 }
 
@@ -68,6 +69,10 @@ impl Aggregation for Running {
         self.task.as_deref()
     }
 
+    fn inseparable_label(&self) -> Option<&str> {
+        self.joins_buckets.then_some(operator::BUCKET_LABEL)
+    }
+
     fn add_partial(&self, bytes: &[u8]) -> Result<(), SelectError> {
         let added = self.partial().as_mut().map(|partial| partial.add_encoded(bytes));
         let failed = |error: QueryError| SelectError::Unavailable(error.to_string());
@@ -76,7 +81,7 @@ impl Aggregation for Running {
 }
 
 impl Loader<'_> {
-    /// Loads the selection. If its series turn out to be of several metrics where that matters, it is loaded again, whole
+    /// Loads the selection. If its series may collide, which no evaluation in parts can handle, it is loaded again, whole
     /// and with all labels.
     pub(super) async fn load(mut self) -> Result<Part, QueryError> {
         let selection = &self.prepared.plan.selections[self.index];
@@ -116,16 +121,17 @@ impl Loader<'_> {
     }
 
     fn start(&self) -> Result<Option<Arc<Running>>, QueryError> {
-        let start = |reduction| {
+        let start = |reduction: &Reduction<'_>| {
             Ok(Arc::new(Running {
                 task: task::describe(self.prepared, reduction),
+                joins_buckets: reduction.operand.joins_buckets,
                 partial: Mutex::new(Some(Partial::new(reduction, self.budget)?)),
             }))
         };
         self.reduction.as_ref().map(start).transpose()
     }
 
-    /// Reads `set` to its end; `None` if the reduction met several metrics. Series are charged as they come, so that a
+    /// Reads `set` to its end; `None` if series of the reduction may collide. Series are charged as they come, so that a
     /// selector of everything fails before everything is there.
     async fn drain(
         &self,
@@ -146,7 +152,9 @@ impl Loader<'_> {
             charge.grow_bytes(bytes)?;
             held += bytes;
             series.append(&mut batch);
-            let Some((running, reduction)) = running.as_ref().zip(self.reduction.as_ref()) else {
+            // A batch may end between the buckets of a histogram.
+            let early = running.as_ref().filter(|running| !running.joins_buckets);
+            let Some((running, reduction)) = early.zip(self.reduction.as_ref()) else {
                 continue;
             };
             // Whole batches only, so that the result does not depend on when series were aggregated.
@@ -162,8 +170,24 @@ impl Loader<'_> {
                 charge.grow_bytes(held)?;
             }
         }
+        // Only evaluation shows whether the remaining series collide with those that were relabeled before.
+        let has_begun = |running: &&Arc<Running>| running.partial().as_ref().is_some_and(|partial| partial.series > 0);
+        if let Some(running) = running.as_ref().filter(has_begun)
+            && self.reduction.as_ref().is_some_and(|of| of.operand.relabels)
+        {
+            if !running.admits(&series) {
+                return Ok(None);
+            }
+            self.aggregate(running, std::mem::take(&mut series)).await?;
+            charge = self.budget.nothing();
+        }
         let mut partial = running.and_then(|running| running.partial().take());
-        partial.take_if(|partial| partial.series == 0 && !is_unordered);
+        // Without a total, the order of the series decides that of the result.
+        let keeps_total = self
+            .reduction
+            .as_ref()
+            .is_some_and(|of| of.aggregate.ranked().is_none());
+        partial.take_if(|partial| partial.series == 0 && !(is_unordered && keeps_total));
         match &mut partial {
             Some(partial) => {
                 partial.is_unordered = is_unordered;

@@ -5,7 +5,7 @@
 
 use super::{Engine, Prepared};
 use crate::{
-    operator::{budget::Budget, partial::Partial},
+    operator::{BUCKET_LABEL, budget::Budget, partial::Partial},
     plan::Reduction,
     query::{Cancel, EngineOptions, Pool, Query, QueryError, Times},
 };
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 
 /// Changes with the format of tasks or partial results. A process refuses other versions.
-const VERSION: i64 = 1;
+const VERSION: i64 = 2;
 
 /// Longer queries are not sent, because every process would parse them for every selector.
 const TEXT_BYTES_MAX: usize = 16 << 10;
@@ -72,7 +72,12 @@ impl PartialAggregation {
         Partial::pays_off(&self.reduction(), labels, chunk_bytes)
     }
 
-    /// The partial result for `series`, which hold only floats, for [`model::select::Aggregation::add_partial`].
+    /// See [`model::select::Aggregation::inseparable_label`].
+    pub fn inseparable_label(&self) -> Option<&'static str> {
+        self.reduction().operand.joins_buckets.then_some(BUCKET_LABEL)
+    }
+
+    /// The partial result for `series`, which are not downsampled, for [`model::select::Aggregation::add_partial`].
     pub fn evaluate(&self, series: Vec<Series>, cancel: &Cancel) -> Result<Vec<u8>, QueryError> {
         let (prepared, reduction) = (&self.prepared, self.reduction());
         let budget = Budget::new(prepared.samples_max, prepared.options.bytes_max, prepared.pools.clone());

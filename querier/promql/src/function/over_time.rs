@@ -234,6 +234,34 @@ impl HistogramTotal {
         Ok(())
     }
 
+    /// The sum, its count and its flags, for [`Self::from_parts`]; `None` once a mean has outgrown its sum.
+    pub(crate) fn into_parts(self) -> Option<(Histogram, f64, [bool; 3])> {
+        let flags = [self.hints.reset, self.hints.not_reset, self.bounds_reconciled];
+        (!self.incremental).then(|| (self.sum.finish(), self.count, flags))
+    }
+
+    pub(crate) fn from_parts(sum: Histogram, count: f64, [reset, not_reset, bounds_reconciled]: [bool; 3]) -> Self {
+        Self {
+            sum: HistogramSum::new(sum),
+            count,
+            incremental: false,
+            hints: HintsSeen { reset, not_reset },
+            bounds_reconciled,
+        }
+    }
+
+    /// Adds another total; `None` if their schemas are incompatible or the sum would overflow.
+    pub(crate) fn join(&mut self, other: Self) -> Option<()> {
+        let (sum, count, [reset, not_reset, bounds_reconciled]) = other.into_parts()?;
+        let combined = self.sum.add(&sum).ok()?;
+        self.note(combined);
+        self.count += count;
+        self.hints.reset |= reset;
+        self.hints.not_reset |= not_reset;
+        self.bounds_reconciled |= bounds_reconciled;
+        (!self.incremental && !self.sum.has_overflow()).then_some(())
+    }
+
     fn note(&mut self, combined: Combined) {
         self.bounds_reconciled |= combined.bounds_reconciled;
     }

@@ -212,8 +212,8 @@ impl Notes<'_> {
 /// in others contradict each other.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct HintsSeen {
-    reset: bool,
-    not_reset: bool,
+    pub(crate) reset: bool,
+    pub(crate) not_reset: bool,
 }
 
 impl HintsSeen {

@@ -182,14 +182,14 @@ impl Accumulator {
         }
     }
 
-    /// Writes the state of each step; `None` if there are histograms.
-    pub(super) fn encode(&self, out: &mut Writer) -> Option<()> {
-        if let Self::Sum(totals, _) | Self::Mean(totals, _) = self {
+    /// Writes the state of each step, floats first; `None` if histograms did not add up.
+    pub(super) fn encode(self, out: &mut Writer) -> Option<()> {
+        if let Self::Sum(totals, _) | Self::Mean(totals, _) = &self {
             for &met in &totals.met {
-                out.flag((met & !FLOAT == 0).then_some(met == FLOAT)?);
+                out.flag((met & INCOMPATIBLE == 0).then_some(met & FLOAT != 0)?);
             }
         }
-        match self {
+        match &self {
             Self::Sum(_, Sums { sums, errors }) => sums.iter().chain(errors).for_each(|value| out.float(*value)),
             Self::Mean(_, means) => {
                 for (numbers, incremental) in means.iter().map(|mean| mean.to_parts()) {
@@ -209,10 +209,37 @@ impl Accumulator {
                 numbers.for_each(|value| out.float(value));
             }
         }
+        if let Self::Sum(totals, _) | Self::Mean(totals, _) = self {
+            out.number(totals.histograms.len() as u64);
+            for (step, total) in totals.histograms {
+                let (sum, count, flags) = total.into_parts()?;
+                out.number(step as u64);
+                out.histogram(&sum);
+                out.float(count);
+                flags.into_iter().for_each(|flag| out.flag(flag));
+            }
+        }
         Some(())
     }
 
-    /// Replaces the state of each step with what [`Self::encode`] wrote of the same kind of group.
+    /// Adds the histograms that follow what [`Self::decode`] has read; `None` also if they do not add up.
+    pub(super) fn add_encoded_histograms(&mut self, input: &mut Reader<'_>) -> Option<()> {
+        let (Self::Sum(totals, _) | Self::Mean(totals, _)) = self else {
+            return Some(());
+        };
+        for _ in 0..input.number()? {
+            let (step, sum, count) = (input.step(totals.met.len())?, input.histogram()?, input.float()?);
+            let total = HistogramTotal::from_parts(sum, count, [input.flag()?, input.flag()?, input.flag()?]);
+            totals.met[step] |= HISTOGRAM;
+            match totals.histograms.entry(step) {
+                Entry::Vacant(vacant) => drop(vacant.insert(total)),
+                Entry::Occupied(mut known) => known.get_mut().join(total)?,
+            }
+        }
+        Some(())
+    }
+
+    /// Replaces the floats of each step with what [`Self::encode`] wrote of the same kind of group.
     pub(super) fn decode(&mut self, input: &mut Reader<'_>) -> Option<()> {
         fn fill<T>(steps: &mut [T], mut read: impl FnMut() -> Option<T>) -> Option<()> {
             steps.iter_mut().try_for_each(|step| read().map(|value| *step = value))

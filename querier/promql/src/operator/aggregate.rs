@@ -17,6 +17,7 @@ use crate::{
         grouping::{GroupFinder, groups},
         instant::{lone_cell, series_cells},
         part::{PART_SERIES_MIN, Part, Share},
+        partial::State,
         range::is_range_function,
         scalar::Scalars,
     },
@@ -54,18 +55,9 @@ impl Evaluator<'_> {
 
     #[inline(never)]
     fn accumulate(&mut self, aggregate: &Aggregate, grid: Grid) -> Result<Matrix, QueryError> {
-        let selection = aggregate.operand().map(|operand| operand.selection);
-        let partial = selection.and_then(|selection| self.partials.get_mut(selection)?.take());
-        let (mut groups, is_unordered) = match partial {
-            Some(partial) if partial.groups.grid != grid => {
-                return Err(QueryError::Internal("an aggregation began at other times".into()));
-            }
-            Some(partial) => {
-                self.notes.merge(partial.notes);
-                (self.shared.counts).add(partial.counts.queryable(), partial.counts.read());
-                (partial.groups, partial.is_unordered)
-            }
-            None => (Accumulation::new(&self.shared.budget, aggregate, grid)?, false),
+        let (mut groups, is_unordered) = match self.resume(aggregate, grid)? {
+            Some((State::Totals(groups), is_unordered)) => (*groups, is_unordered),
+            _ => (Accumulation::new(&self.shared.budget, aggregate, grid)?, false),
         };
         self.add_operand(aggregate, grid, &mut groups)?;
         let mut columns = groups.finish(&mut self.notes);
@@ -287,6 +279,8 @@ struct Group {
     drop_name: bool,
     /// `None` as long as no series has a value.
     total: Option<Accumulator>,
+    /// What is charged for the histograms of other processes.
+    histogram_bytes: usize,
 }
 
 impl Accumulation {
@@ -381,7 +375,7 @@ impl Accumulation {
         self.charge.grow_bytes(bytes.sum())
     }
 
-    /// Writes the groups that have a value; `None` if one has histograms.
+    /// Writes the groups that have a value; `None` if the histograms of one did not add up.
     pub(super) fn encode(self, out: &mut Writer) -> Option<()> {
         for (labels, group) in self.finder.into_labels().iter().zip(self.groups) {
             if let Some(total) = group.total {
@@ -400,7 +394,15 @@ impl Accumulation {
             let (labels, drop_name) = input.labels().zip(input.flag()).ok_or_else(malformed)?;
             other.decode(input).ok_or_else(malformed)?;
             let place = self.place(&labels, drop_name)?;
-            self.total(place)?.join(&other);
+            let total = self.total(place)?;
+            total.join(&other);
+            let before = input.0.len();
+            total.add_encoded_histograms(input).ok_or_else(malformed)?;
+            // The first histograms of a group stay, with their rounding errors; later ones are mostly added to them.
+            let bytes = 2 * (before - input.0.len());
+            let charged = &mut self.groups[place].histogram_bytes;
+            self.charge.grow_bytes(bytes.saturating_sub(*charged))?;
+            *charged = bytes.max(*charged);
         }
         self.charge_groups()
     }

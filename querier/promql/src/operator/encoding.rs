@@ -1,7 +1,18 @@
 //! The primitives of a partial result: numbers are 64 bits, little-endian, and a text is its length and its bytes.
 
 use crate::query::QueryError;
-use model::label::Labels;
+use model::{
+    histogram::{Histogram, ResetHint, Span},
+    label::Labels,
+};
+
+/// Reset hints by their number on the wire.
+const RESET_HINTS: [ResetHint; 4] = [
+    ResetHint::Unknown,
+    ResetHint::Reset,
+    ResetHint::NotReset,
+    ResetHint::Gauge,
+];
 
 pub(super) fn malformed() -> QueryError {
     QueryError::Internal("malformed partial aggregation result".into())
@@ -35,6 +46,39 @@ impl Writer {
             self.text(value);
         }
     }
+
+    pub(super) fn histogram(&mut self, histogram: &Histogram) {
+        self.flag(histogram.integer);
+        self.number(
+            RESET_HINTS
+                .iter()
+                .take_while(|hint| **hint != histogram.reset_hint)
+                .count() as u64,
+        );
+        self.number(histogram.schema.cast_unsigned().into());
+        for value in [
+            histogram.zero_threshold,
+            histogram.zero_count,
+            histogram.count,
+            histogram.sum,
+        ] {
+            self.float(value);
+        }
+        for spans in [&histogram.positive_spans, &histogram.negative_spans] {
+            self.number(spans.len() as u64);
+            for span in spans {
+                self.number(u64::from(span.offset.cast_unsigned()) << 32 | u64::from(span.length));
+            }
+        }
+        for values in [
+            &histogram.positive_buckets,
+            &histogram.negative_buckets,
+            &histogram.custom_values,
+        ] {
+            self.number(values.len() as u64);
+            values.iter().for_each(|value| self.float(*value));
+        }
+    }
 }
 
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
@@ -64,5 +108,43 @@ impl<'a> Reader<'a> {
     pub(super) fn labels(&mut self) -> Option<Labels> {
         let pairs = (0..self.number()?).map(|_| Some((self.text()?, self.text()?)));
         Labels::new(pairs.collect::<Option<Vec<_>>>()?).ok()
+    }
+
+    /// A step of a grid with `count` of them.
+    pub(super) fn step(&mut self, count: usize) -> Option<usize> {
+        usize::try_from(self.number()?).ok().filter(|step| *step < count)
+    }
+
+    fn list<T>(&mut self, read: impl Fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+        (0..self.number()?).map(|_| read(self)).collect()
+    }
+
+    pub(super) fn histogram(&mut self) -> Option<Histogram> {
+        let span = |input: &mut Self| {
+            input.number().map(|number| Span {
+                offset: (number >> 32) as i32,
+                length: number as u32,
+            })
+        };
+        let histogram = Histogram {
+            integer: self.flag()?,
+            reset_hint: RESET_HINTS[self.step(RESET_HINTS.len())?],
+            schema: self.number()? as i32,
+            zero_threshold: self.float()?,
+            zero_count: self.float()?,
+            count: self.float()?,
+            sum: self.float()?,
+            positive_spans: self.list(span)?,
+            negative_spans: self.list(span)?,
+            positive_buckets: self.list(Self::float)?,
+            negative_buckets: self.list(Self::float)?,
+            custom_values: self.list(Self::float)?,
+        };
+        let fits = |spans: &[Span], buckets: &[f64]| {
+            spans.iter().map(|span| u64::from(span.length)).sum::<u64>() == buckets.len() as u64
+        };
+        let is_whole = fits(&histogram.positive_spans, &histogram.positive_buckets)
+            && fits(&histogram.negative_spans, &histogram.negative_buckets);
+        is_whole.then_some(histogram)
     }
 }

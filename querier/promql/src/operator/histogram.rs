@@ -26,7 +26,7 @@ use model::{
 };
 
 /// The label with the upper bound of a classic bucket.
-const BUCKET_LABEL: &str = "le";
+pub(crate) const BUCKET_LABEL: &str = "le";
 
 /// What is asked of each histogram.
 enum Question {

@@ -1,7 +1,7 @@
 //! `label_replace` and `label_join`: series under other labels.
 
 use crate::{
-    ast::StringLiteral,
+    ast::{Span, StringLiteral},
     function::label::{expand, group_names},
     operator::{
         Evaluator,
@@ -17,6 +17,7 @@ use model::{
     matcher::{Capturing, RegexError},
     select::SelectError,
 };
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 impl Evaluator<'_> {
     pub(super) fn label_replace(&mut self, args: &[Node], grid: Grid) -> Result<Matrix, QueryError> {
@@ -35,7 +36,7 @@ impl Evaluator<'_> {
         })?;
         let target = label_name(target, |name| invalid_target("label_replace", name))?;
         let names = group_names(regex.regex());
-        self.with_label(matrix, target, |column, charge| {
+        self.with_label(matrix, (target, vector.span), |column, charge| {
             let captures = regex.captures(column.labels.get(source).unwrap_or(""))?;
             let value = captures.map(|captures| joined(expand(replacement, &names, &captures), charge));
             value.transpose()
@@ -56,7 +57,7 @@ impl Evaluator<'_> {
             .collect::<Result<_, _>>()?;
         let target = label_name(target, |name| invalid_target("label_join", name))?;
         let matrix = self.vector(vector, grid)?;
-        self.with_label(matrix, target, |column, charge| {
+        self.with_label(matrix, (target, vector.span), |column, charge| {
             let pieces = sources.iter().enumerate().flat_map(|(index, source)| {
                 let before = if index == 0 { "" } else { separator };
                 [before, column.labels.get(source).unwrap_or("")]
@@ -69,7 +70,7 @@ impl Evaluator<'_> {
     fn with_label(
         &mut self,
         matrix: Matrix,
-        target: &str,
+        (target, operand): (&str, Span),
         value: impl Fn(&Column, &mut Charge) -> Result<Option<String>, QueryError>,
     ) -> Result<Matrix, QueryError> {
         let Matrix {
@@ -93,6 +94,11 @@ impl Evaluator<'_> {
         drop(before);
         let mut matrix = self.matrix(join_same_labels(columns)?)?;
         matrix.charge.join(charge);
+        if let Some(hashes) = &mut self.relabeled {
+            let call = u64::from(operand.start) << 32 | u64::from(operand.end);
+            let hash = |column: &Column| xxh3_64_with_seed(column.labels.raw().0.as_bytes(), call);
+            hashes.extend(matrix.columns.iter().map(hash));
+        }
         Ok(matrix)
     }
 }

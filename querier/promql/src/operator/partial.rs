@@ -1,23 +1,25 @@
 //! An aggregation that has seen some of its series, and the format in which another process contributes to it.
 //!
-//! A partial result is: the series and sample counts, the metadata labels, the notes, and then each group's labels,
-//! name flag and totals by step. Totals keep their rounding errors, so that sums of sums are as exact as one sum.
+//! A partial result is: the series and sample counts, the metadata labels, the hashes of relabeled series, the notes, and
+//! then each group's labels, name flag and totals by step, or else each candidate of a ranking with its values. Totals of
+//! floats keep their rounding errors, so that sums of sums are as exact as one sum.
 
 use crate::{
-    annotation::{Annotations, RenderedNote},
+    annotation::{Annotations, RenderedNote, Repair},
     ast::Span,
     operator::{
         Evaluator, Selected, Settings, Shared,
         aggregate::Accumulation,
-        budget::Budget,
-        column::{is_metadata, metadata},
+        budget::{Budget, Charge},
+        column::{Cells, Column, Matrix, is_metadata, metadata},
         counts::Counts,
         encoding::{Reader, Writer, malformed},
         grouping::GroupFinder,
     },
-    plan::{Reduction, Selection},
+    plan::{Aggregate, Grid, Reduction, Selection},
     query::{Cancel, QueryError},
 };
+use hashbrown::HashSet;
 use model::{label::Labels, select::Series};
 use std::sync::Arc;
 
@@ -27,11 +29,22 @@ const SMALL_BYTES: usize = 64 << 10;
 /// The most that one step of a group takes in a partial result.
 const STEP_BYTES: usize = 32;
 
+/// What the hash of a relabeled series takes in a set.
+const HASH_BYTES: usize = 20;
+
+/// What an aggregation keeps of the series that it has seen.
+pub(super) enum State {
+    Totals(Box<Accumulation>),
+    /// For `topk` and `bottomk`, the best of each batch.
+    Candidates(Matrix),
+}
+
 /// The state of an aggregation between batches of its series.
 pub(crate) struct Partial {
-    pub(super) groups: Accumulation,
-    pub(super) notes: Annotations,
-    pub(super) counts: Counts,
+    state: State,
+    grid: Grid,
+    notes: Annotations,
+    counts: Counts,
     /// Whether series came in an order that differs from query to query, so that groups must be sorted.
     pub(crate) is_unordered: bool,
     /// Series so far.
@@ -40,20 +53,56 @@ pub(crate) struct Partial {
     needs_one_metric: bool,
     /// Name, type and unit of the first series.
     metric: Option<Labels>,
-    is_mixed: bool,
+    /// A hash of each series that a label function has returned.
+    relabeled: HashSet<u64, foldhash::fast::RandomState>,
+    /// Covers `relabeled`.
+    charge: Charge,
+    /// Whether series of different batches may have become the same, which only one evaluation of all can handle.
+    may_collide: bool,
+}
+
+impl Evaluator<'_> {
+    /// Takes what an aggregation made of the series that were loaded early, and whether they came in no fixed order.
+    pub(super) fn resume(&mut self, aggregate: &Aggregate, grid: Grid) -> Result<Option<(State, bool)>, QueryError> {
+        let selection = aggregate.operand().map(|operand| operand.selection);
+        let Some(partial) = selection.and_then(|selection| self.partials.get_mut(selection)?.take()) else {
+            return Ok(None);
+        };
+        if partial.grid != grid {
+            return Err(QueryError::Internal("an aggregation began at other times".into()));
+        }
+        self.notes.merge(partial.notes);
+        (self.shared.counts).add(partial.counts.queryable(), partial.counts.read());
+        Ok(Some((partial.state, partial.is_unordered)))
+    }
 }
 
 impl Partial {
     pub(crate) fn new(reduction: &Reduction<'_>, budget: &Arc<Budget>) -> Result<Self, QueryError> {
+        budget.reserve_steps(reduction.grid.count)?;
+        let state = match reduction.aggregate.ranked() {
+            Some(_) => State::Candidates(Matrix {
+                columns: Vec::new(),
+                charge: budget.take(0)?,
+            }),
+            None => State::Totals(Box::new(Accumulation::new(
+                budget,
+                reduction.aggregate,
+                reduction.grid,
+            )?)),
+        };
         Ok(Self {
-            groups: Accumulation::new(budget, reduction.aggregate, reduction.grid)?,
+            state,
+            grid: reduction.grid,
             notes: Annotations::default(),
             counts: Counts::default(),
             is_unordered: false,
             series: 0,
             needs_one_metric: reduction.operand.drops_name,
             metric: None,
-            is_mixed: false,
+            relabeled: HashSet::default(),
+            charge: budget.nothing(),
+            may_collide: false,
         })
     }
 
@@ -61,9 +110,9 @@ impl Partial {
     pub(crate) fn admits<'l>(&mut self, labels: impl Iterator<Item = &'l Labels>) -> bool {
         for labels in labels.filter(|_| self.needs_one_metric) {
             let metric = self.metric.get_or_insert_with(|| labels.filtered(is_metadata));
-            self.is_mixed |= !metadata(labels).eq(metric.iter());
+            self.may_collide |= !metadata(labels).eq(metric.iter());
         }
-        !self.is_mixed
+        !self.may_collide
     }
 
     /// Whether the partial result of series with these labels is smaller than their `chunk_bytes`.
@@ -72,7 +121,8 @@ impl Partial {
         mut labels: impl Iterator<Item = &'l Labels>,
         chunk_bytes: usize,
     ) -> bool {
-        let groups_max = chunk_bytes.max(SMALL_BYTES) / reduction.grid.count.saturating_mul(STEP_BYTES);
+        let per_group = reduction.aggregate.ranked().unwrap_or(1).saturating_mul(STEP_BYTES);
+        let groups_max = chunk_bytes.max(SMALL_BYTES) / reduction.grid.count.saturating_mul(per_group);
         let mut finder = GroupFinder::new(&reduction.aggregate.grouping, reduction.aggregate.without);
         labels.all(|labels| finder.place(labels) < groups_max)
     }
@@ -103,52 +153,151 @@ impl Partial {
             shared,
             notes: std::mem::take(&mut self.notes),
             partials: Vec::new(),
+            relabeled: Some(Vec::new()),
         };
-        evaluator.add_operand(reduction.aggregate, reduction.grid, &mut self.groups)?;
+        match &mut self.state {
+            State::Totals(groups) => {
+                evaluator.add_operand(reduction.aggregate, reduction.grid, groups)?;
+                groups.charge_groups()?;
+            }
+            State::Candidates(candidates) => {
+                let best = evaluator.choose(reduction.aggregate, reduction.span, reduction.grid)?;
+                candidates.columns.extend(best.columns);
+                candidates.charge.join(best.charge);
+            }
+        }
         (self.counts, self.notes) = (evaluator.shared.counts, evaluator.notes);
-        self.groups.charge_groups()
+        self.add_relabeled(evaluator.relabeled.unwrap_or_default())
     }
 
-    /// The partial result; `None` if it has histograms, or notes that count occurrences.
+    fn add_relabeled(&mut self, hashes: Vec<u64>) -> Result<(), QueryError> {
+        self.charge.grow_working(hashes.len() * HASH_BYTES)?;
+        for hash in hashes {
+            self.may_collide |= !self.relabeled.insert(hash);
+        }
+        Ok(())
+    }
+
+    /// The partial result; `None` if it has histograms that did not add up, or notes that count occurrences.
     pub(crate) fn encode(self) -> Option<Vec<u8>> {
         let mut out = Writer::default();
         for number in [self.series as u64, self.counts.queryable(), self.counts.read()] {
             out.number(number);
         }
         out.labels(&self.metric.unwrap_or_default());
-        let notes = self.notes.into_rendered()?;
+        out.number(self.relabeled.len() as u64);
+        self.relabeled.into_iter().for_each(|hash| out.number(hash));
+        let notes = self.notes.into_rendered().filter(|_| !self.may_collide)?;
         out.number(notes.len() as u64);
-        for note in notes {
-            out.flag(note.is_warning);
-            out.text(&note.text);
-            out.number(note.span.start.into());
-            out.number(note.span.end.into());
+        notes
+            .iter()
+            .for_each(|(note, repair)| write_note(&mut out, note, *repair));
+        match self.state {
+            State::Totals(groups) => groups.encode(&mut out)?,
+            State::Candidates(best) => best.columns.iter().for_each(|column| write_column(&mut out, column)),
         }
-        self.groups.encode(&mut out)?;
         Some(out.0)
     }
 
     /// Adds what another process [encoded](Self::encode).
     pub(crate) fn add_encoded(&mut self, bytes: &[u8]) -> Result<(), QueryError> {
         let mut input = Reader(bytes);
-        self.add_header(&mut input).ok_or_else(malformed)?;
-        self.groups.add_encoded(&mut input)
+        let relabeled = self.add_header(&mut input).ok_or_else(malformed)?;
+        self.add_relabeled(relabeled)?;
+        match &mut self.state {
+            State::Totals(groups) => groups.add_encoded(&mut input),
+            State::Candidates(candidates) => {
+                while !input.is_empty() {
+                    let column = read_column(&mut input, self.grid).ok_or_else(malformed)?;
+                    candidates.charge.grow(column.cells.samples())?;
+                    candidates.charge.grow_working(column.bytes())?;
+                    candidates.columns.push(column);
+                }
+                Ok(())
+            }
+        }
     }
 
-    fn add_header(&mut self, input: &mut Reader<'_>) -> Option<()> {
+    /// Returns the hashes of relabeled series.
+    fn add_header(&mut self, input: &mut Reader<'_>) -> Option<Vec<u64>> {
         self.series = self.series.saturating_add(input.number()?.try_into().ok()?);
         self.counts.add(input.number()?, input.number()?);
         self.admits([&input.labels()?].into_iter());
+        let relabeled = (0..input.number()?).map(|_| input.number()).collect::<Option<_>>()?;
         for _ in 0..input.number()? {
-            self.notes.add_rendered(RenderedNote {
-                is_warning: input.flag()?,
-                text: input.text()?.to_owned(),
-                span: Span {
-                    start: input.number()?.try_into().ok()?,
-                    end: input.number()?.try_into().ok()?,
-                },
-            });
+            match read_note(input)? {
+                (note, Some(repair)) => self.notes.add_repair(&note.text, note.span, repair),
+                (note, None) => self.notes.add_rendered(note),
+            }
         }
-        Some(())
+        Some(relabeled)
     }
+}
+
+fn write_note(out: &mut Writer, note: &RenderedNote, repair: Option<Repair>) {
+    out.flag(note.is_warning);
+    out.text(&note.text);
+    out.number(note.span.start.into());
+    out.number(note.span.end.into());
+    out.flag(repair.is_some());
+    if let Some(Repair {
+        times,
+        bounds,
+        difference,
+        count,
+    }) = repair
+    {
+        for number in [times.0 as u64, times.1 as u64] {
+            out.number(number);
+        }
+        for value in [bounds.0, bounds.1, difference] {
+            out.float(value);
+        }
+        out.number(count as u64);
+    }
+}
+
+fn read_note(input: &mut Reader<'_>) -> Option<(RenderedNote, Option<Repair>)> {
+    let note = RenderedNote {
+        is_warning: input.flag()?,
+        text: input.text()?.to_owned(),
+        span: Span {
+            start: input.number()?.try_into().ok()?,
+            end: input.number()?.try_into().ok()?,
+        },
+    };
+    if !input.flag()? {
+        return Some((note, None));
+    }
+    let repair = Repair {
+        times: (input.number()? as i64, input.number()? as i64),
+        bounds: (input.float()?, input.float()?),
+        difference: input.float()?,
+        count: input.number()?.try_into().ok()?,
+    };
+    Some((note, Some(repair)))
+}
+
+/// A ranking chooses no histograms.
+fn write_column(out: &mut Writer, column: &Column) {
+    out.labels(&column.labels);
+    out.flag(column.drop_name);
+    out.number(column.cells.floats().count() as u64);
+    for (step, value) in column.cells.floats() {
+        out.number(step as u64);
+        out.float(value);
+    }
+}
+
+fn read_column(input: &mut Reader<'_>, grid: Grid) -> Option<Column> {
+    let (labels, drop_name, mut cells) = (input.labels()?, input.flag()?, Cells::default());
+    for _ in 0..input.number()? {
+        let step = input.step(grid.count).filter(|step| *step >= cells.steps().end)?;
+        cells.push_float(step, input.float()?);
+    }
+    Some(Column {
+        labels,
+        drop_name,
+        cells,
+    })
 }

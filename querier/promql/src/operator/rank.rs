@@ -8,6 +8,7 @@ use crate::{
         Evaluator,
         column::{Cell, Cells, Column, Matrix},
         grouping::{Group, groups},
+        partial::State,
         scalar::Scalars,
         sort::by_number,
     },
@@ -30,6 +31,7 @@ impl Evaluator<'_> {
         let params = self.scalar(param, grid)?;
         // Evaluated even if nothing is chosen: what there is to say about it is said.
         let mut matrix = self.vector(&aggregate.inner, grid)?;
+        self.add_candidates(aggregate, grid, &mut matrix)?;
         if !self.check_param(aggregate.op, &params, param.span)? {
             return Ok(Matrix::default());
         }
@@ -75,6 +77,20 @@ impl Evaluator<'_> {
             _ => columns.into_iter().flatten().collect(),
         };
         self.matrix(columns)
+    }
+
+    /// Adds the series that were the best of their batch while the selection loaded.
+    #[inline(never)]
+    fn add_candidates(&mut self, aggregate: &Aggregate, grid: Grid, matrix: &mut Matrix) -> Result<(), QueryError> {
+        if let Some((State::Candidates(mut candidates), is_unordered)) = self.resume(aggregate, grid)? {
+            candidates.columns.append(&mut matrix.columns);
+            matrix.columns = candidates.columns;
+            matrix.charge.join(candidates.charge);
+            if is_unordered {
+                matrix.columns.sort_by(|a, b| a.labels.cmp(&b.labels));
+            }
+        }
+        Ok(())
     }
 
     /// Refuses parameters that make no sense. `false` when nothing can be chosen by them.

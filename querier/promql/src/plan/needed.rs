@@ -34,12 +34,11 @@ pub(super) fn labels(aggregate: &Aggregate, delayed_name_removal: bool) -> Optio
     if !by_labels || !(adds_up || compares) {
         return None;
     }
-    let needed = |with_metadata: bool, one_metric: bool| {
-        let metadata = METADATA.iter().filter(|_| with_metadata).map(|name| (*name).to_owned());
-        let mut names: Vec<String> = aggregate.grouping.iter().cloned().chain(metadata).collect();
-        names.sort_unstable();
-        names.dedup();
-        let names = names.into();
+    let needed = |has_metadata: bool, one_metric: bool| {
+        let names = match has_metadata {
+            true => with_metadata(&aggregate.grouping),
+            false => sorted(aggregate.grouping.clone()),
+        };
         Some(Needed { names, one_metric })
     };
     match aggregate.expr.unwrap_parens() {
@@ -63,6 +62,17 @@ pub(super) fn labels(aggregate: &Aggregate, delayed_name_removal: bool) -> Optio
         }
         _ => None,
     }
+}
+
+/// `grouping` and the labels that describe the metric.
+pub(super) fn with_metadata(grouping: &[String]) -> Arc<[String]> {
+    sorted(grouping.iter().cloned().chain(METADATA.map(str::to_owned)).collect())
+}
+
+fn sorted(mut names: Vec<String>) -> Arc<[String]> {
+    names.sort_unstable();
+    names.dedup();
+    names.into()
 }
 
 /// Whether the function makes a value of each window, series by series.

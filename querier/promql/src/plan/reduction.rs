@@ -2,8 +2,15 @@
 //!
 //! That works where the operand is computed series by series from one selection that nothing else uses.
 
-use super::{Aggregate, Grid, Kind, Node, Plan, needed::is_range_function, subquery_grid};
-use crate::ast::{AggregateOp, Function, Span, ValueType};
+use super::{
+    Aggregate, Grid, Kind, Node, Plan,
+    needed::{self, is_range_function},
+    subquery_grid,
+};
+use crate::{
+    ast::{AggregateOp, Function, Span, ValueType},
+    function::math,
+};
 use model::{label::METRIC_NAME, matcher::MatchOp};
 
 /// An aggregation over one selection.
@@ -24,6 +31,10 @@ pub(crate) struct Operand {
     /// Whether metric names are dropped on the way. Series of several metrics may then collide, which only all of them
     /// together reveal.
     pub(crate) drops_name: bool,
+    /// Whether labels are rewritten on the way, which can make series of any metric collide.
+    pub(crate) relabels: bool,
+    /// Whether the buckets of classic histograms are combined on the way, and must be evaluated together.
+    pub(crate) joins_buckets: bool,
 }
 
 impl Plan {
@@ -66,23 +77,56 @@ impl Plan {
             }
         }
         for ((reduction, uses), selection) in found.iter_mut().zip(uses).zip(&self.selections) {
-            let mut matchers = selection.matchers.iter();
-            let is_one_name = matchers.any(|matcher| &*matcher.name == METRIC_NAME && matcher.op == MatchOp::Equal);
-            reduction.take_if(|reduction| uses > 1 || (reduction.operand.drops_name && !is_one_name));
+            // With names that are dropped late, a histogram function joins the series of several metrics.
+            reduction.take_if(|reduction| reduction.operand.joins_buckets && delayed_name_removal);
+            reduction.take_if(|reduction| uses > 1 || (reduction.operand.drops_name && !selection.is_one_name()));
         }
         found
+    }
+
+    /// Limits the selection of each reduction to the labels that it looks at, however many functions lie between them.
+    pub(super) fn project_reductions(&mut self, delayed_name_removal: bool) {
+        let project = |reduction: Reduction<'_>| {
+            let (aggregate, operand) = (reduction.aggregate, reduction.operand);
+            let needs_all =
+                aggregate.without || aggregate.ranked().is_some() || operand.relabels || operand.joins_buckets;
+            (!needs_all).then(|| (needed::with_metadata(&aggregate.grouping), operand.drops_name))
+        };
+        let projections = self.reductions(delayed_name_removal).into_iter();
+        let projections = Vec::from_iter(projections.map(|reduction| project(reduction?)));
+        for (selection, projection) in self.selections.iter_mut().zip(projections) {
+            if let Some((names, one_metric)) = projection.filter(|_| selection.hints.labels.is_none()) {
+                (selection.hints.labels, selection.one_metric) = (Some(names), one_metric);
+            }
+        }
+    }
+}
+
+impl super::Selection {
+    fn is_one_name(&self) -> bool {
+        let mut matchers = self.matchers.iter();
+        matchers.any(|matcher| &*matcher.name == METRIC_NAME && matcher.op == MatchOp::Equal)
     }
 }
 
 impl Aggregate {
-    /// The operand, if the aggregation keeps a running total and the operand is computed series by series.
+    /// The `k` of a `topk` or `bottomk`, if it is a number that can choose something.
+    pub(crate) fn ranked(&self) -> Option<usize> {
+        match (self.op, &self.param.as_ref()?.kind) {
+            (AggregateOp::TopK | AggregateOp::BottomK, Kind::Number(k)) if (1.0..1e9).contains(k) => Some(*k as usize),
+            _ => None,
+        }
+    }
+
+    /// The operand, if the aggregation keeps a running total or ranking and the operand is computed series by series.
     pub(crate) fn operand(&self) -> Option<Operand> {
         use AggregateOp as Op;
         let keeps_total = matches!(
             self.op,
             Op::Avg | Op::Count | Op::Group | Op::Max | Op::Min | Op::StdDev | Op::StdVar | Op::Sum
         );
-        let (mut node, mut drops_name) = (Some(&self.inner).filter(|_| keeps_total)?, false);
+        let mut node = Some(&self.inner).filter(|_| keeps_total || self.ranked().is_some())?;
+        let (mut drops_name, mut relabels, mut joins_buckets) = (false, false, false);
         loop {
             let (inner, drops) = match &node.kind {
                 Kind::Instant(super::Instant { selection, .. }) | Kind::Window(super::Window { selection, .. }) => {
@@ -90,6 +134,8 @@ impl Aggregate {
                     return Some(Operand {
                         selection: *selection,
                         drops_name: drops_name || is_time,
+                        relabels,
+                        joins_buckets,
                     });
                 }
                 Kind::Plus(inner) => (&**inner, false),
@@ -102,7 +148,18 @@ impl Aggregate {
                         _ => return None,
                     }
                 }
-                Kind::Call(call) if is_series_wise(call.function) => {
+                // Below a histogram function, a new label could make buckets of series that were evaluated apart.
+                Kind::Call(call) if matches!(call.function, Function::LabelReplace | Function::LabelJoin) => {
+                    let is_own_label =
+                        |target: &Node| matches!(&target.kind, Kind::Text(name) if !name.value.starts_with("__"));
+                    relabels = true;
+                    match &call.args[..] {
+                        [inner, target, ..] if is_own_label(target) && !joins_buckets => (inner, false),
+                        _ => return None,
+                    }
+                }
+                Kind::Call(call) if is_series_wise(call.function) || reads_buckets(call.function) => {
+                    joins_buckets |= reads_buckets(call.function);
                     let mut variable = call.args.iter().filter(|arg| !is_constant(arg));
                     let keeps = matches!(call.function, Function::LastOverTime | Function::FirstOverTime);
                     let types = call.function.signature().args;
@@ -120,14 +177,19 @@ impl Aggregate {
     }
 }
 
+fn reads_buckets(function: Function) -> bool {
+    matches!(function, Function::HistogramQuantile | Function::HistogramFraction)
+}
+
 fn is_series_wise(function: Function) -> bool {
     use Function as F;
     is_range_function(function)
+        || math::of_one(function).is_some()
+        || matches!(function, F::Round | F::Clamp | F::ClampMin | F::ClampMax)
         || matches!(
             function,
-            F::Abs | F::Ceil | F::Floor | F::Round | F::Sgn | F::Clamp | F::ClampMin | F::ClampMax
+            F::HistogramCount | F::HistogramSum | F::HistogramAvg | F::HistogramStddev | F::HistogramStdvar
         )
-        || matches!(function, F::HistogramCount | F::HistogramSum)
 }
 
 /// Whether a node is a number, or arithmetic on numbers.
@@ -167,13 +229,23 @@ mod tests {
             ("max(-clamp_min(a, 0)) / avg(quantile_over_time(0.5, b[1m]))", 2),
             ("max_over_time(sum(a)[1h:])", 1),
             ("topk(3, sum by (pod) (a))", 1),
-            ("topk(3, a)", 0),
+            ("topk(3, a)", 1),
+            ("bottomk by (job) (3, ln(rate(a[5m])))", 1),
+            ("topk(scalar(b), a)", 0),
+            ("topk(0, a)", 0),
+            ("limitk(3, a)", 0),
+            ("max(histogram_quantile(0.9, rate(a[5m])))", 1),
+            (
+                "max(histogram_quantile(0.9, label_replace(a, \"le\", \"1\", \"y\", \"\")))",
+                0,
+            ),
+            ("sum(label_replace(a, \"__name__\", \"\", \"y\", \"\"))", 0),
             ("sum(a * b)", 0),
             ("sum(a * scalar(b))", 0),
             ("sum(a) / sum(a)", 0),
             ("sum(rate({job=\"x\"}[5m]))", 0),
             ("sum(rate(a[5m:]))", 0),
-            ("sum(label_replace(a, \"x\", \"\", \"y\", \"\"))", 0),
+            ("sum(label_replace(a, \"x\", \"\", \"y\", \"\"))", 1),
             ("sum(absent_over_time(a[5m]))", 0),
         ] {
             assert_eq!(count(query), expected, "{query}");
