@@ -1,51 +1,55 @@
 //! Queries several sources at the same time and merges their responses.
 //!
-//! The node builds one over its head, its bucket and the other nodes. A failure is never silent: the read fails or
-//! carries a warning that names the source, unless the completeness rule finds that other sources make up for it.
-//! A slow source that the rule can do without is not waited for.
+//! The node builds one over its head, its bucket and the other nodes. [`plan`] chooses how each selector is read. A failure
+//! is never silent: the read fails or carries a warning that names the source, unless the completeness rule finds that
+//! other sources make up for it. A slow source that the rule can do without is not waited for.
 
-pub(crate) mod timing;
-mod single;
+pub(crate) mod observed;
 mod grace_period;
-mod unordered;
-mod peeked;
 mod completeness;
 mod failures;
-mod served;
-mod division;
 mod resolutions;
-mod divided;
-mod holder;
-mod distributed;
+mod assignment;
+mod plan;
+mod catalogs;
+mod sorted;
+mod hash_join;
+mod pushdown;
+mod lookup;
+mod served;
 
 pub use completeness::{Spare, Zone};
+pub use pushdown::Scans;
 
 use crate::{
-    merge::{MergedSet, OnFailure, exemplar::merge_exemplars, stragglers::answers},
+    merge::{OnFailure as _, stragglers::answers},
     metrics::SourceMetrics,
-    scan::Scans,
 };
-use failures::{Failures, named};
+use assignment::{Peer, Topology};
+use failures::Failures;
 use futures::future::BoxFuture;
-use grace_period::Silence;
+use grace_period::GracePeriod;
 use model::{
     env::Clock,
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        BucketView, Catalog, ExemplarSeries, IdentifiedSet, LabelList, Listed, PushDown, Resolution, Select,
-        SelectError, SelectRequest, SelectTenants, SeriesSet,
+        DistributedSource, ExemplarSeries, IdentifiedSet, LabelList, LabelQuery, Listed, PushDown, ReadySet, Regroup,
+        Resolution, Select, SelectError, SelectRequest, SelectTenants, SeriesSet,
     },
     tenant::Tenant,
     time::TimeRange,
 };
+use observed::Trace;
 use parking_lot::RwLock;
+use plan::{Read, ReadPlan};
 use prometheus_client::registry::Registry;
-use single::LoneSource;
-use std::{
-    collections::{BTreeMap, HashSet},
-    sync::Arc,
-};
+use pushdown::Outcome;
+use std::{collections::BTreeMap, sync::Arc};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+/// Samples younger than this are still in the head.
+const NEVER_DOWNSAMPLED_MS: i64 = 90 * 60_000;
 
 /// What to do when a source does not answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -100,7 +104,7 @@ pub struct Unqueried {
 /// Several sources that look like one. Sources may be changed while questions are answered.
 pub struct Fanout {
     groups: RwLock<Groups>,
-    rules: Rules,
+    options: Options,
 }
 
 /// Sources by who looks after them, and all of them in one list.
@@ -117,7 +121,7 @@ impl Groups {
     }
 
     /// How many sources are of this process; they are the first.
-    fn near(&self) -> usize {
+    fn local_count(&self) -> usize {
         self.by_name.get(FIRST_GROUP).map_or(0, Vec::len)
     }
 }
@@ -127,19 +131,23 @@ const FIRST_GROUP: &str = "";
 
 /// How to treat sources; the same for all questions.
 #[derive(Clone, Default)]
-struct Rules {
+struct Options {
     policy: Policy,
     spare: Arc<RwLock<Spare>>,
     zones: Arc<RwLock<Zones>>,
     metrics: Option<SourceMetrics>,
     /// None where everyone is waited for.
-    silence: Option<Arc<Silence>>,
+    grace_period: Option<Arc<GracePeriod>>,
     /// Why answers are incomplete even when every source answers.
     lack: Arc<RwLock<Option<&'static str>>>,
     gap_checks: Arc<RwLock<Vec<GapCheck>>>,
     replica_check: Arc<RwLock<Option<ReplicaCheck>>>,
     /// `None` where every source is asked for all it has.
     scans: Option<Arc<Scans>>,
+    /// The zone whose replicas are preferred, for a process outside the ring.
+    zone: Option<Arc<str>>,
+    /// Whether the sources are fan-outs themselves, which explain their own reads.
+    is_nested: bool,
 }
 
 /// The zones of replicated sources.
@@ -157,7 +165,7 @@ type GapCheck = Box<dyn Fn(TimeRange) -> Vec<String> + Send + Sync>;
 /// Takes the names of the replicated sources of a read, and of those among them that have not failed.
 type ReplicaCheck = Box<dyn Fn(&[&str], &[&str]) -> Unqueried + Send + Sync>;
 
-impl Rules {
+impl Options {
     /// Why a response over `range` may be incomplete even if every source responds.
     fn gaps(&self, range: TimeRange) -> Vec<String> {
         let mut gaps = Vec::from_iter(self.lack.read().map(str::to_owned));
@@ -178,54 +186,66 @@ impl Fanout {
         groups.set(FIRST_GROUP, sources);
         Self {
             groups: RwLock::new(groups),
-            rules: Rules::default(),
+            options: Options::default(),
         }
     }
 
     /// The same with another policy.
     pub fn with_policy(mut self, policy: Policy) -> Self {
-        self.rules.policy = policy;
+        self.options.policy = policy;
         self
     }
 
     /// The same, counting failures in a metric; at most one fan-out of a process should.
     pub fn with_metrics(mut self, registry: &mut Registry) -> Self {
-        self.rules.metrics = Some(SourceMetrics::new(registry));
+        self.options.metrics = Some(SourceMetrics::new(registry));
         self
     }
 
     /// The same, going on without replicas that are silent when the others have answered and may be spared.
     pub fn with_patience(mut self, clock: Arc<dyn Clock>) -> Self {
-        self.rules.silence = Some(Arc::new(Silence::new(clock)));
+        self.options.grace_period = Some(Arc::new(GracePeriod::new(clock)));
         self
     }
 
     /// The same, dividing reads among Narthex processes so that each block is read once and each series sent once.
     pub fn with_distribution(mut self, scans: Arc<Scans>) -> Self {
-        self.rules.scans = Some(scans);
+        self.options.scans = Some(scans);
+        self
+    }
+
+    /// The same, fetching series from the replicas in `zone` where it can. A ring member prefers its own zone anyway.
+    pub fn with_zone(mut self, zone: &str) -> Self {
+        self.options.zone = Some(zone.into());
+        self
+    }
+
+    /// The same for sources that are fan-outs themselves.
+    pub(crate) fn nested(mut self) -> Self {
+        self.options.is_nested = true;
         self
     }
 
     /// Says why answers are incomplete even when every source answers, such as because not all are known yet; `None` when they are whole.
     pub fn set_lack(&self, reason: Option<&'static str>) {
-        *self.rules.lack.write() = reason;
+        *self.options.lack.write() = reason;
     }
 
     /// Adds a check that runs for every read. Each reason it returns for the read's time range becomes a warning, or an
     /// error under [`Policy::Strict`].
     pub fn add_gap_check(&self, check: impl Fn(TimeRange) -> Vec<String> + Send + Sync + 'static) {
-        self.rules.gap_checks.write().push(Box::new(check));
+        self.options.gap_checks.write().push(Box::new(check));
     }
 
     /// Sets the check for replicas that a read has left out. It runs once the sources have responded, with the names
     /// of all replicated ones and of those that have not failed.
     pub fn set_replica_check(&self, check: impl Fn(&[&str], &[&str]) -> Unqueried + Send + Sync + 'static) {
-        *self.rules.replica_check.write() = Some(Box::new(check));
+        *self.options.replica_check.write() = Some(Box::new(check));
     }
 
     /// Whether some data may be missing from every source.
     pub fn has_gaps(&self) -> bool {
-        !self.rules.gaps(TimeRange::ALL).is_empty()
+        !self.options.gaps(TimeRange::ALL).is_empty()
     }
 
     /// Replaces the sources of this process; questions under way keep the old ones. `replicas_spare` says how many of the replicated
@@ -246,14 +266,14 @@ impl Fanout {
 
     /// Says how many replicated sources may fail before an answer counts as incomplete.
     pub fn set_replicas_spare(&self, spare: Spare) {
-        *self.rules.spare.write() = spare;
+        *self.options.spare.write() = spare;
     }
 
     /// Sets the zones of the replicated sources: of those in this process, and of the others by name. Sources of one
     /// zone that fail together count as one against [`Spare`]. `lost` is the zone of all lost disks, if nothing else
     /// accounts for [`Spare::thin`].
     pub fn set_zones(&self, own: Option<Zone>, by_name: BTreeMap<String, Zone>, lost: Option<Zone>) {
-        *self.rules.zones.write() = Zones { own, by_name, lost };
+        *self.options.zones.write() = Zones { own, by_name, lost };
     }
 
     /// The sources as they are now.
@@ -269,28 +289,33 @@ impl SelectTenants for Fanout {
 
     fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
         // A list of sources that is incomplete now stays so for this read, also if the fan-out learns the rest meanwhile.
-        let (mut rules, lack) = (self.rules.clone(), *self.rules.lack.read());
+        let (mut options, lack) = (self.options.clone(), *self.options.lack.read());
         if lack.is_some() {
-            rules.lack = Arc::new(RwLock::new(lack));
+            options.lack = Arc::new(RwLock::new(lack));
         }
-        let (sources, near) = {
+        let (sources, local_count) = {
             let groups = self.groups.read();
-            (groups.all.clone(), groups.near())
+            (groups.all.clone(), groups.local_count())
         };
-        let selects = sources
-            .iter()
-            .map(|source| timing::timed(&source.name, source.select.tenant_at(tenant, resolution)));
-        let fanout = TenantFanout {
-            selects: selects.collect(),
+        let selects: Arc<[_]> = (sources.iter().map(|source| source.select.tenant_at(tenant, resolution))).collect();
+        let peer = |(index, source): (usize, &Source)| Peer {
+            name: source.name.clone(),
+            is_replica: source.replicated,
+            is_store: index >= local_count && selects[index].bucket_view().is_some_and(|view| view.is_all),
+        };
+        Arc::new(TenantFanout {
+            topology: Topology {
+                peers: sources.iter().enumerate().map(peer).collect(),
+                local_count,
+                is_sole: sources.len() == 1 && lack.is_none() && !self.has_gaps(),
+            },
+            tenant: tenant.clone(),
+            trace: Trace::default(),
             sources,
-            near,
+            selects,
             resolution,
-            rules,
-        };
-        match fanout.sources.len() == 1 && lack.is_none() && !self.has_gaps() {
-            true => Arc::new(LoneSource::new(fanout)),
-            false => Arc::new(fanout),
-        }
+            options,
+        })
     }
 
     fn tenants(&self) -> Vec<Tenant> {
@@ -308,131 +333,202 @@ impl SelectTenants for Fanout {
 /// The sources of one tenant.
 #[derive(Clone)]
 struct TenantFanout {
+    tenant: Tenant,
     sources: Arc<[Source]>,
-    /// How many of them are of this process; they are the first.
-    near: usize,
+    topology: Topology,
     selects: Arc<[Arc<dyn Select>]>,
     resolution: Resolution,
-    rules: Rules,
+    options: Options,
+    /// The record of the read for which this copy was made.
+    trace: Trace,
 }
 
+type Pending<'a, T> = BoxFuture<'a, Result<T, SelectError>>;
+
 impl TenantFanout {
-    /// Asks every source at the same time; one that failed, or was silent for long, in a way that can be tolerated gives `None`.
-    async fn ask_all<'a, T>(
-        &'a self,
-        failures: &mut Failures,
-        ask: impl Fn(&'a dyn Select) -> BoxFuture<'a, Result<T, SelectError>>,
-    ) -> Result<Vec<Option<T>>, SelectError> {
-        let all = (0..self.selects.len()).collect();
-        self.ask_some(failures, all, |index| ask(&*self.selects[index])).await
+    /// Reads a selector. With `work`, `None` leaves it to a call without, which plans it again.
+    async fn read(
+        &self,
+        request: &SelectRequest,
+        work: Option<&PushDown>,
+    ) -> Result<Option<Box<dyn SeriesSet>>, SelectError> {
+        let (read, mut failures) = (self.read_of(request, work.is_some()), self.failures(request.range)?);
+        let (catalogs, sessions) = match self.needs_catalogs(read) {
+            true => Some(self.fetch_catalogs(request, &mut failures).await?).unzip(),
+            false => (None, None),
+        };
+        let (plan, sessions) = (plan::plan(read, catalogs)?, sessions.unwrap_or_default());
+        // Planning again is free unless a process was asked for its catalog.
+        if work.is_some() && !matches!(plan, ReadPlan::PushDown(_)) && sessions.iter().all(Option::is_none) {
+            self.trace.discard();
+            return Ok(None);
+        }
+        self.record(&plan);
+        if self.trace.is_plan_only() {
+            return Ok(Some(Box::new(ReadySet::new(Vec::new(), failures.warnings()))));
+        }
+        let replicas = work.and_then(|work| work.deduplication.clone());
+        // The sort order decides which HA replica is preferred.
+        let ordered = SelectRequest {
+            sorted: request.sorted || replicas.is_some(),
+            ..request.clone()
+        };
+        let set = match plan {
+            ReadPlan::Direct => self.read_first(&ordered, self.failures(request.range)?).await?,
+            ReadPlan::HashJoin => self.join(&ordered).await?,
+            ReadPlan::SortedMerge(assignment) => {
+                drop(sessions);
+                self.merge_sorted(&ordered, &assignment, failures).await?
+            }
+            ReadPlan::PushDown(assignment) => {
+                match (self.push_down(request, work, &assignment, (failures.clone(), sessions))).await {
+                    Outcome::Opened(set) => return Ok(Some(set)),
+                    Outcome::Failed if work.is_some() => return Ok(None),
+                    Outcome::Failed | Outcome::TooLarge => {
+                        self.trace.add_plan("sorted merge");
+                        self.merge_sorted(&ordered, &assignment, failures).await?
+                    }
+                }
+            }
+        };
+        Ok(Some(match replicas {
+            Some(how) => {
+                (Regroup::without(&how.labels, false).joining(move |parts| (how.join)(parts))).apply(set, request)
+            }
+            None => set,
+        }))
     }
 
-    /// Like [`Self::ask_all`] for the sources with these indices; the others give `None`.
-    async fn ask_some<'a, T>(
+    /// [`Self::read`], recorded if the query explains itself.
+    async fn read_traced(
+        &self,
+        request: &SelectRequest,
+        work: Option<&PushDown>,
+    ) -> Result<Option<Box<dyn SeriesSet>>, SelectError> {
+        let mut traced = self.clone();
+        if !self.options.is_nested {
+            let names = self.sources.iter().map(|source| &source.name);
+            traced.trace = Trace::begin((&self.tenant, request, self.resolution), names)?;
+        }
+        let total = traced.trace.total();
+        let set = total.run(Box::pin(traced.read(request, work))).await?;
+        Ok(set.map(|set| total.set(set)))
+    }
+
+    fn read_of<'a>(&'a self, request: &'a SelectRequest, allows_push_down: bool) -> Read<'a> {
+        let is_old = |scans: &Arc<Scans>| request.range.min < scans.clock().now().saturating_sub(NEVER_DOWNSAMPLED_MS);
+        Read {
+            request,
+            topology: &self.topology,
+            resolution: self.resolution.for_selector(&request.hints),
+            allows_push_down,
+            is_old: self.options.scans.as_ref().is_some_and(is_old),
+        }
+    }
+
+    fn needs_catalogs(&self, read: Read<'_>) -> bool {
+        self.options.scans.is_some() && read.needs_catalogs()
+    }
+
+    fn record(&self, plan: &ReadPlan) {
+        self.trace.add_plan(plan.name());
+        match plan {
+            ReadPlan::SortedMerge(assignment) | ReadPlan::PushDown(assignment) => {
+                for input in &assignment.inputs {
+                    (self.trace.source(input.source)).update(|cost| cost.blocks += input.blocks.len() as u64);
+                }
+            }
+            ReadPlan::Direct | ReadPlan::HashJoin => {
+                (0..self.selects.len()).for_each(|source| self.trace.source(source).update(|_| {}));
+            }
+        }
+    }
+
+    /// Orders replicas: this process, then its zone. Beyond that the order varies with the selector, which spreads the load.
+    fn preference(&self, source: usize, matchers: &[Matcher]) -> impl Ord + use<> {
+        let (zones, name) = (self.options.zones.read(), &*self.sources[source].name);
+        let own = zones.own.as_ref().map(Zone::name).or(self.options.zone.as_deref());
+        let is_in_zone = own.is_some() && zones.by_name.get(name).map(Zone::name) == own;
+        let seed = matchers
+            .iter()
+            .fold(0, |seed, matcher| seed ^ xxh3_64(matcher.value.as_bytes()));
+        let is_remote = source >= self.topology.local_count;
+        (is_remote, !is_in_zone, xxh3_64_with_seed(name.as_bytes(), seed))
+    }
+
+    /// Counts a read that is repeated in a plainer way.
+    fn count_fallback(&self, error: &SelectError) {
+        tracing::debug!(%error, "repeating a read");
+        if let Some(scans) = &self.options.scans {
+            scans.fallbacks.inc();
+        }
+    }
+
+    /// Calls every source at the same time. One whose failure or silence can be tolerated gives `None`.
+    async fn call_all<'a, T: 'a>(
         &self,
         failures: &mut Failures,
-        indices: Vec<usize>,
-        ask: impl Fn(usize) -> BoxFuture<'a, Result<T, SelectError>>,
+        mut call: impl FnMut(usize) -> Pending<'a, T>,
     ) -> Result<Vec<Option<T>>, SelectError> {
-        let asked: Vec<_> = indices.into_iter().map(|index| (index, ask(index))).collect();
-        let mut all: Vec<_> = self.selects.iter().map(|_| None).collect();
-        let answers = answers(asked, Result::is_err, |missing| failures.patience(missing));
-        for (index, answer) in answers.await {
-            all[index] = match answer {
-                Some(Ok(answer)) => {
-                    failures.answered(index);
-                    Some(answer)
+        let calls = (0..self.selects.len()).map(|source| (source, self.trace.source(source).run(call(source))));
+        self.call_some(failures, calls.collect()).await
+    }
+
+    /// Like [`Self::call_all`] for some sources, each with its call; the others give `None`.
+    async fn call_some<T>(
+        &self,
+        failures: &mut Failures,
+        calls: Vec<(usize, impl Future<Output = Result<T, SelectError>>)>,
+    ) -> Result<Vec<Option<T>>, SelectError> {
+        let mut all = Vec::from_iter(self.selects.iter().map(|_| None));
+        for (source, response) in answers(calls, Result::is_err, |missing| failures.patience(missing)).await {
+            match response {
+                Some(Ok(response)) => {
+                    failures.answered(source);
+                    all[source] = Some(response);
                 }
-                Some(Err(error)) => {
-                    failures.failed(index, error)?;
-                    None
-                }
-                None => {
-                    failures.given_up(index)?;
-                    None
-                }
-            };
+                Some(Err(error)) => failures.failed(source, error)?,
+                None => failures.given_up(source)?,
+            }
         }
         failures.check_replicas()?;
         Ok(all)
     }
 
-    /// None yet, of a read over `range`; an error where an answer must be whole and cannot be.
+    /// The failures of a read over `range`, none so far. An error if the result must be complete and cannot be.
     fn failures(&self, range: TimeRange) -> Result<Failures, SelectError> {
-        let gaps = self.rules.gaps(range);
-        match gaps.first().filter(|_| self.rules.policy == Policy::Strict) {
-            Some(reason) => Err(SelectError::Unavailable(reason.to_owned())),
-            None => Ok(Failures {
-                sources: self.sources.clone(),
-                near: self.near,
-                buckets: Vec::new(),
-                views: Vec::from_iter(
-                    self.selects
-                        .iter()
-                        .filter(|_| !self.is_local())
-                        .map(|of| of.bucket_view()),
-                ),
-                reported: Vec::new(),
-                rules: self.rules.clone(),
-                oldest: range.min,
-                failed: Vec::new(),
-                unqueried: 0,
-                gaps,
-            }),
+        let is_sole = self.topology.is_sole;
+        let gaps = if is_sole { Vec::new() } else { self.options.gaps(range) };
+        if let Some(reason) = gaps.first().filter(|_| self.options.policy == Policy::Strict) {
+            return Err(SelectError::Unavailable(reason.to_owned()));
         }
-    }
-
-    /// Removes the warnings about a bucket that other sources make up for. A lookup has no plan unless it needs one.
-    async fn without_replaced_warnings(
-        &self,
-        mut list: LabelList,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        lookup: &Failures,
-    ) -> Result<LabelList, SelectError> {
-        let request = SelectRequest {
-            labels_only: true,
-            ..SelectRequest::new(matchers, range)
-        };
-        if !list.warnings.is_empty()
-            && let Ok(Some(plan)) = self.plan(&request).await
-        {
-            let replaced = plan.failures.replaced_warnings(lookup);
-            list.warnings.retain(|warning| !replaced.contains(warning));
-        }
-        Ok(list)
-    }
-
-    /// Asks every source for all it has, and merges that.
-    async fn select_everywhere(&self, mut request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
-        let mut failures = self.failures(request.range)?;
-        let replicated = self.sources.iter().skip(1).any(|source| source.replicated);
-        if !request.sorted && !replicated && !self.selects.is_empty() {
-            return self.select_unsorted(request, failures).await;
-        }
-        request.sorted = true;
-        let sets = self.ask_all(&mut failures, |select| select.select(request.clone()));
-        let merged = MergedSet::new(sets.await?, request.limit, failures);
-        Ok(Box::new(merged.of_processes(self.near)))
+        let remote = self.selects.iter().filter(|_| !self.topology.is_local());
+        Ok(Failures {
+            sources: self.sources.clone(),
+            local_count: self.topology.local_count,
+            is_sole,
+            buckets: Vec::new(),
+            views: remote.map(|select| select.bucket_view()).collect(),
+            reported: Vec::new(),
+            options: self.options.clone(),
+            oldest: range.min,
+            failed: Vec::new(),
+            unqueried: 0,
+            gaps,
+        })
     }
 }
 
 impl Select for TenantFanout {
-    fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
+    fn select(&self, request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
         Box::pin(async move {
-            match self.select_divided(&request).await? {
-                Some(set) => Ok(set),
-                None => self.select_everywhere(request).await,
-            }
+            let set = self.read_traced(&request, None).await?;
+            Ok(set.expect("only a push-down is left to another call"))
         })
     }
 
-    fn select_identified(
-        &self,
-        request: &SelectRequest,
-        key: u64,
-    ) -> Option<BoxFuture<'_, Result<Box<dyn IdentifiedSet>, SelectError>>> {
-        request.origin().filter(|_| self.is_local())?;
+    fn select_identified(&self, request: &SelectRequest, key: u64) -> Option<Pending<'_, Box<dyn IdentifiedSet>>> {
+        request.origin().filter(|_| self.topology.is_local())?;
         Some(Box::pin(self.select_origin(request.clone(), key)))
     }
 
@@ -440,34 +536,19 @@ impl Select for TenantFanout {
         &'a self,
         request: &'a SelectRequest,
         work: &'a PushDown,
-    ) -> BoxFuture<'a, Result<Option<Box<dyn SeriesSet>>, SelectError>> {
-        Box::pin(self.distribute(request, work))
+    ) -> Pending<'a, Option<Box<dyn SeriesSet>>> {
+        match self.topology.is_local() || self.options.scans.is_none() {
+            true => Box::pin(async { Ok(None) }),
+            false => Box::pin(self.read_traced(request, Some(work))),
+        }
     }
 
-    fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
-        Box::pin(self.local_catalog(request))
+    fn distributed(&self) -> Option<&dyn DistributedSource> {
+        Some(self)
     }
 
-    fn bucket_view(&self) -> Option<BucketView> {
-        self.local_view()
-    }
-
-    fn label_names(
-        &self,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        Box::pin(async move {
-            let mut failures = self.failures(range)?;
-            let lists = self
-                .ask_all(&mut failures, |select| {
-                    select.label_names(matchers.clone(), range, limit)
-                })
-                .await?;
-            let list = merge(lists, &failures, |items| merge_labels(items, limit));
-            self.without_replaced_warnings(list, matchers, range, &failures).await
-        })
+    fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
+        Box::pin(self.labels(LabelQuery::new(None, matchers, range, limit)))
     }
 
     fn label_values(
@@ -476,74 +557,15 @@ impl Select for TenantFanout {
         matchers: Vec<Matcher>,
         range: TimeRange,
         limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        Box::pin(async move {
-            let mut failures = self.failures(range)?;
-            let lists = self
-                .ask_all(&mut failures, |select| {
-                    select.label_values(name.clone(), matchers.clone(), range, limit)
-                })
-                .await?;
-            let list = merge(lists, &failures, |items| merge_labels(items, limit));
-            self.without_replaced_warnings(list, matchers, range, &failures).await
-        })
+    ) -> Pending<'_, LabelList> {
+        Box::pin(self.labels(LabelQuery::new(Some(name), matchers, range, limit)))
     }
 
-    fn exemplars(
-        &self,
-        selectors: Vec<Vec<Matcher>>,
-        range: TimeRange,
-    ) -> BoxFuture<'_, Result<Listed<ExemplarSeries>, SelectError>> {
-        Box::pin(async move {
-            let mut failures = self.failures(range)?;
-            let answers = self
-                .ask_all(&mut failures, |select| select.exemplars(selectors.clone(), range))
-                .await?;
-            Ok(merge(answers, &failures, merge_exemplars))
-        })
+    fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
+        Box::pin(self.all_exemplars(selectors, range))
     }
 
-    fn metadata(&self, family: Option<String>) -> BoxFuture<'_, Result<Listed<Metadata>, SelectError>> {
-        Box::pin(async move {
-            let mut failures = self.failures(TimeRange::ALL)?;
-            let answers = self
-                .ask_all(&mut failures, |select| select.metadata(family.clone()))
-                .await?;
-            Ok(merge(answers, &failures, merge_metadata))
-        })
+    fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
+        Box::pin(self.all_metadata(family))
     }
-}
-
-/// One list of several; `fold` makes one of the items. What sources lack, and sources that are lacking, it says.
-fn merge<T>(lists: Vec<Option<Listed<T>>>, failures: &Failures, fold: impl FnOnce(Vec<T>) -> Vec<T>) -> Listed<T> {
-    let (mut items, mut warnings) = (Vec::new(), failures.warnings());
-    for list in lists.into_iter().flatten() {
-        items.extend(list.items);
-        warnings.extend(list.warnings);
-    }
-    warnings.sort();
-    warnings.dedup();
-    Listed {
-        items: fold(items),
-        warnings,
-    }
-}
-
-/// Names or values sorted, none twice, up to `limit` of them; 0 for all.
-fn merge_labels(mut items: Vec<String>, limit: usize) -> Vec<String> {
-    // Runs that are sorted already are found by the stable sort, so this is a merge.
-    items.sort();
-    items.dedup();
-    if limit > 0 {
-        items.truncate(limit);
-    }
-    items
-}
-
-/// Metadata sorted by family, equal entries once. What is said of a family stays in its order: the newest comes first.
-fn merge_metadata(mut answers: Vec<Metadata>) -> Vec<Metadata> {
-    answers.sort_by(|a, b| a.family.cmp(&b.family));
-    let mut seen = HashSet::with_capacity(answers.len());
-    answers.retain(|metadata| seen.insert(metadata.clone()));
-    answers
 }

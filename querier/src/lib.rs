@@ -11,7 +11,6 @@ mod guards;
 pub mod merge;
 mod downsampled;
 pub mod dedup;
-mod scan;
 pub mod fanout;
 pub mod endpoint;
 pub mod tenants;
@@ -25,9 +24,8 @@ pub mod http;
 
 pub use dedup::Reading;
 pub use endpoint::{Endpoint, EndpointSet, EndpointSettings};
-pub use fanout::{Fanout, Policy, Source, Spare};
+pub use fanout::{Fanout, Policy, Scans, Source, Spare};
 pub use promql::engine::SAMPLE_BYTES;
-pub use scan::Scans;
 pub use service::Querier;
 pub use settings::{Dedup, QuerierSettings};
 pub use status::StatusProvider;

@@ -83,7 +83,9 @@ pub fn labelled(
         let bound: Arc<dyn SelectTenants> = Arc::new(Bound(Arc::new(select)));
         (format!("tenant {tenant}"), bound)
     };
-    Fanout::new(tenants.iter().map(one).collect()).tenant_at(&Tenant::default(), resolution)
+    Fanout::new(tenants.iter().map(one).collect())
+        .nested()
+        .tenant_at(&Tenant::default(), resolution)
 }
 
 /// A source whose tenant is already chosen.

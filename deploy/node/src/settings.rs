@@ -197,7 +197,7 @@ pub struct Settings {
     )]
     pub cluster_replication_factor: u32,
 
-    /// Availability zone of this node; copies of a series are spread over zones
+    /// Availability zone of this node; copies of a series are spread over zones, and queries prefer the local one
     #[arg(
         long = "cluster.zone",
         env = "NARTHEX_CLUSTER_ZONE",

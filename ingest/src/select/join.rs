@@ -33,7 +33,7 @@ pub(super) struct IdentityJoin {
     warnings: Vec<String>,
     /// Series that may still come.
     left: usize,
-    /// Whether the request is for all series with their samples, as inventories require.
+    /// Whether the request is for all series, as inventories require.
     is_whole: bool,
 }
 
@@ -72,7 +72,7 @@ impl IdentityJoin {
             ulids,
             warnings,
             left: if request.limit == 0 { usize::MAX } else { request.limit },
-            is_whole: request.limit == 0 && !request.labels_only,
+            is_whole: request.limit == 0,
         })
     }
 

@@ -25,7 +25,7 @@ use model::{
     matcher::Matcher,
     metadata::Metadata,
     quota::{self, Hold},
-    select::{ExemplarSeries, LabelList, Listed, Resolution, SelectError, SelectRequest},
+    select::{ExemplarSeries, LabelList, LabelQuery, Listed, Resolution, SelectError, SelectRequest},
     tenant::Tenant,
     time::TimeRange,
 };
@@ -267,16 +267,7 @@ impl StoreClient {
         range: TimeRange,
         limit: usize,
     ) -> Result<LabelList, SelectError> {
-        let (start, end) = convert::range_to_wire(range);
-        let request = wire::LabelNamesRequest {
-            start,
-            end,
-            matchers: matchers.iter().map(convert::matcher_to_wire).collect(),
-            limit: i64::try_from(limit).unwrap_or(i64::MAX),
-            ..wire::LabelNamesRequest::default()
-        };
-        let answer = self.unary(tagged(request, tenant)?, "/thanos.Store/LabelNames").await?;
-        Ok(convert::label_list_from_wire(answer))
+        (self.labels(tenant, &LabelQuery::new(None, matchers.to_vec(), range, limit), None)).await
     }
 
     /// Values of a label of the series that match.
@@ -288,19 +279,48 @@ impl StoreClient {
         range: TimeRange,
         limit: usize,
     ) -> Result<LabelList, SelectError> {
-        let (start, end) = convert::range_to_wire(range);
-        let request = wire::LabelValuesRequest {
-            label: name.to_owned(),
-            start,
-            end,
-            matchers: matchers.iter().map(convert::matcher_to_wire).collect(),
-            limit: i64::try_from(limit).unwrap_or(i64::MAX),
-            ..wire::LabelValuesRequest::default()
+        let query = LabelQuery::new(Some(name.to_owned()), matchers.to_vec(), range, limit);
+        self.labels(tenant, &query, None).await
+    }
+
+    /// Label names or values. A Narthex endpoint leaves them out if they have the [digest](LabelQuery::digest) `known`.
+    pub async fn labels(
+        &self,
+        tenant: &Tenant,
+        query: &LabelQuery,
+        known: Option<u128>,
+    ) -> Result<LabelList, SelectError> {
+        let (start, end) = convert::range_to_wire(query.range);
+        let matchers = query.matchers.iter().map(convert::matcher_to_wire).collect();
+        let limit = i64::try_from(query.limit).unwrap_or(i64::MAX);
+        let hints = known.map(wire::Any::known_labels);
+        let response = match query.name.clone() {
+            Some(label) => {
+                let request = wire::LabelValuesRequest {
+                    label,
+                    start,
+                    end,
+                    matchers,
+                    limit,
+                    hints,
+                    ..Default::default()
+                };
+                self.unary(tagged(request, tenant)?, "/thanos.Store/LabelValues")
+                    .await?
+            }
+            None => {
+                let request = wire::LabelNamesRequest {
+                    start,
+                    end,
+                    matchers,
+                    limit,
+                    hints,
+                    ..Default::default()
+                };
+                self.unary(tagged(request, tenant)?, "/thanos.Store/LabelNames").await?
+            }
         };
-        let answer = self
-            .unary(tagged(request, tenant)?, "/thanos.Store/LabelValues")
-            .await?;
-        Ok(convert::label_list_from_wire(answer))
+        Ok(convert::label_list_from_wire(response))
     }
 
     /// Exemplars of the series that match any of the selectors.
@@ -442,24 +462,34 @@ impl tower::Service<http::Request<tonic::body::Body>> for Metered {
     }
 }
 
-/// Names the blocks that are asked; nothing where all are.
+/// Names the blocks to read, and requests statistics for a read that is explained; `None` if neither applies.
 fn block_hints(blocks: &[Matcher]) -> Option<wire::Any> {
     let hints = wire::SeriesRequestHints {
         block_matchers: blocks.iter().map(convert::matcher_to_wire).collect(),
+        enable_query_stats: model::trace::is_counted(),
     };
-    (!blocks.is_empty()).then(|| wire::Any {
+    (!blocks.is_empty() || hints.enable_query_stats).then(|| wire::Any {
         type_url: wire::REQUEST_HINTS.to_owned(),
         value: hints.encode_to_vec().into(),
     })
 }
 
-/// The blocks that an endpoint tells of; hints of other kinds are none of ours.
-fn blocks_of(hints: &wire::Any) -> Vec<String> {
+/// Returns the blocks that an endpoint has read, and counts its bucket requests. Hints of other kinds are ignored.
+fn read_hints(hints: &wire::Any) -> Vec<String> {
     let told = hints
         .is_a(wire::RESPONSE_HINTS)
         .then(|| wire::SeriesResponseHints::decode(hints.value.clone()));
-    let blocks = told.and_then(Result::ok).unwrap_or_default().queried_blocks;
-    blocks.into_iter().map(|block| block.id).collect()
+    let told = told.and_then(Result::ok).unwrap_or_default();
+    if let Some(stats) = told.query_stats {
+        let requests = [
+            stats.postings_fetch_count,
+            stats.series_fetch_count,
+            stats.chunks_fetch_count,
+        ];
+        let requests = requests.into_iter().fold(0, i64::saturating_add);
+        model::trace::bucket_read(requests.unsigned_abs(), stats.data_downloaded_size_sum.unsigned_abs());
+    }
+    told.queried_blocks.into_iter().map(|block| block.id).collect()
 }
 
 fn tls_config(tls: &ClientTls) -> ClientTlsConfig {
@@ -524,7 +554,7 @@ impl SeriesStream {
                     continue;
                 }
                 Some(SeriesResult::Hints(hints)) => {
-                    self.blocks.extend(blocks_of(&hints));
+                    self.blocks.extend(read_hints(&hints));
                     continue;
                 }
                 None => continue,

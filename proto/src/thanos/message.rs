@@ -58,7 +58,22 @@ pub(crate) struct Any {
 pub(crate) const REQUEST_HINTS: &str = "type.googleapis.com/hintspb.SeriesRequestHints";
 pub(crate) const RESPONSE_HINTS: &str = "type.googleapis.com/hintspb.SeriesResponseHints";
 
+/// The hint of a label call that holds the digest of a list that the caller has. Only Narthex endpoints are sent it.
+const KNOWN_LABELS: &str = "narthex/known-labels";
+
 impl Any {
+    pub(crate) fn known_labels(digest: u128) -> Self {
+        Self {
+            type_url: KNOWN_LABELS.to_owned(),
+            value: digest.to_le_bytes().to_vec().into(),
+        }
+    }
+
+    /// Whether this hint says that the caller has exactly these labels.
+    pub(crate) fn knows(&self, labels: &[String]) -> bool {
+        self.type_url == KNOWN_LABELS && self.value[..] == model::select::LabelQuery::digest(labels).to_le_bytes()
+    }
+
     /// Whether this is a message of a type, whoever is said to describe it.
     pub(crate) fn is_a(&self, type_url: &str) -> bool {
         let name = type_url.rsplit('/').next();
@@ -71,6 +86,8 @@ impl Any {
 pub(crate) struct SeriesRequestHints {
     #[prost(message, repeated, tag = "1")]
     pub(crate) block_matchers: Vec<LabelMatcher>,
+    #[prost(bool, tag = "2")]
+    pub(crate) enable_query_stats: bool,
 }
 
 /// A block that was looked into.
@@ -85,6 +102,21 @@ pub(crate) struct Block {
 pub(crate) struct SeriesResponseHints {
     #[prost(message, repeated, tag = "1")]
     pub(crate) queried_blocks: Vec<Block>,
+    #[prost(message, optional, tag = "2")]
+    pub(crate) query_stats: Option<QueryStats>,
+}
+
+/// The bucket requests of a call. Narthex counts all of them as fetches of chunks.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct QueryStats {
+    #[prost(int64, tag = "9")]
+    pub(crate) postings_fetch_count: i64,
+    #[prost(int64, tag = "14")]
+    pub(crate) series_fetch_count: i64,
+    #[prost(int64, tag = "19")]
+    pub(crate) chunks_fetch_count: i64,
+    #[prost(int64, tag = "20")]
+    pub(crate) data_downloaded_size_sum: i64,
 }
 
 /// What to do when a source does not answer.

@@ -16,7 +16,7 @@ pub use portable::EncodeChunks;
 use super::{MESSAGE_BYTES_MAX, PLACEHOLDER_LABEL, convert, message as wire};
 use axum::{Router, body::Body, middleware, routing::post};
 use caller::Caller;
-use frames::{Frames, Shard, panicked, step, whole};
+use frames::{Frames, Shard, counted, panicked, step, whole};
 use futures::{FutureExt as _, Stream, StreamExt as _, future::BoxFuture};
 use model::{
     env::Env,
@@ -261,6 +261,9 @@ async fn label_names(
     let strategy = wire::strategy(request.partial_response_strategy, request.partial_response_disabled);
     whole(strategy, &list.warnings)?;
     list.items.retain(|name| !request.without_replica_labels.contains(name));
+    if request.hints.is_some_and(|hints| hints.knows(&list.items)) {
+        list.items.clear();
+    }
     Ok(wire::LabelNamesResponse {
         names: list.items,
         warnings: list.warnings,
@@ -282,12 +285,15 @@ async fn label_values(
     }
     let matchers = caller.series_matchers(service.compile(&request.matchers).await?);
     let (range, limit) = (TimeRange::new(request.start, request.end), limit_of(request.limit));
-    let list = select
+    let mut list = select
         .label_values(request.label, matchers, range, limit)
         .await
         .map_err(|error| convert::status_of(&error))?;
     let strategy = wire::strategy(request.partial_response_strategy, request.partial_response_disabled);
     whole(strategy, &list.warnings)?;
+    if request.hints.is_some_and(|hints| hints.knows(&list.items)) {
+        list.items.clear();
+    }
     Ok(wire::LabelValuesResponse {
         values: list.items,
         warnings: list.warnings,
@@ -361,7 +367,7 @@ async fn answer_series(
         ));
     }
     let matchers = caller.series_matchers(service.compile(&request.matchers).await?);
-    let blocks = block_hints(request.hints.as_ref())?;
+    let (blocks, wants_stats) = block_hints(request.hints.as_ref())?.unzip();
     let place = service.places.enter(&caller.tenant).await?;
     let shard = Shard::new(request.shard_info.as_ref())?;
     let own_limit = shard.is_none() && request.without_replica_labels.is_empty();
@@ -379,22 +385,25 @@ async fn answer_series(
         ..SelectRequest::new(matchers, TimeRange::new(request.min_time, request.max_time))
     };
     let is_divided = asked.origin().is_some();
-    let set = open(select, asked, &request.without_replica_labels)
-        .await
-        .map_err(|error| convert::status_of(&error))?;
+    let usage = (wants_stats == Some(true)).then(Arc::default);
+    let set = counted(usage.clone(), open(select, asked, &request.without_replica_labels)).await;
+    let set = set.map_err(|error| convert::status_of(&error))?;
     let frames = Frames::new(set, &request, shard, blocks.is_some(), place, service.encode);
     let frames = if is_divided { frames.with_blocks_first() } else { frames };
-    Ok(futures::stream::try_unfold(frames, step).boxed())
+    Ok(futures::stream::try_unfold(frames.with_usage(usage), step).boxed())
 }
 
-/// The blocks that the caller means; `None` when it gave no hints of this kind.
-fn block_hints(hints: Option<&wire::Any>) -> Result<Option<Vec<Matcher>>, Status> {
+/// The blocks that the caller means, and whether it wants statistics; `None` when it gave no hints of this kind.
+fn block_hints(hints: Option<&wire::Any>) -> Result<Option<(Vec<Matcher>, bool)>, Status> {
     let Some(hints) = hints.filter(|hints| hints.is_a(wire::REQUEST_HINTS)) else {
         return Ok(None);
     };
     let hints = wire::SeriesRequestHints::decode(hints.value.clone())
         .map_err(|error| Status::invalid_argument(format!("unmarshal series request hints: {error}")))?;
-    convert::matchers_from_wire(&hints.block_matchers).map(Some)
+    Ok(Some((
+        convert::matchers_from_wire(&hints.block_matchers)?,
+        hints.enable_query_stats,
+    )))
 }
 
 fn hints(hints: Option<&wire::QueryHints>) -> Hints {

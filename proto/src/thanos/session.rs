@@ -5,6 +5,7 @@ use model::{
     matcher::{MatchOp, Matcher},
     select::{BucketStatus, BucketView, Catalog, CatalogBlock, Hints, Lineage, Resolution, SelectError, SelectRequest},
     time::TimeRange,
+    trace::{self, BucketUsage},
 };
 use prost::{Message, Oneof};
 
@@ -24,6 +25,41 @@ pub fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, SelectError> {
 /// Writes a message.
 pub fn encode(message: &impl Message) -> Bytes {
     message.encode_to_vec().into()
+}
+
+/// May follow any response. Its tags are used by no other message, so a reader that does not expect it skips it.
+#[derive(Message)]
+struct Usage {
+    #[prost(uint64, tag = "1001")]
+    bucket_requests: u64,
+    #[prost(uint64, tag = "1002")]
+    bucket_bytes: u64,
+}
+
+/// `response` with the bucket requests that it has caused.
+pub fn with_usage(response: Bytes, usage: &BucketUsage) -> Bytes {
+    let (bucket_requests, bucket_bytes) = usage.totals();
+    if bucket_requests == 0 {
+        return response;
+    }
+    let mut bytes = Vec::from(response);
+    bytes.extend(
+        Usage {
+            bucket_requests,
+            bucket_bytes,
+        }
+        .encode_to_vec(),
+    );
+    bytes.into()
+}
+
+/// Adds the bucket requests of a response [with usage](with_usage) to the current read.
+pub fn count_usage(response: &Bytes) {
+    if trace::is_counted()
+        && let Ok(usage) = Usage::decode(response.clone())
+    {
+        trace::bucket_read(usage.bucket_requests, usage.bucket_bytes);
+    }
 }
 
 /// What a querier sends.

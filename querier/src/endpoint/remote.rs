@@ -19,8 +19,8 @@ use model::{
     metadata::Metadata,
     quota,
     select::{
-        BucketView, Catalog, Chunk, ExemplarSeries, LabelList, Listed, Offered, ReadySet, Regroup, Resolution, Select,
-        SelectError, SelectRequest, SelectTenants, Series, SeriesSet, Session,
+        BucketView, Chunk, DistributedSource, ExemplarSeries, LabelList, LabelQuery, Listed, Offered, ReadySet,
+        Regroup, Resolution, Select, SelectError, SelectRequest, SelectTenants, Series, SeriesSet, Session,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -324,50 +324,24 @@ impl RemoteSelect {
         }))
     }
 
-    async fn label_names_inner(
-        &self,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> Result<LabelList, SelectError> {
-        let Some((_, scope)) = self.scope(&matchers, range).await? else {
+    async fn labels(&self, mut query: LabelQuery, known: Option<u128>) -> Result<LabelList, SelectError> {
+        let (info, scope) = self.scope(&query.matchers, query.range).await?.unzip();
+        let known = known.filter(|_| info.is_some_and(|info| info.isolates_tenants));
+        let is_hidden = |scope: &Scope| query.name.as_ref().is_some_and(|name| scope.without.contains(name));
+        let Some(Scope { matchers, without }) = scope.filter(|scope| !is_hidden(scope)) else {
             return Ok(LabelList::default());
         };
-        let endpoint = &self.endpoint;
-        let with_hidden = if limit == 0 {
-            0
-        } else {
-            limit.saturating_add(scope.without.len())
-        };
-        let names = endpoint
-            .client
-            .label_names(&self.tenant, &scope.matchers, range, with_hidden);
-        let mut list = endpoint.call_watched(names).await?;
-        list.items.retain(|name| !scope.without.contains(name));
-        if limit > 0 {
-            list.items.truncate(limit);
+        let (endpoint, limit) = (&self.endpoint, query.limit);
+        query.matchers = matchers;
+        if query.name.is_none() && limit > 0 {
+            query.limit = limit.saturating_add(without.len());
+        }
+        let mut list = (endpoint.call_watched(endpoint.client.labels(&self.tenant, &query, known))).await?;
+        if query.name.is_none() {
+            list.items.retain(|name| !without.contains(name));
+            list.items.truncate(if limit == 0 { usize::MAX } else { limit });
         }
         Ok(self.in_order(list))
-    }
-
-    async fn label_values_inner(
-        &self,
-        name: String,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> Result<LabelList, SelectError> {
-        let Some((_, scope)) = self.scope(&matchers, range).await? else {
-            return Ok(LabelList::default());
-        };
-        if scope.without.contains(&name) {
-            return Ok(LabelList::default());
-        }
-        let endpoint = &self.endpoint;
-        let values = endpoint
-            .client
-            .label_values(&self.tenant, &name, &scope.matchers, range, limit);
-        Ok(self.in_order(endpoint.call_watched(values).await?))
     }
 
     /// Lists come sorted from those who keep the contract.
@@ -443,25 +417,31 @@ impl Shared {
     }
 }
 
+impl DistributedSource for RemoteSelect {
+    fn offer<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Offered, SelectError>> {
+        Box::pin(self.remote_catalog(request))
+    }
+
+    fn view(&self) -> Option<BucketView> {
+        *self.endpoint.view.read()
+    }
+
+    fn open_session(&self) -> Option<Box<dyn Session>> {
+        Some(Box::new(RemoteSession::new(self.endpoint.clone(), self.tenant.clone())))
+    }
+
+    fn labels_unless(&self, query: &LabelQuery, known: u128) -> Option<BoxFuture<'_, Result<LabelList, SelectError>>> {
+        Some(Box::pin(self.labels(query.clone(), Some(known))))
+    }
+}
+
 impl Select for RemoteSelect {
     fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
         Box::pin(self.select_inner(request))
     }
 
-    fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
-        Box::pin(async { Ok(self.remote_catalog(request).await?.0) })
-    }
-
-    fn catalog_with_session<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Offered, SelectError>> {
-        Box::pin(self.remote_catalog(request))
-    }
-
-    fn bucket_view(&self) -> Option<BucketView> {
-        *self.endpoint.view.read()
-    }
-
-    fn session(&self) -> Option<Box<dyn Session>> {
-        Some(Box::new(RemoteSession::new(self.endpoint.clone(), self.tenant.clone())))
+    fn distributed(&self) -> Option<&dyn DistributedSource> {
+        Some(self)
     }
 
     fn label_names(
@@ -470,7 +450,7 @@ impl Select for RemoteSelect {
         range: TimeRange,
         limit: usize,
     ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        Box::pin(self.label_names_inner(matchers, range, limit))
+        Box::pin(self.labels(LabelQuery::new(None, matchers, range, limit), None))
     }
 
     fn label_values(
@@ -480,7 +460,7 @@ impl Select for RemoteSelect {
         range: TimeRange,
         limit: usize,
     ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        Box::pin(self.label_values_inner(name, matchers, range, limit))
+        Box::pin(self.labels(LabelQuery::new(Some(name), matchers, range, limit), None))
     }
 
     fn exemplars(

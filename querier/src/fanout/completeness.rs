@@ -40,6 +40,10 @@ impl Zone {
     pub fn new(name: String, since: Timestamp) -> Self {
         Self { name, since }
     }
+
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
 }
 
 /// What is known of one source in a read.

@@ -1,7 +1,7 @@
 //! Collects what the sources of one read report, and turns the [rule](super::completeness)'s gaps into warnings or errors.
 
 use super::{
-    Policy, Rules, Source,
+    Options, Policy, Source,
     completeness::{Member, Read, Report, Verdict},
 };
 use crate::merge::OnFailure;
@@ -12,15 +12,18 @@ use model::{
 };
 use std::{collections::HashSet, sync::Arc};
 
+#[derive(Clone)]
 pub(super) struct Failures {
     pub(super) sources: Arc<[Source]>,
     /// How many of them are of this process; they are the first.
-    pub(super) near: usize,
+    pub(super) local_count: usize,
+    /// Whether there is one source, whose failure is an error under every policy.
+    pub(super) is_sole: bool,
     /// What each source's catalog said of its bucket; empty without catalogs.
     pub(super) buckets: Vec<Option<Bucket>>,
     /// What each source serves of a bucket; empty if all sources are of this process.
     pub(super) views: Vec<Option<BucketView>>,
-    pub(super) rules: Rules,
+    pub(super) options: Options,
     /// How far back the read goes.
     pub(super) oldest: Timestamp,
     /// Indices and errors, in the order of failing.
@@ -34,20 +37,33 @@ pub(super) struct Failures {
 }
 
 /// A source's bucket in one read.
+#[derive(Clone)]
 pub(super) struct Bucket {
     pub(super) status: BucketStatus,
     pub(super) needs_blocks: bool,
     /// Whether its blocks and warnings were left out because other sources made up for them.
-    pub(super) is_left_out: bool,
+    is_left_out: bool,
+}
+
+impl Bucket {
+    pub(super) fn new(status: BucketStatus) -> Self {
+        Self {
+            status,
+            needs_blocks: false,
+            is_left_out: false,
+        }
+    }
 }
 
 impl Failures {
     /// Applies `decide` to the read as it would be if the sources `missing` failed as well.
     fn with_read<T>(&self, missing: &[usize], unqueried: usize, decide: impl FnOnce(&Read<'_>) -> T) -> T {
-        let zones = self.rules.zones.read();
-        let own = self.sources[..self.near].iter().position(|source| source.replicated);
+        let zones = self.options.zones.read();
+        let own = self.sources[..self.local_count]
+            .iter()
+            .position(|source| source.replicated);
         let report = |(index, source): (usize, &Source)| {
-            let (member, zone) = match (index < self.near, source.replicated) {
+            let (member, zone) = match (index < self.local_count, source.replicated) {
                 (true, true) => (Some(index), zones.own.as_ref()),
                 (true, false) => (own, zones.own.as_ref()),
                 (false, is_replica) => (is_replica.then_some(index), zones.by_name.get(&*source.name)),
@@ -63,7 +79,7 @@ impl Failures {
             }
         };
         let sources = Vec::from_iter(self.sources.iter().enumerate().map(report));
-        let spare = *self.rules.spare.read();
+        let spare = *self.options.spare.read();
         decide(&Read {
             oldest: self.oldest,
             spare,
@@ -91,9 +107,9 @@ impl Failures {
 
     /// The blocks that need not be read from the bucket, because the members have their samples.
     pub(super) fn blocks_held_by_members(&self) -> HashSet<&str> {
-        let own = self.sources[..self.near].iter().any(|source| source.replicated);
+        let own = self.sources[..self.local_count].iter().any(|source| source.replicated);
         let is_member = |index: usize| {
-            if index < self.near {
+            if index < self.local_count {
                 own
             } else {
                 self.sources[index].replicated
@@ -111,7 +127,7 @@ impl Failures {
     }
 
     /// The sources whose bucket was left out, with its status.
-    fn left_out(&self) -> impl Iterator<Item = (usize, &BucketStatus)> {
+    pub(super) fn left_out(&self) -> impl Iterator<Item = (usize, &BucketStatus)> {
         let buckets = self.buckets.iter().enumerate();
         buckets.filter_map(|(index, bucket)| Some((index, &bucket.as_ref().filter(|of| of.is_left_out)?.status)))
     }
@@ -131,7 +147,7 @@ impl Failures {
 
     /// Fails under the strict policy if a failure is uncovered. An overloaded source never gives a partial result.
     fn enforce(&self) -> Result<(), SelectError> {
-        let is_fatal = |error: &SelectError| self.rules.policy == Policy::Strict || is_shortage(error);
+        let is_fatal = |error: &SelectError| self.options.policy == Policy::Strict || is_shortage(error);
         match self.uncovered().rfind(|(_, error)| is_fatal(error)) {
             Some((index, error)) => Err(named(&self.sources[*index].name, error.clone())),
             None => Ok(()),
@@ -146,13 +162,13 @@ impl Failures {
             Vec::from_iter(replicas.map(|(_, source)| &*source.name))
         };
         let has_failed = |index: usize| self.failed.iter().any(|(failed, _)| *failed == index);
-        let unqueried = match &*self.rules.replica_check.read() {
-            Some(check) => check(&names(&|_| false), &names(&has_failed)),
-            None => return Ok(()),
+        let unqueried = match &*self.options.replica_check.read() {
+            Some(check) if !self.is_sole => check(&names(&|_| false), &names(&has_failed)),
+            _ => return Ok(()),
         };
         self.unqueried = self.unqueried.max(unqueried.replicas + unqueried.arriving);
         if unqueried.replicas > 0 && self.with_read(&[], unqueried.replicas, |read| read.lacks_members()) {
-            if self.rules.policy == Policy::Strict {
+            if self.options.policy == Policy::Strict {
                 return Err(SelectError::Unavailable(UNKNOWN_MEMBERS.to_owned()));
             }
             self.gaps.push(UNKNOWN_MEMBERS.to_owned());
@@ -162,8 +178,8 @@ impl Failures {
     }
 
     pub(super) fn answered(&self, index: usize) {
-        if let Some(silence) = &self.rules.silence {
-            silence.answered(&self.sources[index].name);
+        if let Some(grace_period) = &self.options.grace_period {
+            grace_period.answered(&self.sources[index].name);
         }
     }
 }
@@ -171,11 +187,12 @@ impl Failures {
 impl OnFailure for Failures {
     fn failed(&mut self, index: usize, error: SelectError) -> Result<(), SelectError> {
         let source = &self.sources[index];
-        if let Some(metrics) = &self.rules.metrics {
+        if let Some(metrics) = &self.options.metrics {
             metrics.failed(&source.name);
         }
-        // Asking for too much, or going away, is the asker's doing: other sources cannot make up for it.
-        if matches!(error, SelectError::Limit(_) | SelectError::Canceled(_)) && !is_shortage(&error) {
+        // No other source can make up for a request that is too large or was canceled.
+        let is_of_caller = matches!(error, SelectError::Limit(_) | SelectError::Canceled(_)) && !is_shortage(&error);
+        if is_of_caller || self.is_sole {
             return Err(named(&source.name, error));
         }
         tracing::debug!(source = &*source.name, %error, "source failed");
@@ -201,20 +218,20 @@ impl OnFailure for Failures {
     }
 
     fn patience(&self, missing: &[usize]) -> Option<BoxFuture<'static, ()>> {
-        let silence = self.rules.silence.as_ref()?;
+        let grace_period = self.options.grace_period.as_ref().filter(|_| !self.is_sole)?;
         let sources = missing.iter().map(|index| &self.sources[*index]);
         // A source that has already failed without a replacement is no reason to wait for the others.
         let mut lost = (self.failed.iter().map(|(index, _)| *index)).chain(self.left_out().map(|(index, _)| index));
         let is_spare = self.with_read(missing, self.unqueried, |read| {
             missing.iter().all(|index| read.verdict(*index) != Verdict::Gap)
         }) && lost.all(|index| self.is_tolerated(index, missing) || !self.is_tolerated(index, &[]));
-        is_spare.then(|| silence.enough(sources.map(|source| &source.name)))
+        is_spare.then(|| grace_period.enough(sources.map(|source| &source.name)))
     }
 
     fn given_up(&mut self, index: usize) -> Result<(), SelectError> {
         let name = &self.sources[index].name;
-        if let Some(silence) = &self.rules.silence {
-            silence.given_up(name);
+        if let Some(grace_period) = &self.options.grace_period {
+            grace_period.given_up(name);
         }
         let text = "it did not respond within the grace period";
         self.failed(index, SelectError::Unavailable(text.to_owned()))
@@ -235,7 +252,7 @@ const NOBODY_ASKED: &str = "no source was queried: no endpoint or ring member is
 const UNKNOWN_MEMBERS: &str = "the ring has members that this process has not discovered yet, or ring files differ";
 
 /// The error with the name of the source before it.
-pub(super) fn named(source: &str, error: SelectError) -> SelectError {
+fn named(source: &str, error: SelectError) -> SelectError {
     let text = format!("source {source} failed: {error}");
     match error {
         SelectError::Limit(_) => SelectError::Limit(text),

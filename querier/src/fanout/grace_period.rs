@@ -18,13 +18,13 @@ const PATIENCE_AGAIN: Duration = Duration::from_millis(50);
 const MEMORY: Duration = Duration::from_secs(10);
 
 /// Knows who was silent lately.
-pub(super) struct Silence {
+pub(super) struct GracePeriod {
     clock: Arc<dyn Clock>,
     /// Sources that were given up, and until when that is remembered.
     given_up: Mutex<BTreeMap<Arc<str>, Duration>>,
 }
 
-impl Silence {
+impl GracePeriod {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
         Self {
             clock,

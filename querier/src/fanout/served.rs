@@ -1,22 +1,32 @@
-//! What the sources of one process tell a querier that divides a read.
+//! What the sources of one process offer to a querier in another.
 
 use super::TenantFanout;
 use crate::merge::OnFailure as _;
 use futures::future::BoxFuture;
 use model::select::{
-    BucketView, Catalog, IdentifiedBatch, IdentifiedSet, Inventory, Listing, SelectError, SelectRequest,
+    BucketView, Catalog, DistributedSource, IdentifiedBatch, IdentifiedSet, Inventory, Listing, Offered, SelectError,
+    SelectRequest,
 };
 use storage::merge::select_identified;
 
-impl TenantFanout {
-    /// Whether all sources are of this process.
-    pub(super) fn is_local(&self) -> bool {
-        self.near == self.sources.len()
+impl DistributedSource for TenantFanout {
+    fn offer<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Offered, SelectError>> {
+        Box::pin(async move { Ok((self.local_catalog(request).await?, None)) })
     }
 
-    pub(super) async fn local_catalog(&self, request: &SelectRequest) -> Result<Option<Catalog>, SelectError> {
+    fn view(&self) -> Option<BucketView> {
+        let view = self.selects.iter().find_map(|select| select.bucket_view());
+        view.filter(|_| self.topology.is_local()).map(|view| BucketView {
+            is_all: view.is_all && self.selects.len() == 1,
+            ..view
+        })
+    }
+}
+
+impl TenantFanout {
+    async fn local_catalog(&self, request: &SelectRequest) -> Result<Option<Catalog>, SelectError> {
         self.failures(request.range)?;
-        if !self.is_local() {
+        if !self.topology.is_local() {
             return Ok(None);
         }
         let mut all = Catalog::default();
@@ -30,14 +40,6 @@ impl TenantFanout {
         // A querier skips a process that offers nothing, and would miss these.
         all.warnings.extend(self.failures(request.range)?.warnings());
         Ok(Some(all))
-    }
-
-    pub(super) fn local_view(&self) -> Option<BucketView> {
-        let view = self.selects.iter().find_map(|select| select.bucket_view());
-        view.filter(|_| self.is_local()).map(|view| BucketView {
-            is_all: view.is_all && self.selects.len() == 1,
-            ..view
-        })
     }
 
     /// The series of all sources, one after the other. Only one source has any, since the request names an origin.

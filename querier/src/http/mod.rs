@@ -15,6 +15,7 @@ mod lookup;
 mod result;
 mod evaluation;
 mod merged;
+mod explain;
 mod query;
 mod views;
 mod syntax;
@@ -108,6 +109,8 @@ fn calls(querier: &Arc<Querier>) -> Router {
     calls.add("/api/v1/admin/tsdb/deletions", admin::deletions);
     calls.add("/api/v1/admin/tsdb/clean_tombstones", admin::clean_tombstones);
     calls.add("/api/v1/admin/tsdb/snapshot", admin::snapshot);
+    calls.add("/api/v1/query_explain", query::explain_instant);
+    calls.add("/api/v1/query_range_explain", query::explain_range);
     calls.add("/api/v1/query_versions", query::versions);
     calls.add("/api/v1/stores", views::stores);
     calls.add("/api/v1/status/queries", views::tenant_queries);

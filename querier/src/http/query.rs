@@ -3,6 +3,7 @@
 use super::{
     answer::{Answer, ApiError, ErrorKind, json_response},
     evaluation::Evaluation,
+    explain,
     json::Json,
     lookup::TRUNCATED,
     merged::{self, is_no_store},
@@ -12,7 +13,7 @@ use super::{
     time::NANOSECONDS,
 };
 use crate::{
-    fanout::timing::{SourceTimes, measure},
+    fanout::observed::{Depth, ReadReport, observe},
     frontend::{Backend as _, CELLS_MAX, CELLS_PARAMETER, Served, VERSIONS_MEMBER, Versions},
     service::{
         Late, Querier,
@@ -48,6 +49,24 @@ pub(super) async fn range(State(querier): State<Arc<Querier>>, asked: Asked) -> 
     let frontend = querier.frontend.get();
     let (start, end) = frontend.map_or((start, end), |frontend| frontend.align(start, end, step_ms));
     run(&querier, &asked, Times::Range { start, end, step_ms }, limit).await
+}
+
+pub(super) async fn explain_instant(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+    let at = asked.time_or("time", querier.env.clock.now())?;
+    plan_only(&querier, &asked, Times::Instant(at)).await
+}
+
+pub(super) async fn explain_range(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+    let (start, end, step_ms) = range_of(&asked)?;
+    plan_only(&querier, &asked, Times::Range { start, end, step_ms }).await
+}
+
+/// Evaluates the query with selectors that are planned but return nothing.
+async fn plan_only(querier: &Querier, asked: &Asked, times: Times) -> Result<Answer, ApiError> {
+    let evaluation = Evaluation::new(querier, asked, times, false)?;
+    let (evaluated, reads) = Box::pin(observe(querier.env.clock.clone(), Depth::Plan, evaluation.run(times))).await;
+    let warnings = evaluated?.result.warnings;
+    Ok(Answer::of(&explain::explanation(asked.first("query"), &reads)).warned(warnings))
 }
 
 /// `query_versions`: what a frontend in another process validates its cache with.
@@ -126,13 +145,16 @@ async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) 
     let mut running = querier
         .activity
         .begin(&asked.tenants, asked.first("query"), times, &asked.headers);
-    let (by_source, mut sources) = (
-        asked.flag("source_stats", false)? && stats != Stats::None,
-        SourceTimes::new(),
-    );
+    let by_source = asked.flag("source_stats", false)? && stats != Stats::None;
+    let (is_analyzed, mut reads) = (asked.flag("analyze", false)?, Vec::new());
     let has_layouts = !matches!(times, Times::Range { .. }) && asked.flag("histogram_layout", false)?;
     let (cells, mut read) = (cells_of(asked, times)?, Vec::new());
     let serve = async {
+        if by_source || is_analyzed || stats == Stats::ByStep {
+            let evaluated;
+            (evaluated, reads) = Box::pin(observe(querier.env.clock.clone(), Depth::Read, evaluation.run(times))).await;
+            return Some(Served::Whole(evaluated));
+        }
         if let Times::Range { start, end, .. } = times
             && !cells.is_empty()
             && let Some((_, local)) = evaluation.splittable(start, end)
@@ -152,11 +174,6 @@ async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) 
             return querier
                 .within(evaluation.timeout.saturating_add(TIMEOUT_MARGIN), served)
                 .await;
-        }
-        if by_source {
-            let evaluated;
-            (evaluated, sources) = Box::pin(measure(querier.env.clock.clone(), evaluation.run(times))).await;
-            return Some(Served::Whole(evaluated));
         }
         Some(Served::Whole(evaluation.run(times).await))
     };
@@ -181,7 +198,22 @@ async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) 
         result.warnings.push(text.to_owned());
     }
     if stats != Stats::None {
-        write_stats(&mut tail, &result.stats, &spent, &sources);
+        write_stats(&mut tail, &result.stats, &spent);
+        let mut add = |key, value: fn(&[ReadReport]) -> serde_json::Value| {
+            tail.key(key).raw(&value(&reads).to_string());
+        };
+        if by_source && !reads.is_empty() {
+            add("sources", explain::source_times);
+        }
+        if stats == Stats::ByStep {
+            add("selectors", explain::selectors);
+        }
+        tail.raw("}");
+    }
+    if is_analyzed {
+        let total = (&result.stats, spent.prepared + spent.evaluated);
+        let analysis = explain::analysis(asked.first("query"), total, &reads);
+        tail.raw(",\"analysis\":").raw(&analysis.to_string());
     }
     tail.raw("}");
     tail.out.extend(Answer::tail(&mut result.warnings, &mut result.infos));
@@ -250,7 +282,8 @@ fn truncate(value: &mut Value, limit: usize) -> bool {
     true
 }
 
-fn write_stats(json: &mut Json, stats: &QueryStats, spent: &Spent, sources: &SourceTimes) {
+/// Leaves the object open for more members.
+fn write_stats(json: &mut Json, stats: &QueryStats, spent: &Spent) {
     let total = spent.queued + spent.prepared + spent.evaluated;
     let timings = [
         ("evalTotalTime", spent.prepared + spent.evaluated),
@@ -275,16 +308,6 @@ fn write_stats(json: &mut Json, stats: &QueryStats, spent: &Spent, sources: &Sou
         write_steps(json.key("totalQueryableSamplesPerStep"), queryable);
         let read = by_step().map(|step| (step.at, step.samples_read));
         write_steps(json.key("samplesReadPerStep"), read);
-    }
-    json.raw("}");
-    if !sources.is_empty() {
-        json.key("sources").raw("[");
-        for (name, duration) in sources {
-            json.comma().raw("{").text_member("name", name).key("seconds");
-            write_value(&mut json.out, duration.as_secs_f64());
-            json.raw("}");
-        }
-        json.raw("]");
     }
     json.raw("}");
 }

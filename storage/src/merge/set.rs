@@ -141,9 +141,12 @@ impl<F: OnFailure> MergedSet<F> {
     }
 
     /// The same where the inputs from `first` on are shares of a bucket that `gateways` processes can read, and each
-    /// input before is the local data of one process. See [`VotedSamples`].
+    /// input before is the local data of one process, unless [`Self::of_processes`] joins some. See [`VotedSamples`].
     pub fn with_bucket_shares(mut self, first: usize, gateways: usize) -> Self {
         self.shares = Some((first, gateways));
+        if self.near == self.inputs.len() {
+            self.near = 0;
+        }
         self
     }
 
@@ -155,7 +158,10 @@ impl<F: OnFailure> MergedSet<F> {
         };
         let shares = parts.split_off(parts.partition_point(|(input, _)| *input < first));
         let bucket = (!shares.is_empty()).then(|| MergedSamples::of(samples(shares), Conflict::Majority));
-        let local = parts.into_iter().map(|(_, samples)| (samples, 1));
+        let others = parts.split_off(parts.partition_point(|(input, _)| *input < self.near));
+        let own = (!parts.is_empty()).then(|| MergedSamples::join(samples(parts)));
+        let local = own.into_iter().chain(others.into_iter().map(|(_, samples)| samples));
+        let local = local.map(|samples| (samples, 1));
         VotedSamples::of(local.collect(), bucket, gateways)
     }
 

@@ -20,7 +20,8 @@ pub struct VotedSamples {
 }
 
 impl VotedSamples {
-    /// Merges the parts, of which there is at least one. A single part is returned as it is.
+    /// Merges the parts, of which there is at least one. A single part is returned as it is. Without `gateways` to vote
+    /// for it, the bucket only adds the timestamps that no process has.
     pub fn of(
         mut local: Vec<(Box<dyn Samples>, usize)>,
         bucket: Option<Box<dyn Samples>>,
@@ -29,6 +30,7 @@ impl VotedSamples {
         match bucket {
             Some(bucket) if local.is_empty() => bucket,
             None if local.len() == 1 => local.remove(0).0,
+            Some(bucket) if gateways == 0 => super::MergedSamples::join(vec![Self::of(local, None, 0), bucket]),
             bucket => Box::new(Self {
                 local,
                 bucket,

@@ -58,6 +58,9 @@ impl Build<'_> {
         if self.settings.query_distributed {
             fanout = fanout.with_distribution(scans.clone());
         }
+        if !self.settings.cluster_zone.is_empty() {
+            fanout = fanout.with_zone(&self.settings.cluster_zone);
+        }
         fanout.set_sources(local.sources(), 0);
         let fanout = Arc::new(fanout);
         let endpoint_settings = endpoints::endpoint_settings(self.settings, &*self.env.fs)?;

@@ -27,6 +27,7 @@ pub(crate) fn unused_by_role(role: Role, name: &str) -> Option<&'static str> {
         "enable-feature",
         "web.cors.",
         "cluster.join",
+        "cluster.zone",
         "limits.file",
     ]);
     match name {

@@ -188,7 +188,8 @@ fn requests(route: &str) -> Vec<Request> {
             long_query(),
         ],
         "/api/v1/query_range" => vec![range(ALL), range(r#"count_values("value", rate(dense[5m]))"#)],
-        "/api/v1/query_versions" => vec![range(ALL)],
+        "/api/v1/query_versions" | "/api/v1/query_range_explain" => vec![range(ALL)],
+        "/api/v1/query_explain" => vec![instant(ALL), long_query()],
         "/api/v1/query_exemplars" => vec![instant(ALL)],
         "/api/v1/format_query" | "/api/v1/parse_query" => {
             let sum = |term: &str| vec![term; 150].join("+");

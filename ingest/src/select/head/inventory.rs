@@ -67,7 +67,10 @@ impl HeadInventory {
         for (found, range) in near.iter().zip(&mut ranges) {
             let place = place(found.slot);
             *range = shard.series(place, found.number).map(|_| wanted.range);
-            if let Some(range) = range.as_mut().filter(|_| wanted.newest(&shard, place).is_none()) {
+            if let Some(range) = range
+                .as_mut()
+                .filter(|_| !wanted.labels_only && wanted.newest(&shard, place).is_none())
+            {
                 if wanted.newest_only {
                     *range = shard.newest_part(place, *range);
                 }
@@ -79,6 +82,7 @@ impl HeadInventory {
                 continue;
             };
             let contents = match wanted.newest(&shard, place) {
+                _ if wanted.labels_only => Contents::default(),
                 Some(sample) => digest::of_float(sample, self.key),
                 None => shard.contents(place, range, self.key),
             };

@@ -10,14 +10,15 @@ use super::{
     places::Place,
     portable::{EncodeChunks, portable},
 };
-use futures::FutureExt as _;
+use futures::{FutureExt as _, future::Either};
 use model::{
     label::Labels,
     select::{Chunk, Samples, SelectError, Series, SeriesSet},
     time::TimeRange,
+    trace::BucketUsage,
 };
 use prost::Message as _;
-use std::{collections::VecDeque, panic::AssertUnwindSafe, vec};
+use std::{collections::VecDeque, panic::AssertUnwindSafe, sync::Arc, vec};
 use tonic::Status;
 
 /// Bytes of chunks in a frame, about. A frame is in memory up to four times, as chunks, encoded, as a message and on its way, for each
@@ -83,14 +84,26 @@ pub(super) struct Frames {
     tells_blocks: bool,
     /// Those blocks, once they are known.
     blocks: Option<Vec<String>>,
+    /// `Some` if the response ends with the bucket requests that it has caused.
+    usage: Option<Arc<BucketUsage>>,
     /// Held as long as the answer lasts.
     _place: Place,
 }
 
 pub(super) type Step = Result<Option<(wire::SeriesResponse, Frames)>, Status>;
 
+/// Runs `work`, counting its bucket requests in `usage`.
+pub(super) fn counted<F: Future>(usage: Option<Arc<BucketUsage>>, work: F) -> impl Future<Output = F::Output> {
+    match usage {
+        Some(usage) => Either::Left(usage.scope(work)),
+        None => Either::Right(work),
+    }
+}
+
 pub(super) async fn step(mut frames: Frames) -> Step {
-    let frame = AssertUnwindSafe(frames.next()).catch_unwind().await;
+    let frame = AssertUnwindSafe(counted(frames.usage.clone(), frames.next()))
+        .catch_unwind()
+        .await;
     let frame = frame.unwrap_or_else(|_| Err(panicked()))?;
     Ok(frame.map(|result| (wire::SeriesResponse { result: Some(result) }, frames)))
 }
@@ -125,6 +138,7 @@ impl Frames {
             warnings: Vec::new().into_iter(),
             tells_blocks,
             blocks: None,
+            usage: None,
             _place: place,
         }
     }
@@ -135,9 +149,13 @@ impl Frames {
         self
     }
 
+    pub(super) fn with_usage(self, usage: Option<Arc<BucketUsage>>) -> Self {
+        Self { usage, ..self }
+    }
+
     async fn next(&mut self) -> Result<Option<SeriesResult>, Status> {
         if let Some(blocks) = self.blocks.take_if(|_| self.set.is_some()) {
-            return Ok(Some(blocks_told(blocks)));
+            return Ok(Some(blocks_told(blocks, None)));
         }
         loop {
             let frame = self.gather()?;
@@ -146,7 +164,7 @@ impl Frames {
             }
             let Some(set) = &mut self.set else {
                 let warning = self.warnings.next().map(SeriesResult::Warning);
-                return Ok(warning.or_else(|| self.blocks.take().map(blocks_told)));
+                return Ok(warning.or_else(|| Some(blocks_told(self.blocks.take()?, self.usage.as_deref()))));
             };
             match set.next().await {
                 Some(Ok(batch)) if self.left > 0 => self.batch = batch.into_iter(),
@@ -252,11 +270,23 @@ fn wanted(
 }
 
 /// The frame that ends an answer whose caller gave hints.
-fn blocks_told(blocks: Vec<String>) -> SeriesResult {
+fn blocks_told(blocks: Vec<String>, usage: Option<&BucketUsage>) -> SeriesResult {
+    let query_stats = usage
+        .map(BucketUsage::totals)
+        .map(|(requests, bytes)| wire::QueryStats {
+            chunks_fetch_count: requests.cast_signed(),
+            data_downloaded_size_sum: bytes.cast_signed(),
+            ..wire::QueryStats::default()
+        });
     let queried_blocks = blocks.into_iter().map(|id| wire::Block { id }).collect();
     SeriesResult::Hints(wire::Any {
         type_url: wire::RESPONSE_HINTS.to_owned(),
-        value: wire::SeriesResponseHints { queried_blocks }.encode_to_vec().into(),
+        value: wire::SeriesResponseHints {
+            queried_blocks,
+            query_stats,
+        }
+        .encode_to_vec()
+        .into(),
     })
 }
 

@@ -10,7 +10,7 @@ use model::{
 };
 use proto::thanos::{
     SessionStream,
-    session::{CatalogResponse, Command, Read, decode},
+    session::{CatalogResponse, Command, Read, count_usage, decode},
 };
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -128,6 +128,7 @@ impl RemoteSession {
         let Some(mut stream) = stream else { return Ok(None) };
         let response = stream.receive().await?;
         self.stream = Some(stream);
+        count_usage(&response);
         Ok(Some(response))
     }
 }

@@ -61,13 +61,19 @@ pub(super) const LOOKBACK: Parameter = parameter(
 pub(super) const STATS: Parameter = parameter(
     "stats",
     Kind::Text,
-    "`true` adds statistics to the response; `all` adds per-step statistics if the server collects them.",
+    "`true` adds statistics to the response; `all` adds how each selector was read, and per-step statistics if the server collects them.",
     "all",
 );
 pub(super) const SOURCE_STATS: Parameter = parameter(
     "source_stats",
     Kind::Flag,
     "With `stats`, adds how long the query waited for each source.",
+    "true",
+);
+pub(super) const ANALYZE: Parameter = parameter(
+    "analyze",
+    Kind::Flag,
+    "Adds how each selector was read, in Thanos's format.",
     "true",
 );
 pub(super) const MATCH: Parameter = repeated(parameter(

@@ -123,23 +123,80 @@ const SOURCE_TIMES: Shape = Shape::List(&Shape::Object(&[
     always("seconds", Shape::Number),
 ]));
 
+/// An object with these members and the cost of a read.
+macro_rules! with_cost {
+    ($($member:expr),*) => {
+        Shape::Object(&[
+            $($member,)*
+            always("seconds", Shape::Number),
+            always("series", Shape::Integer),
+            always("seriesPushedDown", Shape::Integer),
+            always("bytes", Shape::Integer),
+            always("assignedBlocks", Shape::Integer),
+            always("resolution", Shape::Words(&["raw", "5m", "1h"])),
+            always("bucketRequests", Shape::Integer),
+            always("bucketBytes", Shape::Integer),
+        ])
+    };
+}
+
+const NAME: Member = always("name", Shape::Text);
+
+const SOURCE_READ: Shape = with_cost!(NAME);
+
+const SELECTOR_READ: Shape = with_cost!(
+    always("selector", Shape::Text),
+    always("tenant", Shape::Text),
+    always("start", Shape::Number),
+    always("end", Shape::Number),
+    always("plan", Shape::Text),
+    always("sources", Shape::List(&SOURCE_READ))
+);
+
+const ANALYZED_SOURCE: Shape = with_cost!(
+    always("endpointAddr", Shape::Text),
+    always("duration", Shape::Text),
+    always("bytesProcessed", Shape::Integer)
+);
+
+const ANALYZED_SELECTOR: Shape = with_cost!(
+    NAME,
+    always("executionTime", Shape::Text),
+    always("plan", Shape::Text),
+    always("fanout", Shape::List(&ANALYZED_SOURCE))
+);
+
+const ANALYSIS: Shape = Shape::Object(&[
+    NAME,
+    always("executionTime", Shape::Text),
+    always("peakSamples", Shape::Integer),
+    always("totalSamples", Shape::Integer),
+    always("children", Shape::List(&ANALYZED_SELECTOR)),
+]);
+
+const EXPLAINED_SELECTOR: Shape = Shape::Object(&[NAME, always("children", Shape::List(&Shape::Object(&[NAME])))]);
+
+pub(super) const EXPLANATION: Shape = Shape::Object(&[NAME, always("children", Shape::List(&EXPLAINED_SELECTOR))]);
+
 const STATS: Shape = Shape::Object(&[
     always("timings", TIMINGS),
     always("samples", SAMPLE_COUNTS),
     sometimes("sources", SOURCE_TIMES),
+    sometimes("selectors", Shape::List(&SELECTOR_READ)),
 ]);
 
-const fn result(kind: &'static [&'static str], shape: &'static Shape) -> [Member; 3] {
+const fn result(kind: &'static [&'static str], shape: &'static Shape) -> [Member; 4] {
     [
         always("resultType", Shape::Words(kind)),
         always("result", *shape),
         sometimes("stats", STATS),
+        sometimes("analysis", ANALYSIS),
     ]
 }
 
-const VECTOR: [Member; 3] = result(&["vector"], &Shape::List(&VECTOR_SAMPLE));
-const MATRIX: [Member; 3] = result(&["matrix"], &Shape::List(&MATRIX_SERIES));
-const SCALAR: [Member; 3] = result(&["scalar", "string"], &POINT);
+const VECTOR: [Member; 4] = result(&["vector"], &Shape::List(&VECTOR_SAMPLE));
+const MATRIX: [Member; 4] = result(&["matrix"], &Shape::List(&MATRIX_SERIES));
+const SCALAR: [Member; 4] = result(&["scalar", "string"], &POINT);
 
 /// The value of an instant query.
 pub(super) const VALUE: Shape =

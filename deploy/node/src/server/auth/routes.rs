@@ -81,6 +81,8 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
         &[
             "/api/v1/query",
             "/api/v1/query_range",
+            "/api/v1/query_explain",
+            "/api/v1/query_range_explain",
             "/api/v1/query_versions",
             "/api/v1/query_exemplars",
             "/api/v1/format_query",

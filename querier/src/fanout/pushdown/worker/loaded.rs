@@ -9,13 +9,15 @@ use std::sync::Arc;
 use storage::merge::MergedSamples;
 
 /// The series at some positions of a scan.
-pub(crate) struct Loaded {
+pub(in crate::fanout) struct Loaded {
     /// In the order of the source, which is that of their memory and so the fastest to evaluate.
     pub(super) series: Vec<Series>,
     /// For each requested position, the index of its series.
     pub(super) indices: Vec<u32>,
     /// Their size when sent.
     pub(super) bytes: usize,
+    /// Whether any has histograms or downsampled chunks.
+    pub(super) has_other_than_floats: bool,
 }
 
 impl Loaded {
@@ -43,14 +45,14 @@ impl Loaded {
     }
 
     /// The series in the order of the request.
-    pub(crate) fn into_requested(self) -> Vec<Series> {
+    pub(in crate::fanout) fn into_requested(self) -> Vec<Series> {
         let mut series: Vec<_> = self.series.into_iter().map(Some).collect();
         let mut out = Vec::with_capacity(series.len());
         out.extend(self.indices.iter().filter_map(|index| series[*index as usize].take()));
         out
     }
 
-    /// One series for each group. `sizes` divide the requested positions into groups.
+    /// The series with their replicas joined. `sizes` divide the requested positions into groups.
     pub(super) fn into_joined(
         self,
         sizes: impl Iterator<Item = usize>,
@@ -65,34 +67,59 @@ impl Loaded {
         let (mut out, mut members) = (Vec::with_capacity(groups.len()), Vec::new());
         for (_, group) in groups {
             members.extend(group.iter().filter_map(|index| series[*index as usize].take()));
-            out.push(replicas.join(&mut members)?);
+            replicas.join_group(&mut members, &mut out)?;
         }
         Ok(out)
     }
 }
 
 /// Makes one series of the HA replicas in a group.
-pub(crate) struct Replicas {
+pub(in crate::fanout) struct Replicas {
     labels: Arc<[String]>,
     join: JoinReplicas,
     is_projected: bool,
+    /// The label in which the series of a group may differ besides.
+    inseparable: Option<String>,
     /// The labels of the previous series, with and without replica labels. Projected labels mostly repeat.
     last: (Labels, Labels),
 }
 
 impl Replicas {
-    pub(crate) fn new(labels: Arc<[String]>, join: JoinReplicas, request: &SelectRequest) -> Self {
+    pub(in crate::fanout) fn new(
+        labels: Arc<[String]>,
+        join: JoinReplicas,
+        request: &SelectRequest,
+        inseparable: Option<&str>,
+    ) -> Self {
         Self {
             labels,
             join,
             is_projected: request.hints.labels.is_some(),
+            inseparable: inseparable.map(str::to_owned),
             last: Default::default(),
         }
     }
 
-    /// Empties `members`, of which there is at least one. Replicas are preferred in the order of all their labels, as in
-    /// a sorted read.
-    pub(crate) fn join(&mut self, members: &mut Vec<Series>) -> Result<Series, SelectError> {
+    /// Moves the series of a group, of which there is at least one, to `out`.
+    pub(in crate::fanout) fn join_group(
+        &mut self,
+        members: &mut Vec<Series>,
+        out: &mut Vec<Series>,
+    ) -> Result<(), SelectError> {
+        if let Some(name) = self.inseparable.clone() {
+            members.sort_by(|a, b| a.labels.get(&name).cmp(&b.labels.get(&name)));
+            while let Some(last) = members.last() {
+                let start = members.partition_point(|other| other.labels.get(&name) < last.labels.get(&name));
+                out.push(self.join(&mut members.split_off(start))?);
+            }
+        } else {
+            out.push(self.join(members)?);
+        }
+        Ok(())
+    }
+
+    /// Empties `members`. Replicas are preferred in the order of all their labels, as in a sorted read.
+    fn join(&mut self, members: &mut Vec<Series>) -> Result<Series, SelectError> {
         members.sort_by(|a, b| a.labels.cmp(&b.labels));
         let first = &members.first().ok_or_else(malformed)?.labels;
         let has_same_names = |other: &Series| {

@@ -36,7 +36,7 @@ const SERIES_BYTES: usize = 160;
 /// What a scan is charged for existing, which bounds the number of idle sessions.
 const SCAN_BYTES: usize = 32 << 10;
 
-/// The most that a scan holds of the bucket, and of one series. A larger read is streamed in label order instead.
+/// The most that a scan holds of the bucket or of another process, and of one series. A larger read is streamed in label order instead.
 const BUCKET_BYTES_MAX: usize = 64 << 20;
 const SERIES_BYTES_MAX: u32 = 4 << 20;
 
@@ -49,7 +49,7 @@ struct Part {
 }
 
 /// The selected series of a source. Their parts are numbered through all inventories.
-pub(crate) struct HeldScan {
+pub(in crate::fanout) struct HeldScan {
     /// Each with the number after its last part.
     inventories: Vec<(Box<dyn Inventory>, u32)>,
     parts: Vec<Part>,
@@ -64,13 +64,21 @@ pub(crate) struct HeldScan {
     loaded_bytes: usize,
 }
 
+/// A session carries only the text of an error.
+const TOO_LARGE: &str = "the series are too large to hold";
+
 fn too_large() -> SelectError {
-    SelectError::Limit("the series are too large to hold".to_owned())
+    SelectError::Limit(TOO_LARGE.to_owned())
+}
+
+/// Whether a scan, here or in another process, has failed for its size alone.
+pub(in crate::fanout) fn is_too_large(error: &SelectError) -> bool {
+    error.to_string().contains(TOO_LARGE)
 }
 
 impl HeldScan {
     /// Selects the series and charges them to `pool`. No failure is final: the querier can still read them in order.
-    pub(crate) async fn open(
+    pub(in crate::fanout) async fn open(
         source: &dyn Select,
         mut request: SelectRequest,
         (key, replica_labels): (u64, &[String]),
@@ -99,8 +107,8 @@ impl HeldScan {
         for inventory in set.inventories(&listing) {
             scan.list(inventory).await?;
         }
-        let is_bucket = request.origin() == Some(Origin::Bucket);
-        let bytes_max = if is_bucket { BUCKET_BYTES_MAX } else { usize::MAX };
+        let is_local = request.origin() == Some(Origin::Local);
+        let bytes_max = if is_local { usize::MAX } else { BUCKET_BYTES_MAX };
         let held = HeldSeries::read(&mut *set, &listing, &*scan.account, bytes_max).await?;
         scan.list(Box::new(held)).await?;
         (scan.blocks, scan.warnings) = (set.blocks(), set.warnings());
@@ -143,7 +151,7 @@ impl HeldScan {
     }
 
     /// The next entries.
-    pub(crate) fn page(&mut self) -> Result<Page, SelectError> {
+    pub(in crate::fanout) fn page(&mut self) -> Result<Page, SelectError> {
         let mut start = self.starts.last().map_or(0, |start| *start as usize);
         let (rest, part) = (&self.order[start..], |number: &u32| &self.parts[*number as usize]);
         let mut entries = Vec::with_capacity(rest.len().min(PAGE_ENTRIES) * Entry::BYTES);
@@ -199,7 +207,7 @@ impl HeldScan {
     }
 
     /// Loads the series at these positions of the list. They are charged until the next load.
-    pub(crate) async fn load(&mut self, positions: &[u32]) -> Result<Loaded, SelectError> {
+    pub(in crate::fanout) async fn load(&mut self, positions: &[u32]) -> Result<Loaded, SelectError> {
         if positions.len() >= self.starts.len() {
             return Err(malformed());
         }
@@ -213,11 +221,12 @@ impl HeldScan {
         if !wanted.is_sorted_by(|a, b| a >> 32 < b >> 32) {
             return Err(malformed());
         }
-        let size = |word: &u64| self.parts[(word >> 32) as usize].contents.bytes as usize;
+        let contents = |word: &u64| self.parts[(word >> 32) as usize].contents;
         let mut loaded = Loaded {
             series: Vec::with_capacity(positions.len()),
             indices: vec![u32::MAX; positions.len()],
-            bytes: wanted.iter().map(size).sum(),
+            bytes: wanted.iter().map(|word| contents(word).bytes as usize).sum(),
+            has_other_than_floats: wanted.iter().any(|word| contents(word).has_other_than_floats),
         };
         self.account.release(self.loaded_bytes);
         self.loaded_bytes = loaded.bytes + wanted.len() * SERIES_BYTES;
@@ -270,7 +279,14 @@ impl HeldSeries {
         let (mut summaries, mut all, mut held) = (Vec::new(), Vec::new(), 0);
         while let Some(batch) = set.next().await {
             let mut bytes = 0;
-            for (identity, series) in batch? {
+            for (identity, mut series) in batch? {
+                // A source without identities returns all labels.
+                if let Some(shown) = &listing.shown {
+                    let is_shown = |name: &str| shown.iter().any(|label| label == name);
+                    if !series.labels.iter().all(|(name, _)| is_shown(name)) {
+                        series.labels = series.labels.filtered(is_shown);
+                    }
+                }
                 let labels = listing.describe(&series.labels, identity);
                 let contents = digest::of_samples(&*series.samples, listing.key)?;
                 bytes += SERIES_BYTES + labels.shown_bytes + contents.bytes as usize;

@@ -13,23 +13,23 @@ use storage::{
 
 /// What a scan lists of a series. Entries ascend by group and member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Entry {
+pub(in crate::fanout) struct Entry {
     /// The identity of the series without its replica labels.
-    pub(crate) group: u128,
+    pub(in crate::fanout) group: u128,
     /// A hash of its replica labels.
-    pub(crate) member: u64,
+    pub(in crate::fanout) member: u64,
     /// A hash of its chunks.
-    pub(crate) digest: u64,
+    pub(in crate::fanout) digest: u64,
     /// Its size when sent, up to `i32::MAX`.
-    pub(crate) bytes: u32,
-    /// Whether all its samples are raw floats.
-    pub(crate) is_plain: bool,
+    pub(in crate::fanout) bytes: u32,
+    /// Whether all its samples are raw floats. A released querier has only those aggregated.
+    pub(in crate::fanout) is_plain: bool,
 }
 
 impl Entry {
-    pub(crate) const BYTES: usize = 36;
+    pub(in crate::fanout) const BYTES: usize = 36;
 
-    pub(crate) fn write(&self, out: &mut Vec<u8>) {
+    pub(in crate::fanout) fn write(&self, out: &mut Vec<u8>) {
         let mut bytes = [0; Self::BYTES];
         bytes[..16].copy_from_slice(&self.group.to_le_bytes());
         bytes[16..24].copy_from_slice(&self.member.to_le_bytes());
@@ -40,7 +40,7 @@ impl Entry {
 
     /// The entry at the start of `bytes`.
     #[inline]
-    pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
+    pub(in crate::fanout) fn read(bytes: &[u8]) -> Option<Self> {
         let (group, rest) = bytes.split_first_chunk()?;
         let (member, rest) = rest.split_first_chunk()?;
         let (digest, rest) = rest.split_first_chunk()?;
@@ -56,7 +56,7 @@ impl Entry {
 }
 
 /// Packs series: of each the ends and the text of its labels, then its chunks.
-pub(crate) fn write_series(all: &[Series]) -> Result<Bytes, SelectError> {
+pub(in crate::fanout) fn write_series(all: &[Series]) -> Result<Bytes, SelectError> {
     let size = |series: &Series| series.labels.text_len() + 4 * series.labels.len() + series.samples.held_bytes();
     let mut out = Vec::with_capacity(all.iter().map(size).sum());
     for (index, series) in all.iter().enumerate() {
@@ -79,7 +79,7 @@ pub(crate) fn write_series(all: &[Series]) -> Result<Bytes, SelectError> {
 }
 
 /// Unpacks series. Their chunks point into `bytes`; `origin` names the sender in errors.
-pub(crate) fn read_series(bytes: &Bytes, origin: &Arc<str>) -> Option<Vec<Series>> {
+pub(in crate::fanout) fn read_series(bytes: &Bytes, origin: &Arc<str>) -> Option<Vec<Series>> {
     let (mut input, mut ends) = (Cursor::new(bytes), Vec::new());
     let mut all: Vec<Series> = Vec::new();
     while !input.is_empty() {

@@ -5,11 +5,12 @@ use crate::{dedup::gap_fill::join_replicas, guards::CancelOnDrop, settings::Dedu
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use model::{
-    env::Env,
+    env::{Clock, Env},
     matcher::compiles_quickly,
     quota::{self, Hold},
     select::{Resolution, SelectError, SelectRequest, SelectTenants, Series, Session},
     tenant::Tenant,
+    trace::BucketUsage,
 };
 use prometheus_client::{
     metrics::{counter::Counter, family::Family},
@@ -17,20 +18,23 @@ use prometheus_client::{
 };
 use promql::engine::{Cancel, PartialAggregation, Pool};
 use proto::thanos::session::{
-    CatalogResponse, Command, Fetch, Fetched, Open, Page, Read, Request, decode, encode, malformed,
+    CatalogResponse, Command, Fetch, Fetched, Open, Page, Read, Request, decode, encode, malformed, with_usage,
 };
 use std::sync::Arc;
+
+/// About how many times larger a step of a partial result is with histograms than with floats.
+const HISTOGRAM_WEIGHT: usize = 32;
 
 /// What the scans of a process share.
 pub struct Scans {
     env: Env,
-    pub(crate) pool: Arc<Pool>,
+    pub(in crate::fanout) pool: Arc<Pool>,
     /// Seeds the identities that this process asks for.
-    pub(crate) key: u64,
+    pub(in crate::fanout) key: u64,
     sent: Counter,
     aggregated: Counter,
     /// Distributed reads that were given up for a plain one.
-    pub(crate) fallbacks: Counter,
+    pub(in crate::fanout) fallbacks: Counter,
 }
 
 impl Scans {
@@ -53,8 +57,8 @@ impl Scans {
         })
     }
 
-    pub(crate) fn now(&self) -> model::time::Timestamp {
-        self.env.clock.now()
+    pub(in crate::fanout) fn clock(&self) -> &dyn Clock {
+        &*self.env.clock
     }
 
     async fn compile(&self, read: Read) -> Result<(SelectRequest, Resolution), SelectError> {
@@ -102,21 +106,9 @@ impl Session for Served {
     fn exchange(&mut self, request: Bytes) -> BoxFuture<'_, Result<Bytes, SelectError>> {
         Box::pin(async move {
             self.response.shrink(usize::MAX);
-            let command = decode::<Request>(request)?.command.ok_or_else(malformed)?;
-            let response = match (command, &mut self.open) {
-                (Command::Catalog(read), _) => {
-                    let (request, resolution) = self.scans.compile(read).await?;
-                    let source = self.data.tenant_at(&self.tenant, resolution);
-                    encode(&CatalogResponse::new(
-                        source.catalog(&request).await?,
-                        source.bucket_view(),
-                    ))
-                }
-                (Command::Open(open), None) => encode(&self.open(open).await?),
-                (Command::List(()), Some(scan)) => encode(&scan.held.page()?),
-                (Command::Fetch(fetch), Some(scan)) => encode(&scan.fetch(&fetch, &self.scans).await?),
-                _ => return Err(malformed()),
-            };
+            let usage = Arc::<BucketUsage>::default();
+            let response = usage.scope(self.respond(request)).await?;
+            let response = with_usage(response, &usage);
             self.response.set(2 * response.len())?;
             Ok(response)
         })
@@ -124,21 +116,46 @@ impl Session for Served {
 }
 
 impl Served {
+    async fn respond(&mut self, request: Bytes) -> Result<Bytes, SelectError> {
+        let command = decode::<Request>(request)?.command.ok_or_else(malformed)?;
+        Ok(match (command, &mut self.open) {
+            (Command::Catalog(read), _) => {
+                let (request, resolution) = self.scans.compile(read).await?;
+                let source = self.data.tenant_at(&self.tenant, resolution);
+                encode(&CatalogResponse::new(
+                    source.catalog(&request).await?,
+                    source.bucket_view(),
+                ))
+            }
+            (Command::Open(open), None) => encode(&self.open(open).await?),
+            (Command::List(()), Some(scan)) => encode(&scan.held.page()?),
+            (Command::Fetch(fetch), Some(scan)) => encode(&scan.fetch(&fetch, &self.scans).await?),
+            _ => return Err(malformed()),
+        })
+    }
+
     async fn open(&mut self, open: Open) -> Result<Page, SelectError> {
         let (request, resolution) = self.scans.compile(open.read).await?;
         let (source, pool) = (self.data.tenant_at(&self.tenant, resolution), &self.scans.pool);
+        let (is_quick, task_pool) = (compiles_quickly(&String::from_utf8_lossy(&open.task)), pool.clone());
+        let prepare = move || PartialAggregation::new(&open.task, task_pool).ok().map(Arc::new);
+        let aggregation = self.scans.parse(is_quick, prepare).await.flatten();
+        // The coordinator names that label last, so that the scan lists such series as one group.
+        let inseparable = aggregation.as_ref().and_then(|task| task.inseparable_label());
+        let replica_labels = match open.replica_labels.split_last() {
+            Some((last, others)) if Some(&**last) == inseparable => others,
+            _ if inseparable.is_some() => return Err(malformed()),
+            _ => &open.replica_labels,
+        };
         let mut replicas = None;
-        if !open.replica_labels.is_empty() {
+        if !replica_labels.is_empty() {
             let (dedup, hints) = (Dedup::named(&open.deduplication), request.hints.clone());
             let dedup = dedup.ok_or_else(malformed)?;
             let join = Arc::new(move |parts| join_replicas(parts, dedup, &hints));
-            replicas = Some(Replicas::new(open.replica_labels.clone().into(), join, &request));
+            replicas = Some(Replicas::new(replica_labels.into(), join, &request, inseparable));
         }
         let mut held = HeldScan::open(&*source, request, (open.key, &open.replica_labels), pool.clone()).await?;
         let page = held.page()?;
-        let (is_quick, pool) = (compiles_quickly(&String::from_utf8_lossy(&open.task)), pool.clone());
-        let prepare = move || PartialAggregation::new(&open.task, pool).ok().map(Arc::new);
-        let aggregation = self.scans.parse(is_quick, prepare).await.flatten();
         self.open = Some(OpenScan {
             held,
             replicas,
@@ -153,8 +170,20 @@ impl OpenScan {
         let mut series = self.held.load(&fetch.send).await?.into_requested();
         let loaded = self.held.load(&fetch.aggregate).await?;
         let labels = loaded.series.iter().map(|series| &series.labels);
-        let aggregation = self.aggregation.clone().filter(|_| !fetch.aggregate.is_empty());
-        let partial = match aggregation.filter(|aggregation| aggregation.pays_off(labels, loaded.bytes)) {
+        // Only the querier can choose among the aggregates of downsampled chunks.
+        let is_raw =
+            !loaded.has_other_than_floats || loaded.series.iter().all(|series| series.samples.resolution() == 0);
+        let aggregation = self
+            .aggregation
+            .clone()
+            .filter(|_| !fetch.aggregate.is_empty() && is_raw);
+        let bytes = loaded.bytes
+            / if loaded.has_other_than_floats {
+                HISTOGRAM_WEIGHT
+            } else {
+                1
+            };
+        let partial = match aggregation.filter(|aggregation| aggregation.pays_off(labels, bytes)) {
             Some(aggregation) => {
                 let joined = match &mut self.replicas {
                     Some(replicas) => loaded.into_joined(self.held.group_sizes(&fetch.aggregate), replicas)?,

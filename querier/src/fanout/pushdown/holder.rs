@@ -1,9 +1,10 @@
-//! One scan of a distributed read, in this process or another, as the querier sees it.
+//! One scan of a push-down, in this process or another, as the querier sees it.
 
-use crate::scan::{
+use super::worker::{
     HeldScan,
     packed::{Entry, read_series},
 };
+use crate::fanout::observed::Probe;
 use bytes::{Buf as _, Bytes};
 use model::select::{SelectError, Series, Session};
 use proto::thanos::session::{Command, Fetch, Fetched, Page, decode, malformed};
@@ -22,6 +23,7 @@ pub(super) enum Scan {
 /// A scan and what it has listed.
 pub(super) struct Holder {
     scan: Scan,
+    probe: Probe,
     /// Whether it reads the bucket, not a receiver's local data.
     pub(super) is_bucket: bool,
     /// Listed entries that were not yet decided on. None of the pieces is empty.
@@ -40,9 +42,10 @@ pub(super) struct Delivery {
 }
 
 impl Holder {
-    pub(super) fn new(scan: Scan, is_bucket: bool, first: Page) -> Result<Self, SelectError> {
+    pub(super) fn new(scan: Scan, is_bucket: bool, probe: Probe, first: Page) -> Result<Self, SelectError> {
         let mut holder = Self {
             scan,
+            probe,
             is_bucket,
             listed: VecDeque::new(),
             is_listed: false,
@@ -69,7 +72,9 @@ impl Holder {
         }
         let page = match &mut self.scan {
             Scan::Local(scan) => scan.page()?,
-            Scan::Remote(session, _) => decode(session.exchange(Command::List(()).into_bytes()).await?)?,
+            Scan::Remote(session, _) => {
+                decode(self.probe.run(session.exchange(Command::List(()).into_bytes())).await?)?
+            }
         };
         self.add(page)
     }
@@ -102,18 +107,32 @@ impl Holder {
         let (sent, aggregated) = (wanted.send.len(), wanted.aggregate.len());
         let (series, partial) = match &mut self.scan {
             Scan::Remote(session, name) if sent + aggregated > 0 => {
-                let fetched: Fetched = decode(session.exchange(Command::Fetch(wanted).into_bytes()).await?)?;
+                let fetched: Fetched = decode(
+                    self.probe
+                        .run(session.exchange(Command::Fetch(wanted).into_bytes()))
+                        .await?,
+                )?;
                 let series = read_series(&fetched.series, name).ok_or_else(malformed)?;
                 (series, fetched.partial)
             }
             Scan::Remote(..) => (Vec::new(), None),
             Scan::Local(scan) => {
                 let positions = [wanted.send, wanted.aggregate].concat();
-                (scan.load(&positions).await?.into_requested(), None)
+                (
+                    self.probe.run(Box::pin(scan.load(&positions))).await?.into_requested(),
+                    None,
+                )
             }
         };
         if series.len() != sent + if partial.is_some() { 0 } else { aggregated } {
             return Err(malformed());
+        }
+        self.probe.count(series.iter());
+        if let Some(partial) = &partial {
+            self.probe.update(|cost| {
+                cost.aggregated += aggregated as u64;
+                cost.bytes += partial.len() as u64;
+            });
         }
         let series = series.into_iter();
         Ok(Delivery { series, partial })

@@ -1,0 +1,374 @@
+//! Decides which source reads which block, so that each is read once. A pure function of the sources' catalogs.
+//!
+//! Overlapping blocks of one stream are a unit, because they are copies that must be merged and may have to vote. A unit
+//! is not read from the bucket if receivers still hold all its blocks. Otherwise it goes to one gateway by rendezvous
+//! hashing, so adding or losing a gateway moves only that gateway's share and the others keep their caches.
+
+use super::resolutions::{LOCAL, Skipped};
+use model::{
+    matcher::{MatchOp, Matcher},
+    select::{BLOCK_ID, Catalog, CatalogBlock, Origin, SelectError, SelectRequest},
+};
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    sync::Arc,
+};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// Units are keyed by the block window in which they start, which is the same for all copies.
+const WINDOW_MS: i64 = 2 * 3_600_000;
+
+/// What is known of a source without calling it.
+pub(super) struct Peer {
+    pub(super) name: Arc<str>,
+    pub(super) is_replica: bool,
+    /// Whether it was a separate store gateway when it last responded.
+    pub(super) is_store: bool,
+}
+
+/// The sources of a read.
+#[derive(Clone)]
+pub(super) struct Topology {
+    pub(super) peers: Arc<[Peer]>,
+    /// How many are of this process; they are the first.
+    pub(super) local_count: usize,
+    /// Whether there is one source, and none is known to be missing.
+    pub(super) is_sole: bool,
+}
+
+impl Topology {
+    pub(super) fn is_local(&self) -> bool {
+        self.local_count == self.peers.len()
+    }
+
+    /// Whether a source may repeat the series of the first.
+    pub(super) fn has_replicas(&self) -> bool {
+        self.peers.iter().skip(1).any(|peer| peer.is_replica)
+    }
+
+    /// Whether the first source may return its series in any order, because none of them needs a vote.
+    pub(super) fn can_join(&self, request: &SelectRequest) -> bool {
+        !request.sorted && !self.has_replicas() && !self.peers.is_empty()
+    }
+
+    /// Whether store gateways vote on conflicting values. Beside a ring they would only repeat the vote of the members
+    /// that have uploaded first.
+    fn stores_vote(&self) -> bool {
+        !self.peers.iter().any(|peer| peer.is_replica)
+    }
+}
+
+/// A source that has a catalog.
+pub(super) struct Offer<'a> {
+    pub(super) source: usize,
+    pub(super) catalog: &'a Catalog,
+}
+
+/// One request to a source.
+#[derive(Debug)]
+pub(super) struct Input {
+    pub(super) source: usize,
+    /// Whether it returns only data of the bucket, and has no vote of its own.
+    pub(super) is_share: bool,
+    /// The blocks that no other input reads.
+    pub(super) blocks: Vec<String>,
+    /// For [`SelectRequest::blocks`]; empty for all that the source has.
+    matchers: Vec<Matcher>,
+}
+
+impl Input {
+    fn whole(source: usize) -> Self {
+        Self {
+            source,
+            is_share: false,
+            blocks: Vec::new(),
+            matchers: Vec::new(),
+        }
+    }
+
+    fn local(source: usize, blocks: Vec<String>, skipped: Option<&Skipped>) -> Self {
+        let skipped = skipped.into_iter().flat_map(|skipped| skipped[LOCAL].clone());
+        Self {
+            matchers: [Origin::Local.matcher()].into_iter().chain(skipped).collect(),
+            blocks,
+            ..Self::whole(source)
+        }
+    }
+
+    fn share(source: usize, blocks: Vec<String>, skipped: Option<&Skipped>) -> Result<Self, SelectError> {
+        let ids = Matcher::new(MatchOp::Regex, BLOCK_ID, &blocks.join("|"))?;
+        let skipped = blocks.iter().filter_map(|id| skipped?.get(id)).flatten().cloned();
+        Ok(Self {
+            source,
+            is_share: true,
+            matchers: [Origin::Bucket.matcher(), ids].into_iter().chain(skipped).collect(),
+            blocks,
+        })
+    }
+
+    /// Whether its source has no catalog, or is read without one.
+    pub(super) fn is_whole(&self) -> bool {
+        self.matchers.is_empty()
+    }
+
+    pub(super) fn is_needed(&self) -> bool {
+        !self.blocks.is_empty()
+    }
+
+    pub(super) fn request(&self, request: &SelectRequest) -> SelectRequest {
+        let mut request = request.clone();
+        request.blocks.extend_from_slice(&self.matchers);
+        request
+    }
+
+    /// Fails unless all its blocks were `read`.
+    pub(super) fn verify(&self, read: &[String]) -> Result<(), SelectError> {
+        let read: HashSet<&String> = read.iter().collect();
+        match self.blocks.iter().find(|id| !read.contains(id)) {
+            Some(id) => Err(SelectError::Unavailable(format!("block {id} was not read"))),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Who reads what.
+#[derive(Debug, Default)]
+pub(super) struct Assignment {
+    /// Ascending by source, shares last.
+    pub(super) inputs: Vec<Input>,
+    /// How many sources offered blocks of the bucket.
+    pub(super) gateways: usize,
+    /// How many of them vote for the bucket's sample where they have none of their own.
+    pub(super) bucket_votes: usize,
+    /// Whether every source reads all that it has.
+    pub(super) is_everything: bool,
+}
+
+impl Assignment {
+    pub(super) fn everything(topology: &Topology) -> Self {
+        let input = |(source, peer): (usize, &Peer)| Input {
+            is_share: peer.is_store && !topology.stores_vote(),
+            ..Input::whole(source)
+        };
+        let mut inputs = Vec::from_iter(topology.peers.iter().enumerate().map(input));
+        inputs.sort_by_key(|input| input.is_share);
+        Self {
+            inputs,
+            is_everything: true,
+            ..Self::default()
+        }
+    }
+
+    /// For the sources of one process: everything but the local blocks in whose place windows are read.
+    pub(super) fn without_local_blocks(topology: &Topology, offers: &[Offer<'_>], skipped: &Skipped) -> Self {
+        let mut inputs = Vec::from_iter((0..topology.peers.len()).map(Input::whole));
+        for offer in offers.iter().filter(|offer| offer.catalog.has_local) {
+            inputs[offer.source] = Input::local(offer.source, Vec::new(), Some(skipped));
+        }
+        Self {
+            inputs,
+            ..Self::default()
+        }
+    }
+
+    /// The sources `unknown` have no catalog, and read all that they have.
+    pub(super) fn new(
+        topology: &Topology,
+        offers: &[Offer<'_>],
+        unknown: &[usize],
+        skipped: Option<&Skipped>,
+    ) -> Result<Self, SelectError> {
+        let Blocks { local, shares } = Blocks::divide(topology, offers);
+        let local = local
+            .into_iter()
+            .map(|(source, blocks)| Input::local(source, blocks, skipped));
+        let mut inputs = Vec::from_iter(local.chain(unknown.iter().copied().map(Input::whole)));
+        inputs.sort_by_key(|input| input.source);
+        for (source, blocks) in shares {
+            inputs.push(Input::share(source, blocks, skipped)?);
+        }
+        let gateways = || offers.iter().filter(|offer| !offer.catalog.bucket_blocks.is_empty());
+        let votes = |offer: &&Offer<'_>| topology.stores_vote() || !offer.is_store(topology);
+        Ok(Self {
+            inputs,
+            gateways: gateways().count(),
+            bucket_votes: gateways().filter(votes).count(),
+            is_everything: false,
+        })
+    }
+
+    /// Whether any block would be read more than once if every source read all that it has.
+    pub(super) fn saves_reads(&self) -> bool {
+        self.gateways > 1 || self.inputs.iter().any(|input| input.is_needed() && !input.is_share)
+    }
+}
+
+impl Offer<'_> {
+    /// Whether it is a separate store gateway. Those are preferred, to spare receivers.
+    fn is_store(&self, topology: &Topology) -> bool {
+        self.source >= topology.local_count && !self.catalog.has_local
+    }
+}
+
+/// Block ids by source.
+#[derive(Debug, Default)]
+struct Blocks {
+    /// The sources whose local data is read, each with its blocks that stand in for the bucket's.
+    local: BTreeMap<usize, Vec<String>>,
+    /// The blocks that each source reads from the bucket.
+    shares: BTreeMap<usize, Vec<String>>,
+}
+
+impl Blocks {
+    fn divide(topology: &Topology, offers: &[Offer<'_>]) -> Self {
+        let mut division = Self::default();
+        let mut holders: HashMap<&str, usize> = HashMap::new();
+        let mut blocks: BTreeMap<(u64, i64, &str), (&CatalogBlock, Vec<&Offer<'_>>)> = BTreeMap::new();
+        for offer in offers {
+            let catalog = offer.catalog;
+            if catalog.has_local {
+                division.local.insert(offer.source, Vec::new());
+                holders.extend(catalog.local_blocks.iter().map(|id| (&**id, offer.source)));
+            }
+            for block in &catalog.bucket_blocks {
+                let key = (block.stream, block.range.min, &*block.id);
+                blocks.entry(key).or_insert((block, Vec::new())).1.push(offer);
+            }
+        }
+        let mut blocks = blocks.into_values().peekable();
+        while let Some(first) = blocks.next() {
+            let (stream, mut end, mut unit) = (first.0.stream, first.0.range.max, vec![first]);
+            while let Some(next) = blocks.next_if(|(block, _)| block.stream == stream && block.range.min <= end) {
+                end = end.max(next.0.range.max);
+                unit.push(next);
+            }
+            division.assign(topology, &unit, &holders);
+        }
+        division
+    }
+
+    fn assign(
+        &mut self,
+        topology: &Topology,
+        unit: &[(&CatalogBlock, Vec<&Offer<'_>>)],
+        holders: &HashMap<&str, usize>,
+    ) {
+        let held = unit.iter().map(|(block, _)| holders.get(&*block.id));
+        let is_current = |offer: &&Offer<'_>| offer.catalog.bucket.as_ref().is_none_or(|bucket| bucket.is_current);
+        // If a receiver has no block in the unit, the bucket's votes can decide a conflict with it, and must be counted.
+        let stands_in = |held: HashSet<&usize>| {
+            held.len() == self.local.len() || !unit.iter().flat_map(|(_, offers)| offers).all(is_current)
+        };
+        if held.collect::<Option<_>>().is_some_and(stands_in) {
+            for (block, _) in unit {
+                self.local
+                    .entry(holders[&*block.id])
+                    .or_default()
+                    .push(block.id.clone());
+            }
+            return;
+        }
+        let (first, _) = unit[0];
+        let key = first.stream ^ first.range.min.div_euclid(WINDOW_MS) as u64;
+        let mut offered: HashMap<usize, usize> = HashMap::new();
+        for offer in unit.iter().flat_map(|(_, offers)| offers) {
+            *offered.entry(offer.source).or_default() += 1;
+        }
+        // A gateway that has not yet listed all blocks of the unit comes last.
+        let rank = |offer: &&&Offer<'_>| {
+            let hash = xxh3_64_with_seed(topology.peers[offer.source].name.as_bytes(), key);
+            (offered[&offer.source], offer.is_store(topology), hash)
+        };
+        for (block, offers) in unit {
+            if let Some(best) = offers.iter().max_by_key(rank) {
+                self.shares.entry(best.source).or_default().push(block.id.clone());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::time::TimeRange;
+    use proptest::prelude::*;
+
+    const NAMES: [&str; 4] = ["a:1", "b:1", "c:1", "d:1"];
+
+    /// Blocks are named by their window and copy.
+    fn catalog(local: &[(i64, u8)], bucket: &[(i64, u8)]) -> Catalog {
+        let id = |(window, copy): &(i64, u8)| format!("{window}-{copy}");
+        let mut catalog = Catalog::default();
+        (catalog.has_local, catalog.local_blocks) = (!local.is_empty(), local.iter().map(id).collect());
+        catalog.bucket_blocks = Vec::from_iter(bucket.iter().map(|block| CatalogBlock {
+            id: id(block),
+            stream: 7,
+            range: TimeRange::new(block.0 * WINDOW_MS + i64::from(block.1), (block.0 + 1) * WINDOW_MS - 1),
+        }));
+        catalog
+    }
+
+    fn divide(catalogs: &[Catalog]) -> Blocks {
+        let peer = |name: &str| Peer {
+            name: name.into(),
+            is_replica: false,
+            is_store: false,
+        };
+        let topology = Topology {
+            peers: NAMES.map(peer).into(),
+            local_count: 0,
+            is_sole: false,
+        };
+        let offers = catalogs
+            .iter()
+            .enumerate()
+            .map(|(source, catalog)| Offer { source, catalog });
+        Blocks::divide(&topology, &Vec::from_iter(offers))
+    }
+
+    #[test]
+    fn copies_are_read_locally_or_all_by_one_gateway() {
+        let bucket = [(0, 0), (0, 1), (1, 0), (1, 1)];
+        let division = divide(&[
+            catalog(&[(0, 0), (1, 0)], &bucket),
+            catalog(&[(1, 1)], &bucket),
+            catalog(&[], &bucket),
+        ]);
+        let ids = |ids: &[&str]| ids.iter().map(|id| (*id).to_owned()).collect::<Vec<_>>();
+        assert_eq!(division.local, [(0, ids(&["1-0"])), (1, ids(&["1-1"]))].into());
+        assert_eq!(division.shares, [(2, ids(&["0-0", "0-1"]))].into());
+    }
+
+    #[test]
+    fn a_new_gateway_takes_its_share_and_moves_nothing_else() {
+        let bucket: Vec<_> = (0..400).map(|window| (window, 0)).collect();
+        let [three, four] = [3, 4].map(|count| divide(&vec![catalog(&[], &bucket); count]).shares);
+        assert!(four.values().all(|share| (70..130).contains(&share.len())), "{four:?}");
+        assert!((0..3).all(|source| four[&source].iter().all(|id| three[&source].contains(id))));
+    }
+
+    proptest! {
+        #[test]
+        fn every_block_is_read_once_by_a_source_that_has_it(
+            sources in proptest::collection::vec(
+                [proptest::collection::btree_set((0i64..4, 0u8..3), 0..8), proptest::collection::btree_set((0i64..4, 0u8..3), 0..8)],
+                1..5,
+            ),
+        ) {
+            let catalogs: Vec<_> = sources.into_iter().map(|lists| lists.map(Vec::from_iter)).map(|[local, bucket]| catalog(&local, &bucket)).collect();
+            let division = divide(&catalogs);
+            let mut read = Vec::new();
+            for (source, ids) in &division.local {
+                prop_assert!(ids.iter().all(|id| catalogs[*source].local_blocks.contains(id)));
+                read.extend(ids);
+            }
+            for (source, ids) in &division.shares {
+                prop_assert!(ids.iter().all(|id| catalogs[*source].bucket_blocks.iter().any(|block| block.id == *id)));
+                read.extend(ids);
+            }
+            read.sort();
+            let offered = catalogs.iter().flat_map(|catalog| &catalog.bucket_blocks).map(|block| &block.id);
+            prop_assert_eq!(read, Vec::from_iter(offered.collect::<std::collections::BTreeSet<_>>()));
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Fetches the catalogs of a read, and removes from them what other sources make up for.
+
+use super::{
+    TenantFanout,
+    failures::{Bucket, Failures},
+    plan::{Catalogs, Listed},
+};
+use model::select::{SelectError, SelectRequest, Session};
+
+/// By source, the session that carried its catalog.
+pub(super) type Sessions = Vec<Option<Box<dyn Session>>>;
+
+impl TenantFanout {
+    pub(super) async fn fetch_catalogs(
+        &self,
+        request: &SelectRequest,
+        failures: &mut Failures,
+    ) -> Result<(Catalogs, Sessions), SelectError> {
+        let offer = |source: usize| {
+            let offer = self.selects[source].catalog_with_session(request);
+            match self.topology.is_local() {
+                // The read itself reports a failure.
+                true => Box::pin(async { Ok(offer.await.unwrap_or_default()) }),
+                false => offer,
+            }
+        };
+        let (mut listed, mut sessions) = (Vec::new(), Vec::new());
+        for offered in self.call_all(failures, offer).await? {
+            let (catalog, session) = offered.unzip();
+            sessions.push(session.flatten());
+            listed.push(match catalog {
+                Some(Some(catalog)) => Listed::Catalog(Box::new(catalog)),
+                Some(None) => Listed::Unknown,
+                None => Listed::Failed,
+            });
+        }
+        let mut catalogs = Catalogs {
+            listed,
+            is_narrowed: false,
+        };
+        if !self.topology.is_local() {
+            narrow(&mut catalogs, failures);
+            let warnings = catalogs
+                .known()
+                .into_iter()
+                .flat_map(|catalog| catalog.warnings.clone());
+            failures.reported.extend(warnings);
+        }
+        Ok((catalogs, sessions))
+    }
+}
+
+/// Removes the blocks whose samples the members hold, and the blocks and warnings of the buckets that other sources make
+/// up for.
+fn narrow(catalogs: &mut Catalogs, failures: &mut Failures) {
+    let bucket = |listed: &Listed| match listed {
+        Listed::Catalog(catalog) => catalog.bucket.clone().map(Bucket::new),
+        Listed::Failed | Listed::Unknown => None,
+    };
+    failures.buckets = catalogs.listed.iter().map(bucket).collect();
+    let held = failures.blocks_held_by_members();
+    for catalog in catalogs.known() {
+        catalog.bucket_blocks.retain(|block| !held.contains(&*block.id));
+        catalog.lineage.retain(|block| !held.contains(&*block.block.id));
+    }
+    catalogs.is_narrowed = !held.is_empty();
+    for (listed, bucket) in catalogs.listed.iter().zip(&mut failures.buckets) {
+        if let (Listed::Catalog(catalog), Some(bucket)) = (listed, bucket) {
+            bucket.needs_blocks = !catalog.bucket_blocks.is_empty();
+        }
+    }
+    failures.leave_out_replaced_buckets();
+    for (source, status) in failures.left_out() {
+        if let Listed::Catalog(catalog) = &mut catalogs.listed[source] {
+            catalog.bucket_blocks.clear();
+            catalog.lineage.clear();
+            catalog.warnings.retain(|warning| !status.warnings.contains(warning));
+            catalogs.is_narrowed = true;
+        }
+    }
+}

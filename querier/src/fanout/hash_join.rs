@@ -1,0 +1,211 @@
+//! The hash join: the parts of a series find each other by its identity, so no source sorts, or builds labels that
+//! nothing looks at.
+
+use super::{Failures, Pending, TenantFanout, observed::Probe};
+use crate::merge::OnFailure as _;
+use futures::future::{BoxFuture, join_all};
+use model::select::{Account, IdentifiedBatch, IdentifiedSet, SelectError, SelectRequest, Series, SeriesSet};
+use std::{
+    hash::{BuildHasher as _, RandomState},
+    sync::Arc,
+};
+use storage::merge::{
+    MergedSamples,
+    hash_join::{JOINED_SERIES_MAX, JoinTable, hold},
+};
+
+/// Series of the joined answer that are given out together when no source has them in a batch.
+const BATCH_SERIES: usize = 512;
+
+impl TenantFanout {
+    /// Sources without identities, and results that are too large for the table, are merged in label order instead.
+    pub(super) async fn join(&self, request: &SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
+        // Results do not depend on the key, so it need not be repeatable.
+        let key = RandomState::new().hash_one(0);
+        // A limit counts joined series.
+        let unlimited = SelectRequest {
+            limit: 0,
+            ..request.clone()
+        };
+        let call = |source: usize| {
+            let call = self.selects[source].select_identified(&unlimited, key)?;
+            Some(open(call, self.trace.source(source)))
+        };
+        let merge = || {
+            self.trace.add_plan("sorted merge");
+            self.merge_everything(request)
+        };
+        let Some(mut calls) = (0..self.selects.len()).map(call).collect::<Option<Vec<_>>>() else {
+            return merge().await;
+        };
+        let (mut failures, mut sources) = (self.failures(request.range)?, Vec::new());
+        let others = join_all(calls.split_off(1)).await;
+        // Recent samples are not in the bucket yet, so this is common.
+        let is_empty = |other: &Opened| other.first.is_none() && other.set.warnings().is_empty();
+        if others.iter().all(|other| other.as_ref().is_ok_and(is_empty)) {
+            return self.read_first(request, failures).await;
+        }
+        for (source, opened) in join_all(calls).await.into_iter().chain(others).enumerate() {
+            match opened {
+                Ok(opened) => sources.push((source, opened)),
+                Err(error) => failures.failed(source, error)?,
+            }
+        }
+        let last = sources.pop();
+        let held = sources.iter().map(|(_, source)| source.series_max());
+        if held.fold(0, usize::saturating_add) > JOINED_SERIES_MAX {
+            drop((sources, last));
+            return merge().await;
+        }
+        Ok(Box::new(JoinedSet {
+            held: sources,
+            last,
+            table: JoinTable::counted(request.account.clone()),
+            account: request.account.clone(),
+            failures,
+            warnings: Vec::new(),
+            blocks: Vec::new(),
+            left: if request.limit == 0 { usize::MAX } else { request.limit },
+        }))
+    }
+}
+
+/// A response whose first batch was read.
+struct Opened {
+    first: Option<IdentifiedBatch>,
+    set: Box<dyn IdentifiedSet>,
+}
+
+async fn open(call: Pending<'_, Box<dyn IdentifiedSet>>, probe: Probe) -> Result<Opened, SelectError> {
+    let mut set = probe.identified(probe.run(call).await?);
+    let first = set.next().await.transpose()?;
+    Ok(Opened { first, set })
+}
+
+impl Opened {
+    async fn next(&mut self) -> Option<Result<IdentifiedBatch, SelectError>> {
+        match self.first.take() {
+            Some(batch) => Some(Ok(batch)),
+            None => self.set.next().await,
+        }
+    }
+
+    fn series_max(&self) -> usize {
+        self.set
+            .series_max()
+            .saturating_add(self.first.as_ref().map_or(0, Vec::len))
+    }
+
+    /// Everything up to the end or an error, counted in `account`.
+    async fn collect(&mut self, account: Option<&Arc<dyn Account>>) -> (Vec<IdentifiedBatch>, Option<SelectError>) {
+        let mut batches = Vec::new();
+        loop {
+            match self.next().await {
+                Some(Ok(batch)) => match hold(account, &batch) {
+                    Ok(()) => batches.push(batch),
+                    Err(error) => return (batches, Some(error)),
+                },
+                Some(Err(error)) => return (batches, Some(error)),
+                None => return (batches, None),
+            }
+        }
+    }
+}
+
+/// Series of several sources, each once. All sources but the last are held; that one, which may have the most bytes, streams by.
+struct JoinedSet {
+    held: Vec<(usize, Opened)>,
+    last: Option<(usize, Opened)>,
+    table: JoinTable,
+    account: Option<Arc<dyn Account>>,
+    failures: Failures,
+    /// Warnings of sources that have ended, and the blocks that they looked into.
+    warnings: Vec<String>,
+    blocks: Vec<String>,
+    /// Series that may still come.
+    left: usize,
+}
+
+impl JoinedSet {
+    async fn fill_table(&mut self) -> Result<(), SelectError> {
+        let mut held = std::mem::take(&mut self.held);
+        let account = self.account.as_ref();
+        let collected = held.iter_mut().map(|(_, source)| source.collect(account));
+        let collected = join_all(collected).await;
+        // In the order of the sources, earlier ones are preferred.
+        for ((index, source), (batches, error)) in held.iter().zip(collected) {
+            for (identity, series) in batches.into_iter().flatten() {
+                self.table.add(identity, series);
+            }
+            self.warnings.extend(source.set.warnings());
+            self.blocks.extend(source.set.blocks());
+            if let Some(error) = error {
+                self.failures.failed(*index, error)?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn next_batch(&mut self) -> Result<Vec<Series>, SelectError> {
+        self.fill_table().await?;
+        if let Some((index, source)) = &mut self.last {
+            match source.next().await {
+                Some(Ok(batch)) => {
+                    let joined = batch
+                        .into_iter()
+                        .map(|(identity, series)| self.table.complete(identity, series, MergedSamples::join));
+                    return Ok(joined.collect());
+                }
+                Some(Err(error)) => self.failures.failed(*index, error)?,
+                None => {}
+            }
+            self.warnings.extend(source.set.warnings());
+            self.blocks.extend(source.set.blocks());
+            self.last = None;
+        }
+        let left = std::iter::from_fn(|| self.table.take_left()).take(BATCH_SERIES);
+        Ok(left
+            .map(|(_, parted)| parted.into_series(MergedSamples::join))
+            .collect())
+    }
+}
+
+impl SeriesSet for JoinedSet {
+    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
+        Box::pin(async move {
+            if self.left == 0 {
+                return None;
+            }
+            match self.next_batch().await {
+                Ok(mut batch) => {
+                    batch.truncate(self.left);
+                    self.left -= batch.len();
+                    (!batch.is_empty()).then_some(Ok(batch))
+                }
+                Err(error) => {
+                    self.left = 0;
+                    Some(Err(error))
+                }
+            }
+        })
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.failures.warnings();
+        warnings.extend(self.warnings.iter().cloned());
+        let open = self.held.iter().chain(&self.last);
+        warnings.extend(open.flat_map(|(_, source)| source.set.warnings()));
+        warnings.sort();
+        warnings.dedup();
+        warnings
+    }
+
+    fn blocks(&self) -> Vec<String> {
+        let open = self.held.iter().chain(&self.last);
+        let open = open.flat_map(|(_, source)| source.set.blocks());
+        let mut blocks: Vec<String> = self.blocks.iter().cloned().chain(open).collect();
+        blocks.sort();
+        blocks.dedup();
+        blocks
+    }
+}

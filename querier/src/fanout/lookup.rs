@@ -1,0 +1,132 @@
+//! Label, exemplar and metadata calls, whose results are lists.
+
+use super::{TenantFanout, failures::Failures};
+use crate::merge::{OnFailure as _, exemplar::merge_exemplars};
+use futures::future::{BoxFuture, MaybeDone, join_all, maybe_done, select};
+use model::{
+    matcher::Matcher,
+    metadata::Metadata,
+    select::{ExemplarSeries, LabelList, LabelQuery, Listed, SelectError, SelectRequest},
+    time::TimeRange,
+};
+use std::{collections::HashSet, pin::pin, time::Duration};
+
+/// How long the other replicas wait for the first one's labels, so that they need not send the same.
+const FIRST_LABELS_TIMEOUT: Duration = Duration::from_millis(50);
+
+type LabelCall<'a> = MaybeDone<BoxFuture<'a, Result<LabelList, SelectError>>>;
+
+impl TenantFanout {
+    pub(super) async fn labels(&self, query: LabelQuery) -> Result<LabelList, SelectError> {
+        let mut failures = self.failures(query.range)?;
+        let (mut first, known) = self.first_labels(&query).await;
+        let call = |source: usize| -> BoxFuture<'_, _> {
+            if let Some(mut call) = first[source].take() {
+                return Box::pin(async move {
+                    (&mut call).await;
+                    let output = std::pin::Pin::new(&mut call).take_output();
+                    output.expect("a call that has ended has its output")
+                });
+            }
+            let (select, is_replica) = (&*self.selects[source], self.sources[source].replicated);
+            let unless = |known| select.distributed()?.labels_unless(&query, known);
+            (known.filter(|_| is_replica).and_then(unless)).unwrap_or_else(|| query.clone().run(select))
+        };
+        let lists = self.call_all(&mut failures, call).await?;
+        let mut list = merge(lists, &failures, |items| merge_labels(items, query.limit));
+        // A lookup needs catalogs only to drop the warnings about a bucket that other sources make up for.
+        let request = SelectRequest {
+            labels_only: true,
+            ..SelectRequest::new(query.matchers, query.range)
+        };
+        if !list.warnings.is_empty() && self.needs_catalogs(self.read_of(&request, false)) {
+            let mut planned = self.failures(query.range)?;
+            if self.fetch_catalogs(&request, &mut planned).await.is_ok() {
+                let replaced = planned.replaced_warnings(&failures);
+                list.warnings.retain(|warning| !replaced.contains(warning));
+            }
+        }
+        Ok(list)
+    }
+
+    /// Starts the calls to the preferred replica. Returns them by source, and the digest of their result if it came in time.
+    async fn first_labels(&self, query: &LabelQuery) -> (Vec<Option<LabelCall<'_>>>, Option<u128>) {
+        let mut calls = Vec::from_iter(self.selects.iter().map(|_| None));
+        let replicas = (0..calls.len()).filter(|source| self.sources[*source].replicated);
+        let preferred = replicas.min_by_key(|source| self.preference(*source, &query.matchers));
+        let scans = self.options.scans.as_ref().filter(|_| self.topology.has_replicas());
+        let Some((preferred, scans)) = preferred.zip(scans) else {
+            return (calls, None);
+        };
+        // The other members return their head and bucket as one list.
+        let local = 0..self.topology.local_count;
+        for source in if local.contains(&preferred) {
+            local
+        } else {
+            preferred..preferred + 1
+        } {
+            calls[source] = Some(maybe_done(query.clone().run(&*self.selects[source])));
+        }
+        let timeout = scans.clock().sleep(FIRST_LABELS_TIMEOUT);
+        select(pin!(join_all(calls.iter_mut().flatten())), timeout).await;
+        let items = |call: &LabelCall<'_>| match call {
+            MaybeDone::Done(Ok(list)) => Some(list.items.clone()),
+            _ => None,
+        };
+        let lists = calls.iter().flatten().map(items).collect::<Option<Vec<_>>>();
+        let known = lists.map(|lists| LabelQuery::digest(&merge_labels(lists.concat(), query.limit)));
+        (calls, known)
+    }
+
+    pub(super) async fn all_exemplars(
+        &self,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+    ) -> Result<Listed<ExemplarSeries>, SelectError> {
+        let mut failures = self.failures(range)?;
+        let call = |source: usize| self.selects[source].exemplars(selectors.clone(), range);
+        let lists = self.call_all(&mut failures, call).await?;
+        Ok(merge(lists, &failures, merge_exemplars))
+    }
+
+    pub(super) async fn all_metadata(&self, family: Option<String>) -> Result<Listed<Metadata>, SelectError> {
+        let mut failures = self.failures(TimeRange::ALL)?;
+        let call = |source: usize| self.selects[source].metadata(family.clone());
+        let lists = self.call_all(&mut failures, call).await?;
+        Ok(merge(lists, &failures, merge_metadata))
+    }
+}
+
+/// One list of several; `fold` makes one of the items. What sources lack, and sources that are lacking, it says.
+fn merge<T>(lists: Vec<Option<Listed<T>>>, failures: &Failures, fold: impl FnOnce(Vec<T>) -> Vec<T>) -> Listed<T> {
+    let (mut items, mut warnings) = (Vec::new(), failures.warnings());
+    for list in lists.into_iter().flatten() {
+        items.extend(list.items);
+        warnings.extend(list.warnings);
+    }
+    warnings.sort();
+    warnings.dedup();
+    Listed {
+        items: fold(items),
+        warnings,
+    }
+}
+
+/// Names or values sorted, none twice, up to `limit` of them; 0 for all.
+fn merge_labels(mut items: Vec<String>, limit: usize) -> Vec<String> {
+    // Runs that are sorted already are found by the stable sort, so this is a merge.
+    items.sort();
+    items.dedup();
+    if limit > 0 {
+        items.truncate(limit);
+    }
+    items
+}
+
+/// Metadata sorted by family, equal entries once. What is said of a family stays in its order: the newest comes first.
+fn merge_metadata(mut answers: Vec<Metadata>) -> Vec<Metadata> {
+    answers.sort_by(|a, b| a.family.cmp(&b.family));
+    let mut seen = HashSet::with_capacity(answers.len());
+    answers.retain(|metadata| seen.insert(metadata.clone()));
+    answers
+}

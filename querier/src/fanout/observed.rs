@@ -1,0 +1,278 @@
+//! Records how each selector of one query is read. Other queries pay nothing for it.
+
+use futures::future::BoxFuture;
+use model::{
+    env::Clock,
+    quota,
+    select::{IdentifiedBatch, IdentifiedSet, Resolution, SelectError, SelectRequest, Series, SeriesSet},
+    tenant::Tenant,
+    time::TimeRange,
+    trace::BucketUsage,
+};
+use parking_lot::Mutex;
+use proto::thanos::selectors_to_query;
+use std::{sync::Arc, time::Duration};
+
+/// What the record of one source in one read takes.
+const RECORD_BYTES: usize = 512;
+
+/// What was read from one source, or for one selector.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Cost {
+    /// The time in calls. Concurrent calls add up.
+    pub(crate) time: Duration,
+    /// Series that were returned.
+    pub(crate) series: u64,
+    /// Series that were aggregated by the process that holds them.
+    pub(crate) aggregated: u64,
+    /// The size of the returned labels, chunks and partial results.
+    pub(crate) bytes: u64,
+    /// Blocks that the plan assigns.
+    pub(crate) blocks: u64,
+    /// The widest downsampling window of the returned series; 0 for raw samples.
+    pub(crate) resolution_ms: i64,
+    pub(crate) bucket_requests: u64,
+    pub(crate) bucket_bytes: u64,
+}
+
+/// One read of a selector. A selector whose read was repeated has several.
+#[derive(Debug, Clone)]
+pub(crate) struct ReadReport {
+    pub(crate) selector: String,
+    pub(crate) tenant: Tenant,
+    pub(crate) range: TimeRange,
+    /// What the query allows.
+    pub(crate) resolution: Resolution,
+    /// The names of the plans that were tried, in order.
+    pub(crate) plans: Vec<&'static str>,
+    pub(crate) total: Cost,
+    /// Those that were called or are part of the plan.
+    pub(crate) sources: Vec<(Arc<str>, Cost)>,
+}
+
+/// How far [`observe`] lets reads go.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Depth {
+    /// Reads are planned, and return no series.
+    Plan,
+    Read,
+}
+
+struct Recorder {
+    clock: Arc<dyn Clock>,
+    depth: Depth,
+    reads: Mutex<Vec<Arc<Record>>>,
+}
+
+tokio::task_local! {
+    static RECORDER: Arc<Recorder>;
+}
+
+/// Runs `work`, recording the reads of every fan-out.
+pub(crate) async fn observe<F: Future>(clock: Arc<dyn Clock>, depth: Depth, work: F) -> (F::Output, Vec<ReadReport>) {
+    let reads = Mutex::default();
+    let recorder = Arc::new(Recorder { clock, depth, reads });
+    let output = RECORDER.scope(recorder.clone(), work).await;
+    let reports = recorder.reads.lock().iter().map(|read| read.report()).collect();
+    (output, reports)
+}
+
+struct Record {
+    report: Mutex<ReadReport>,
+    depth: Depth,
+    total: Probe,
+    sources: Vec<(Arc<str>, Probe)>,
+}
+
+impl Record {
+    fn report(&self) -> ReadReport {
+        let mut report = self.report.lock().clone();
+        let sources = self.sources.iter();
+        report.sources = Vec::from_iter(sources.filter_map(|(name, probe)| Some((name.clone(), probe.cost()?))));
+        let (sum, own) = (
+            |of: fn(&Cost) -> u64| report.sources.iter().map(|(_, cost)| of(cost)).sum(),
+            self.total.cost().unwrap_or_default(),
+        );
+        let coarsest = report.sources.iter().map(|(_, cost)| cost.resolution_ms).max();
+        report.total = Cost {
+            aggregated: sum(|cost| cost.aggregated),
+            bytes: sum(|cost| cost.bytes),
+            blocks: sum(|cost| cost.blocks),
+            resolution_ms: coarsest.unwrap_or(0),
+            bucket_requests: sum(|cost| cost.bucket_requests),
+            bucket_bytes: sum(|cost| cost.bucket_bytes),
+            ..own
+        };
+        report
+    }
+}
+
+/// The record of one read; empty outside [`observe`].
+#[derive(Clone, Default)]
+pub(super) struct Trace(Option<Arc<Record>>);
+
+impl Trace {
+    pub(super) fn begin<'a>(
+        (tenant, request, resolution): (&Tenant, &SelectRequest, Resolution),
+        sources: impl Iterator<Item = &'a Arc<str>>,
+    ) -> Result<Self, SelectError> {
+        let Ok(recorder) = RECORDER.try_with(Arc::clone) else {
+            return Ok(Self(None));
+        };
+        let probe = || {
+            Probe(Some(Arc::new(Meter {
+                clock: recorder.clock.clone(),
+                cost: Mutex::default(),
+                bucket: Arc::default(),
+            })))
+        };
+        let report = ReadReport {
+            selector: selectors_to_query(std::slice::from_ref(&request.matchers)),
+            tenant: tenant.clone(),
+            range: request.range,
+            resolution: resolution.for_selector(&request.hints),
+            plans: Vec::new(),
+            total: Cost::default(),
+            sources: Vec::new(),
+        };
+        let sources = Vec::from_iter(sources.map(|name| (name.clone(), probe())));
+        quota::hold(4 * report.selector.len() + (1 + sources.len()) * RECORD_BYTES)?;
+        let record = Arc::new(Record {
+            report: Mutex::new(report),
+            depth: recorder.depth,
+            total: probe(),
+            sources,
+        });
+        recorder.reads.lock().push(record.clone());
+        Ok(Self(Some(record)))
+    }
+
+    pub(super) fn is_plan_only(&self) -> bool {
+        self.0.as_ref().is_some_and(|record| record.depth == Depth::Plan)
+    }
+
+    pub(super) fn add_plan(&self, name: &'static str) {
+        self.0.iter().for_each(|record| record.report.lock().plans.push(name));
+    }
+
+    /// Removes the record of a read that is left to another call.
+    pub(super) fn discard(&self) {
+        if let Some((record, recorder)) = self.0.as_ref().zip(RECORDER.try_with(Arc::clone).ok()) {
+            recorder.reads.lock().retain(|other| !Arc::ptr_eq(other, record));
+        }
+    }
+
+    pub(super) fn total(&self) -> Probe {
+        self.0.as_ref().map(|record| record.total.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn source(&self, index: usize) -> Probe {
+        let record = self.0.as_ref();
+        record.map(|record| record.sources[index].1.clone()).unwrap_or_default()
+    }
+}
+
+struct Meter {
+    clock: Arc<dyn Clock>,
+    /// `None` until it is used.
+    cost: Mutex<Option<Cost>>,
+    bucket: Arc<BucketUsage>,
+}
+
+/// Measures the calls to one source.
+#[derive(Clone, Default)]
+pub(super) struct Probe(Option<Arc<Meter>>);
+
+/// Also counts a call that is abandoned, as that to a slow replica is.
+struct Running<'a>(&'a Meter, Duration);
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        let Self(meter, started) = self;
+        meter.cost.lock().get_or_insert_default().time += meter.clock.monotonic().saturating_sub(*started);
+    }
+}
+
+impl Probe {
+    fn cost(&self) -> Option<Cost> {
+        let meter = self.0.as_ref()?;
+        let mut cost = (*meter.cost.lock())?;
+        (cost.bucket_requests, cost.bucket_bytes) = meter.bucket.totals();
+        Some(cost)
+    }
+
+    pub(super) fn update(&self, change: impl FnOnce(&mut Cost)) {
+        if let Some(meter) = &self.0 {
+            change(meter.cost.lock().get_or_insert_default());
+        }
+    }
+
+    /// Adds the time and the bucket requests of a call.
+    pub(super) fn run<'a, T: 'a>(&self, call: BoxFuture<'a, T>) -> BoxFuture<'a, T> {
+        let Some(meter) = self.0.clone() else { return call };
+        Box::pin(async move {
+            let _running = Running(&meter, meter.clock.monotonic());
+            meter.bucket.scope(call).await
+        })
+    }
+
+    pub(super) fn count<'a>(&self, all: impl Iterator<Item = &'a Series>) {
+        self.update(|cost| {
+            for Series { labels, samples } in all {
+                cost.series += 1;
+                cost.bytes += labels.text_len() as u64;
+                cost.resolution_ms = cost.resolution_ms.max(samples.resolution());
+                // The evaluation reports a damaged chunk.
+                let _ = samples.for_each_chunk(&mut |chunk| cost.bytes += chunk.data.len() as u64);
+            }
+        });
+    }
+
+    /// `set`, with its batches measured.
+    pub(super) fn set(&self, set: Box<dyn SeriesSet>) -> Box<dyn SeriesSet> {
+        match self.0 {
+            Some(_) => Box::new(Observed(self.clone(), set)),
+            None => set,
+        }
+    }
+
+    /// Like [`Self::set`].
+    pub(super) fn identified(&self, set: Box<dyn IdentifiedSet>) -> Box<dyn IdentifiedSet> {
+        match self.0 {
+            Some(_) => Box::new(Observed(self.clone(), set)),
+            None => set,
+        }
+    }
+}
+
+struct Observed<S>(Probe, S);
+
+/// The two kinds of set differ only in how a batch holds its series.
+macro_rules! observed_set {
+    ($set:ident, $batch:ty, $series:expr) => {
+        impl $set for Observed<Box<dyn $set>> {
+            fn next(&mut self) -> BoxFuture<'_, Option<Result<$batch, SelectError>>> {
+                Box::pin(async move {
+                    let batch = self.0.run(self.1.next()).await?;
+                    self.0.count(batch.iter().flatten().map($series));
+                    Some(batch)
+                })
+            }
+
+            fn series_max(&self) -> usize {
+                self.1.series_max()
+            }
+
+            fn warnings(&self) -> Vec<String> {
+                self.1.warnings()
+            }
+
+            fn blocks(&self) -> Vec<String> {
+                self.1.blocks()
+            }
+        }
+    };
+}
+
+observed_set!(SeriesSet, Vec<Series>, std::convert::identity);
+observed_set!(IdentifiedSet, IdentifiedBatch, |(_, series)| series);

@@ -1,0 +1,222 @@
+//! Chooses how a selector is read: a pure function of the request and the sources' catalogs.
+
+use super::{
+    assignment::{Assignment, Offer, Topology},
+    resolutions,
+};
+use model::select::{Catalog, Resolution, SelectError, SelectRequest};
+
+/// A series lookup with a lower limit is streamed, which lets sources stop early.
+const LOOKUP_LIMIT_MIN: usize = 10_000;
+
+/// How a selector is read.
+#[derive(Debug)]
+pub(super) enum ReadPlan {
+    /// The only source responds, and its failure is an error under every policy.
+    Direct,
+    /// Sources of this process are joined by series identity, in no order.
+    HashJoin,
+    /// Sources stream their series in label order.
+    SortedMerge(Assignment),
+    /// Sources list their series. Each is then sent once, or aggregated where it is held.
+    PushDown(Assignment),
+}
+
+impl ReadPlan {
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::Direct => "direct",
+            Self::HashJoin => "hash join",
+            Self::SortedMerge(_) => "sorted merge",
+            Self::PushDown(_) => "push-down",
+        }
+    }
+}
+
+/// What a source says that it would read.
+pub(super) enum Listed {
+    Failed,
+    /// It has no catalog, like a Thanos component.
+    Unknown,
+    Catalog(Box<Catalog>),
+}
+
+/// The catalogs of a read, by source.
+pub(super) struct Catalogs {
+    pub(super) listed: Vec<Listed>,
+    /// Whether blocks were removed from them because other sources have the samples.
+    pub(super) is_narrowed: bool,
+}
+
+impl Catalogs {
+    pub(super) fn known(&mut self) -> Vec<&mut Catalog> {
+        Vec::from_iter(self.listed.iter_mut().filter_map(|listed| match listed {
+            Listed::Catalog(catalog) => Some(&mut **catalog),
+            Listed::Failed | Listed::Unknown => None,
+        }))
+    }
+}
+
+/// A read, as far as its plan depends on it.
+#[derive(Clone, Copy)]
+pub(super) struct Read<'a> {
+    pub(super) request: &'a SelectRequest,
+    pub(super) topology: &'a Topology,
+    /// What the selector allows.
+    pub(super) resolution: Resolution,
+    /// Whether the caller takes series in any order, and can repeat the read if it fails.
+    pub(super) allows_push_down: bool,
+    /// Whether the range reaches back to where windows may exist.
+    pub(super) is_old: bool,
+}
+
+impl Read<'_> {
+    /// Whether catalogs can change the plan.
+    pub(super) fn needs_catalogs(&self) -> bool {
+        let Self { request, topology, .. } = self;
+        if !request.blocks.is_empty() {
+            return false;
+        }
+        match topology.is_local() {
+            // Only to leave out local blocks for which windows stand.
+            true => self.is_old && self.resolution.max_ms() > 0 && !request.labels_only && !topology.is_sole,
+            false => self.allows_push_down || !topology.is_sole,
+        }
+    }
+
+    /// Whether this is a series lookup that replicas would answer several times over.
+    fn is_large_lookup(&self) -> bool {
+        let is_large = self.request.limit == 0 || self.request.limit >= LOOKUP_LIMIT_MIN;
+        self.request.labels_only && is_large && self.topology.has_replicas()
+    }
+}
+
+/// Without catalogs, every source reads all that it has.
+pub(super) fn plan(read: Read<'_>, catalogs: Option<Catalogs>) -> Result<ReadPlan, SelectError> {
+    let Read { request, topology, .. } = read;
+    let assigned = catalogs.map(|catalogs| plan_by_catalogs(read, catalogs));
+    Ok(match assigned.transpose()?.flatten() {
+        Some(plan) => plan,
+        None if topology.is_sole => ReadPlan::Direct,
+        None if topology.is_local() && topology.can_join(request) => ReadPlan::HashJoin,
+        None => ReadPlan::SortedMerge(Assignment::everything(topology)),
+    })
+}
+
+/// `None` if reading everything costs no more.
+fn plan_by_catalogs(read: Read<'_>, mut catalogs: Catalogs) -> Result<Option<ReadPlan>, SelectError> {
+    let Read { request, topology, .. } = read;
+    // Labels are the same at every resolution.
+    let choose = || resolutions::choose(&mut catalogs.known(), request.range, read.resolution);
+    let skipped = (!request.labels_only).then(choose).flatten();
+    let (mut offers, mut unknown) = (Vec::new(), Vec::new());
+    for (source, listed) in catalogs.listed.iter().enumerate() {
+        match listed {
+            Listed::Catalog(catalog) => offers.push(Offer { source, catalog }),
+            Listed::Unknown => unknown.push(source),
+            Listed::Failed => {}
+        }
+    }
+    if topology.is_local() {
+        let skipped = skipped.filter(|skipped| !skipped[resolutions::LOCAL].is_empty());
+        let without = |skipped| Assignment::without_local_blocks(topology, &offers, &skipped);
+        return Ok(skipped.map(without).map(ReadPlan::SortedMerge));
+    }
+    let assignment = Assignment::new(topology, &offers, &unknown, skipped.as_ref())?;
+    let has_scans = assignment.inputs.len() > unknown.len();
+    // StoreAPI sends only the aggregates that a function needs of downsampled chunks.
+    let reads_windows = read.resolution.preferred_ms() > 0 && assignment.inputs.iter().any(|input| input.is_share);
+    if (read.allows_push_down || read.is_large_lookup()) && has_scans && !reads_windows {
+        return Ok(Some(ReadPlan::PushDown(assignment)));
+    }
+    let is_cheaper = assignment.saves_reads() || skipped.is_some() || catalogs.is_narrowed;
+    Ok((is_cheaper && !topology.is_sole).then_some(ReadPlan::SortedMerge(assignment)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::assignment::Peer, *};
+    use model::{select::CatalogBlock, time::TimeRange};
+
+    /// Sources by letter: this process's `h`ead and `b`ucket, a ring `m`ember, a `s`tore gateway, `t`hanos, and a
+    /// member that is `d`own. Options: `u`nsorted, `p`ush-down, `l`ookup, `f`ew series, `w`indows preferred.
+    fn describe(sources: &str, options: &str) -> String {
+        let peer = |(index, kind): (usize, char)| Peer {
+            name: index.to_string().into(),
+            is_replica: "hmd".contains(kind),
+            is_store: kind == 's',
+        };
+        let topology = Topology {
+            peers: sources.char_indices().map(peer).collect(),
+            local_count: sources.matches(['h', 'b']).count(),
+            is_sole: sources.len() == 1,
+        };
+        let request = SelectRequest {
+            sorted: !options.contains(['u', 'p']),
+            labels_only: options.contains('l'),
+            limit: if options.contains('f') { 10 } else { 0 },
+            ..SelectRequest::new(Vec::new(), TimeRange::ALL)
+        };
+        let read = Read {
+            request: &request,
+            topology: &topology,
+            resolution: Resolution::at_most(if options.contains('w') { 300_000 } else { 0 }),
+            allows_push_down: options.contains('p'),
+            is_old: true,
+        };
+        let listed = |kind| {
+            let mut catalog = Box::<Catalog>::default();
+            catalog.has_local = "hm".contains(kind);
+            catalog.bucket_blocks.extend("bs".contains(kind).then(|| CatalogBlock {
+                id: "a".to_owned(),
+                stream: 0,
+                range: TimeRange::new(0, 1),
+            }));
+            match kind {
+                't' => Listed::Unknown,
+                'd' => Listed::Failed,
+                _ => Listed::Catalog(catalog),
+            }
+        };
+        let catalogs = read.needs_catalogs().then(|| Catalogs {
+            listed: sources.chars().map(listed).collect(),
+            is_narrowed: false,
+        });
+        let plan = plan(read, catalogs).unwrap();
+        let (ReadPlan::SortedMerge(assignment) | ReadPlan::PushDown(assignment)) = &plan else {
+            return plan.name().to_owned();
+        };
+        let kinds = assignment
+            .inputs
+            .iter()
+            .map(|input| &sources[input.source..=input.source]);
+        format!("{} {}", plan.name(), kinds.collect::<String>())
+    }
+
+    #[test]
+    fn plans_follow_from_the_sources_and_the_request() {
+        for (sources, options, expected) in [
+            ("h", "p", "direct"),
+            ("s", "", "direct"),
+            ("t", "p", "direct"),
+            ("s", "pw", "direct"),
+            ("s", "p", "push-down s"),
+            ("hb", "p", "hash join"),
+            ("hb", "uw", "hash join"),
+            ("hb", "", "sorted merge hb"),
+            ("hmm", "p", "push-down hmm"),
+            ("hmd", "p", "push-down hm"),
+            ("mmt", "p", "push-down mmt"),
+            ("tt", "p", "sorted merge tt"),
+            ("mss", "p", "push-down ms"),
+            ("mss", "pw", "sorted merge ms"),
+            ("mss", "", "sorted merge ms"),
+            ("smm", "", "sorted merge mms"),
+            ("hmm", "l", "push-down hmm"),
+            ("hmm", "lf", "sorted merge hmm"),
+            ("ss", "l", "sorted merge s"),
+        ] {
+            assert_eq!(describe(sources, options), expected, "{sources} {options}");
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Reads in which each series is transferred once, or aggregated by a process that holds it.
+
+mod worker;
+mod holder;
+mod coordinator;
+
+pub(super) use coordinator::Outcome;
+pub use worker::Scans;

@@ -1,0 +1,450 @@
+//! The querier's side of a push-down.
+//!
+//! Every source scans its part of the assignment and lists a digest of each series, in the order of
+//! their identities. Copies with equal digests are the same, so one is enough. Of copies that differ, one of each kind is
+//! fetched and they are merged. Nothing depends on the ring's layout, so outages and ring changes cannot make a result
+//! wrong. The lists are merged a window at a time, so the querier's memory does not grow with the number of series.
+
+use super::{
+    holder::{Holder, Scan},
+    worker::{HeldScan, Replicas, Scans, is_too_large, packed::Entry},
+};
+use crate::{
+    fanout::{
+        TenantFanout,
+        assignment::{Assignment, Input},
+        catalogs::Sessions,
+        failures::Failures,
+    },
+    merge::OnFailure as _,
+    settings::Dedup,
+};
+use futures::future::{BoxFuture, join, try_join_all};
+use model::{
+    quota::Hold,
+    select::{Aggregation, PushDown, Samples, SelectError, SelectRequest, Series, SeriesSet, Session},
+};
+use proto::thanos::session::{Command, Open, Page, Read, decode, malformed};
+use std::sync::Arc;
+use storage::merge::{Conflict, MergedSamples, VotedSamples};
+
+/// A window ends when its series are this large. Those that a source declines to aggregate come in one message.
+const WINDOW_BYTES: usize = 16 << 20;
+
+/// The most series in a window, which bounds its plan.
+const WINDOW_SERIES: usize = 1 << 15;
+
+/// The most that a series lookup holds in order to sort it. A larger one is streamed by the sorted merge.
+const LOOKUP_BYTES_MAX: usize = 64 << 20;
+
+/// What a series of a lookup takes besides the text of its labels.
+const LOOKUP_SERIES_BYTES: usize = 256;
+
+/// Series in a batch of a lookup.
+const LOOKUP_BATCH_SERIES: usize = 1024;
+
+/// An open scan and why it may be incomplete; `None` if its series are too large to hold.
+type Opened = Option<(Holder, Vec<String>)>;
+
+/// How a push-down began.
+pub(in crate::fanout) enum Outcome {
+    Opened(Box<dyn SeriesSet>),
+    /// The assignment is sound, but its series must be streamed.
+    TooLarge,
+    Failed,
+}
+
+impl TenantFanout {
+    /// Without `work` this is a series lookup, whose result is sorted.
+    pub(in crate::fanout) async fn push_down(
+        &self,
+        request: &SelectRequest,
+        work: Option<&PushDown>,
+        assignment: &Assignment,
+        planning: (Failures, Sessions),
+    ) -> Outcome {
+        let (nothing, mut unlimited) = (PushDown::default(), request.clone());
+        (unlimited.sorted, unlimited.limit) = (false, 0);
+        let opened = async {
+            let set = (self.open_scans(&unlimited, work.unwrap_or(&nothing), assignment, planning)).await?;
+            match set {
+                Some(set) if work.is_none() => set.into_sorted(request.limit).await,
+                set => Ok(set.map(|set| Box::new(set) as Box<dyn SeriesSet>)),
+            }
+        };
+        match opened.await {
+            Ok(Some(set)) => Outcome::Opened(set),
+            Ok(None) => {
+                self.count_fallback(&SelectError::Limit("the series must be streamed".to_owned()));
+                Outcome::TooLarge
+            }
+            Err(error) => {
+                self.count_fallback(&error);
+                Outcome::Failed
+            }
+        }
+    }
+
+    async fn open_scans(
+        &self,
+        request: &SelectRequest,
+        work: &PushDown,
+        assignment: &Assignment,
+        (mut failures, mut sessions): (Failures, Sessions),
+    ) -> Result<Option<PushDownSet>, SelectError> {
+        let scans = self.options.scans.as_ref().ok_or_else(malformed)?;
+        let (shares, mut voters): (Vec<_>, Vec<_>) = assignment.inputs.iter().partition(|input| input.is_share);
+        voters.sort_by_cached_key(|input| self.preference(input.source, &request.matchers));
+        // A source's first scan continues the session of its catalog.
+        let mut open = |input| {
+            let &Input { source, .. } = input;
+            let scan = self.open_scan(input, sessions[source].take(), input.request(request), work, scans);
+            self.trace.source(source).run(Box::pin(scan))
+        };
+        let calls = Vec::from_iter(voters.iter().map(|input| (input.source, open(*input))));
+        let shares = try_join_all(Vec::from_iter(shares.into_iter().map(open)));
+        let (opened, shares) = join(self.call_some(&mut failures, calls), shares).await;
+        let mut opened = opened?;
+        // A source whose scan failed may still manage a sorted read, which must be tried before anything is left out.
+        let can_be_left_out =
+            |input: &Input| input.is_whole() || (!input.is_needed() && failures.is_tolerated(input.source, &[]));
+        if let Some(input) = (voters.iter()).find(|input| opened[input.source].is_none() && !can_be_left_out(input)) {
+            let text = format!("source {} did not open its scan", self.sources[input.source].name);
+            return Err(SelectError::Unavailable(text));
+        }
+        let voters = voters.iter().filter_map(|input| opened[input.source].take());
+        let Some(opened) = voters.chain(shares?).collect::<Option<Vec<_>>>() else {
+            return Ok(None);
+        };
+        // A gateway that has just lost the bucket reports that in its next catalog, and another then reads its share.
+        let of_shares = opened
+            .iter()
+            .filter(|(holder, _)| holder.is_bucket && assignment.gateways > 1);
+        if let Some(warning) = of_shares.flat_map(|(_, warnings)| warnings).next() {
+            return Err(SelectError::Unavailable(warning.clone()));
+        }
+        let (holders, warnings): (Vec<_>, Vec<_>) = opened.into_iter().unzip();
+        failures.reported.extend(warnings.into_iter().flatten());
+        let replicas = work.deduplication.clone();
+        Ok(Some(PushDownSet {
+            holders,
+            bucket_votes: assignment.bucket_votes,
+            labels_only: request.labels_only,
+            replicas: replicas.map(|how| Replicas::new(how.labels, how.join, request, inseparable_label(work))),
+            aggregation: aggregation(work).cloned(),
+            failures,
+            scans: scans.clone(),
+        }))
+    }
+
+    /// A source without a catalog is read by this process, which then holds its series.
+    async fn open_scan(
+        &self,
+        input: &Input,
+        session: Option<Box<dyn Session>>,
+        request: SelectRequest,
+        work: &PushDown,
+        scans: &Scans,
+    ) -> Result<Opened, SelectError> {
+        let (select, how) = (&self.selects[input.source], work.deduplication.as_ref());
+        let mut grouped_labels = how.map_or(Vec::new(), |how| how.labels.to_vec());
+        grouped_labels.extend(inseparable_label(work).map(str::to_owned));
+        let opened = match session.or_else(|| select.session()).filter(|_| !input.is_whole()) {
+            Some(mut session) => {
+                let open = Command::Open(Open {
+                    read: Read::new(&request, self.resolution),
+                    key: scans.key,
+                    replica_labels: grouped_labels,
+                    deduplication: how.map_or(Dedup::Gaps.name(), |how| how.algorithm).to_owned(),
+                    task: aggregation(work)
+                        .and_then(|work| work.task())
+                        .unwrap_or_default()
+                        .to_vec(),
+                });
+                let name: Arc<str> = format!("endpoint {}", self.sources[input.source].name).into();
+                let page = session.exchange(open.into_bytes()).await.and_then(decode::<Page>);
+                page.map(|mut page| {
+                    (page.warnings.iter_mut()).for_each(|warning| *warning = format!("{name}: {warning}"));
+                    (Scan::Remote(session, name), page)
+                })
+            }
+            None => {
+                let scan = HeldScan::open(&**select, request, (scans.key, &grouped_labels), scans.pool.clone()).await;
+                scan.and_then(|mut scan| scan.page().map(|page| (Scan::Local(Box::new(scan)), page)))
+            }
+        };
+        let (scan, mut page) = match opened {
+            Ok(opened) => opened,
+            Err(error) if is_too_large(&error) => return Ok(None),
+            // The sorted merge meets the limit again if it is the source's, and not that of scans.
+            Err(SelectError::Limit(_)) if input.is_whole() => return Ok(None),
+            Err(error) if input.is_whole() => return Err(error),
+            // A limit of scans is no fault of the query.
+            Err(error) => return Err(SelectError::Unavailable(error.to_string())),
+        };
+        input.verify(&page.blocks)?;
+        let (warnings, probe) = (std::mem::take(&mut page.warnings), self.trace.source(input.source));
+        Ok(Some((Holder::new(scan, input.is_share, probe, page)?, warnings)))
+    }
+}
+
+/// The aggregation of `work`, if other processes can take part in it.
+fn aggregation(work: &PushDown) -> Option<&Arc<dyn Aggregation>> {
+    let is_replica_label =
+        |name: &str| (work.deduplication.iter().flat_map(|how| &*how.labels)).any(|label| label == name);
+    let aggregation = work.aggregation.as_ref();
+    aggregation.filter(|it| it.task().is_some() && !it.inseparable_label().is_some_and(is_replica_label))
+}
+
+fn inseparable_label(work: &PushDown) -> Option<&str> {
+    aggregation(work)?.inseparable_label()
+}
+
+struct PushDownSet {
+    /// In order of preference.
+    holders: Vec<Holder>,
+    bucket_votes: usize,
+    /// Whether any copy of a series will do.
+    labels_only: bool,
+    replicas: Option<Replicas>,
+    aggregation: Option<Arc<dyn Aggregation>>,
+    failures: Failures,
+    scans: Arc<Scans>,
+}
+
+/// A copy of a series.
+#[derive(Clone, Copy)]
+struct SeriesCopy {
+    entry: Entry,
+    holder: usize,
+    position: u32,
+}
+
+/// A series that a holder sends.
+struct Part {
+    holder: usize,
+    /// How many receivers hold exactly this; 0 for a part from the bucket.
+    votes: usize,
+    ends_member: bool,
+    ends_group: bool,
+}
+
+/// What was requested for a window.
+#[derive(Default)]
+struct Window {
+    parts: Vec<Part>,
+    /// For each holder, the sizes of the groups that it may aggregate.
+    offered: Vec<Vec<u32>>,
+    series: usize,
+    bytes: usize,
+    /// The part of `bytes` that is certainly sent.
+    sent_bytes: usize,
+}
+
+impl PushDownSet {
+    /// Takes groups from the lists until the window is full or a holder must list more.
+    fn plan_window(&mut self) -> Window {
+        let mut window = Window::default();
+        window.offered.resize(self.holders.len(), Vec::new());
+        let mut copies: Vec<SeriesCopy> = Vec::new();
+        while window.bytes < WINDOW_BYTES
+            && window.series < WINDOW_SERIES
+            && !self.holders.iter().any(Holder::needs_page)
+            && let Some(group) = self.holders.iter().filter_map(|of| Some(of.peek()?.group)).min()
+        {
+            copies.clear();
+            for (holder, of) in self.holders.iter_mut().enumerate() {
+                while let Some(entry) = of.peek().filter(|entry| entry.group == group) {
+                    let position = of.advance();
+                    copies.push(SeriesCopy {
+                        entry,
+                        holder,
+                        position,
+                    });
+                }
+            }
+            if !self.offer(&copies, &mut window) {
+                copies.sort_by_key(|copy| copy.entry.member);
+                self.request(&copies, &mut window);
+            }
+        }
+        window
+    }
+
+    /// Offers a group for aggregation, if a holder has every sample of it. `copies` ascend by holder.
+    fn offer(&mut self, copies: &[SeriesCopy], window: &mut Window) -> bool {
+        let is_same =
+            |a: &SeriesCopy, b: &SeriesCopy| (a.entry.member, a.entry.digest) == (b.entry.member, b.entry.digest);
+        // Both ascend by member. A holder that lacks a replica of the group fails the search.
+        let covers = |own: &[SeriesCopy], copy: &SeriesCopy| {
+            let found = own.binary_search_by_key(&copy.entry.member, |own| own.entry.member);
+            found.is_ok_and(|index| is_same(&own[index], copy))
+        };
+        let is_complete = |own: &&[SeriesCopy]| copies.iter().all(|copy| covers(own, copy));
+        let mut by_holder = copies.chunk_by(|a, b| a.holder == b.holder);
+        let Some(own) = self.aggregation.as_ref().and_then(|_| by_holder.find(is_complete)) else {
+            return false;
+        };
+        let holder = own[0].holder;
+        (self.holders[holder].wanted.aggregate).extend(own.iter().map(|copy| copy.position));
+        window.offered[holder].push(own.len() as u32);
+        window.series += own.len();
+        window.bytes += own.iter().map(|copy| copy.entry.bytes as usize).sum::<usize>();
+        true
+    }
+
+    /// Requests one of each kind of copy. `copies` ascend by member, then by holder.
+    fn request(&mut self, copies: &[SeriesCopy], window: &mut Window) {
+        for copies in copies.chunk_by(|a, b| a.entry.member == b.entry.member) {
+            let all_agree = self.labels_only || copies.iter().all(|copy| copy.entry.digest == copies[0].entry.digest);
+            for (index, copy) in copies.iter().enumerate() {
+                let is_bucket = self.holders[copy.holder].is_bucket;
+                let is_same = |other: &&SeriesCopy| {
+                    let is_same_origin = self.holders[other.holder].is_bucket == is_bucket;
+                    all_agree || (is_same_origin && other.entry.digest == copy.entry.digest)
+                };
+                if copies[..index].iter().any(|other| is_same(&other)) {
+                    continue;
+                }
+                window.parts.push(Part {
+                    holder: copy.holder,
+                    votes: if is_bucket {
+                        0
+                    } else {
+                        copies.iter().filter(is_same).count()
+                    },
+                    ends_member: false,
+                    ends_group: false,
+                });
+                self.holders[copy.holder].wanted.send.push(copy.position);
+                window.series += 1;
+                window.bytes += copy.entry.bytes as usize;
+                window.sent_bytes += copy.entry.bytes as usize;
+            }
+            window
+                .parts
+                .last_mut()
+                .into_iter()
+                .for_each(|part| part.ends_member = true);
+        }
+        window
+            .parts
+            .last_mut()
+            .into_iter()
+            .for_each(|part| part.ends_group = true);
+    }
+
+    /// The series of the next window that were not aggregated; `None` after the last window.
+    async fn next_window(&mut self) -> Result<Option<Vec<Series>>, SelectError> {
+        try_join_all(self.holders.iter_mut().map(Holder::refill)).await?;
+        let window = self.plan_window();
+        if window.series == 0 {
+            return Ok(None);
+        }
+        let _receiving = Hold::of(window.sent_bytes)?;
+        let mut deliveries = try_join_all(self.holders.iter_mut().map(Holder::fetch)).await?;
+        let (mut out, mut members) = (Vec::new(), Vec::new());
+        let mut end_group = |members: &mut Vec<Series>| {
+            match &mut self.replicas {
+                Some(replicas) => replicas.join_group(members, &mut out)?,
+                None => out.append(members),
+            }
+            Ok::<_, SelectError>(())
+        };
+        let (mut local, mut bucket): (_, Vec<Box<dyn Samples>>) = (Vec::new(), Vec::new());
+        for part in &window.parts {
+            let mut series = deliveries[part.holder].series.next().ok_or_else(malformed)?;
+            if !(part.ends_member && local.is_empty() && bucket.is_empty()) {
+                match part.votes {
+                    0 => bucket.push(series.samples),
+                    votes => local.push((series.samples, votes)),
+                }
+                if !part.ends_member {
+                    continue;
+                }
+                let bucket = Some(std::mem::take(&mut bucket)).filter(|parts| !parts.is_empty());
+                let bucket = bucket.map(|parts| MergedSamples::of(parts, Conflict::Majority));
+                series.samples = VotedSamples::of(std::mem::take(&mut local), bucket, self.bucket_votes);
+            }
+            members.push(series);
+            if part.ends_group {
+                end_group(&mut members)?;
+            }
+        }
+        for (mut delivery, groups) in deliveries.into_iter().zip(window.offered) {
+            if let Some(partial) = delivery.partial {
+                self.aggregation.as_ref().ok_or_else(malformed)?.add_partial(&partial)?;
+                continue;
+            }
+            for size in groups {
+                members.extend(delivery.series.by_ref().take(size as usize));
+                end_group(&mut members)?;
+            }
+        }
+        Ok(Some(out))
+    }
+
+    /// The first `limit` series in label order, or all for 0; `None` if there is no memory to sort them.
+    async fn into_sorted(mut self, limit: usize) -> Result<Option<Box<dyn SeriesSet>>, SelectError> {
+        let (mut all, mut hold) = (Vec::new(), Hold::current());
+        let mut bytes = 0;
+        while let Some(series) = self.next_window().await? {
+            bytes += (series.iter().map(|one| LOOKUP_SERIES_BYTES + one.labels.text_len())).sum::<usize>();
+            if bytes > LOOKUP_BYTES_MAX || hold.set(bytes).is_err() {
+                return Ok(None);
+            }
+            all.extend(series);
+        }
+        all.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
+        all.truncate(if limit == 0 { usize::MAX } else { limit });
+        Ok(Some(Box::new(Sorted {
+            series: all.into_iter(),
+            warnings: self.failures.warnings(),
+            _hold: hold,
+        })))
+    }
+}
+
+/// The result of a series lookup.
+struct Sorted {
+    series: std::vec::IntoIter<Series>,
+    warnings: Vec<String>,
+    _hold: Hold,
+}
+
+impl SeriesSet for Sorted {
+    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
+        let batch = Vec::from_iter(self.series.by_ref().take(LOOKUP_BATCH_SERIES));
+        Box::pin(async move { (!batch.is_empty()).then_some(Ok(batch)) })
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.warnings.clone()
+    }
+}
+
+impl SeriesSet for PushDownSet {
+    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
+        Box::pin(async move {
+            let result = loop {
+                match self.next_window().await {
+                    Ok(Some(series)) if series.is_empty() => {}
+                    Ok(Some(series)) => return Some(Ok(series)),
+                    Ok(None) => break None,
+                    Err(error) => {
+                        tracing::debug!(%error, "a push-down failed");
+                        self.scans.fallbacks.inc();
+                        break Some(Err(SelectError::Unavailable(error.to_string())));
+                    }
+                }
+            };
+            // Frees the scans while the query is evaluated.
+            self.holders.clear();
+            result
+        })
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.failures.warnings()
+    }
+}

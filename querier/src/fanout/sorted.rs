@@ -1,0 +1,273 @@
+//! The sorted merge: sources stream their series in label order.
+//!
+//! Sources confirm the blocks that they were assigned. If one is missed, or a source that nothing replaces fails, the
+//! read is repeated from every source, and continues after the last series that was returned.
+
+use super::{
+    TenantFanout,
+    assignment::{Assignment, Input},
+    failures::Failures,
+    plan::{ReadPlan, plan},
+};
+use crate::merge::{MergedSet, OnFailure};
+use futures::future::{BoxFuture, join, try_join_all};
+use model::{
+    label::Labels,
+    select::{SelectError, SelectRequest, Series, SeriesSet},
+};
+
+type Opened = Result<Box<dyn SeriesSet>, SelectError>;
+
+/// Whether another source, or another way to read this one, may succeed.
+fn is_retryable(error: &SelectError) -> bool {
+    matches!(error, SelectError::Unavailable(_) | SelectError::Corrupt(_))
+}
+
+impl TenantFanout {
+    /// `failures` are those of the catalogs.
+    pub(super) async fn merge_sorted(
+        &self,
+        request: &SelectRequest,
+        assignment: &Assignment,
+        failures: Failures,
+    ) -> Opened {
+        if assignment.is_everything {
+            return self.merge_everything(request).await;
+        }
+        match self.merge(request, assignment, failures).await {
+            Ok(set) if self.topology.is_local() => Ok(set),
+            Ok(set) => Ok(Box::new(Resuming {
+                set,
+                fallback: Some((self.clone(), request.clone())),
+                last: None,
+            })),
+            Err(error) if is_retryable(&error) => self.repeat(request, &error).await,
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads all that every source has.
+    pub(super) async fn merge_everything(&self, request: &SelectRequest) -> Opened {
+        let failures = self.failures(request.range)?;
+        match self.topology.can_join(request) {
+            true => self.merge_unless_alone(request, failures).await,
+            false => (self.merge(request, &Assignment::everything(&self.topology), failures)).await,
+        }
+    }
+
+    /// The fallback after `error`. A gateway may just have lost its bucket, which is left out if others make up for it.
+    async fn repeat(&self, request: &SelectRequest, error: &SelectError) -> Opened {
+        self.count_fallback(error);
+        self.trace.add_plan("sorted merge of everything");
+        // The caller has relied on the order, and a limit counts the series that it has received.
+        let request = &sorted(request);
+        let mut failures = self.failures(request.range)?;
+        if let Ok((catalogs, _)) = self.fetch_catalogs(request, &mut failures).await
+            && failures.left_out().next().is_some()
+            && let Ok(ReadPlan::SortedMerge(assignment) | ReadPlan::PushDown(assignment)) =
+                plan(self.read_of(request, false), Some(catalogs))
+            && let Ok(set) = self.merge(request, &assignment, failures).await
+        {
+            return Ok(set);
+        }
+        self.merge_everything(request).await
+    }
+
+    async fn merge(&self, request: &SelectRequest, assignment: &Assignment, mut failures: Failures) -> Opened {
+        let (request, inputs) = (&sorted(request), &assignment.inputs);
+        let open = async |input: &Input| {
+            let mut set = self.open(input.source, input.request(request)).await?;
+            if input.blocks.is_empty() {
+                return Ok(set);
+            }
+            let first = set.next().await.transpose()?;
+            input.verify(&set.blocks())?;
+            Ok(Box::new(Peeked { first, set }) as Box<dyn SeriesSet>)
+        };
+        let (needed, others): (Vec<_>, Vec<_>) = inputs.iter().partition(|input| input.is_needed());
+        let others = others.into_iter().map(|input| (input.source, open(input)));
+        let others = self.call_some(&mut failures, others.collect());
+        let (others, needed) = join(others, try_join_all(Vec::from_iter(needed.into_iter().map(open)))).await;
+        let (mut others, mut needed) = (others?, needed?.into_iter());
+        let sets = inputs.iter().map(|input| match input.is_needed() {
+            true => needed.next(),
+            false => others[input.source].take(),
+        });
+        let sources = inputs.iter().map(|input| (!input.is_needed()).then_some(input.source));
+        let on_failure = ByInput(sources.collect(), failures);
+        let voters = inputs.partition_point(|input| !input.is_share);
+        let local_count = inputs[..voters].partition_point(|input| input.source < self.topology.local_count);
+        let merged = MergedSet::new(sets.collect(), request.limit, on_failure).of_processes(local_count);
+        Ok(Box::new(match voters < inputs.len() {
+            true => merged.with_bucket_shares(voters, assignment.bucket_votes),
+            false => merged,
+        }))
+    }
+
+    /// The first source has the head, and sorting that costs much. It need not if the others have nothing.
+    async fn merge_unless_alone(&self, request: &SelectRequest, mut failures: Failures) -> Opened {
+        let ordered = &sorted(request);
+        let peek = async |source: usize| {
+            let mut set = self.open(source, ordered.clone()).await?;
+            let first = set.next().await.transpose()?;
+            Ok(Peeked { first, set })
+        };
+        let others = (1..self.selects.len()).map(|source| (source, peek(source)));
+        let others = self.call_some(&mut failures, others.collect()).await?;
+        let is_empty = |other: &Peeked| other.first.is_none() && other.warnings().is_empty();
+        if others[1..].iter().all(|other| other.as_ref().is_some_and(is_empty)) {
+            return self.read_first(request, failures).await;
+        }
+        let mut sets = Vec::from_iter(others.into_iter().map(|set| Some(Box::new(set?) as Box<dyn SeriesSet>)));
+        match self.open(0, ordered.clone()).await {
+            Ok(set) => sets[0] = Some(set),
+            Err(error) => failures.failed(0, error)?,
+        }
+        let merged = MergedSet::new(sets, request.limit, failures);
+        Ok(Box::new(merged.of_processes(self.topology.local_count)))
+    }
+
+    /// Passes on the response of the first source, which alone has any series.
+    pub(super) async fn read_first(&self, request: &SelectRequest, mut failures: Failures) -> Opened {
+        match self.open(0, request.clone()).await {
+            Ok(set) => Ok(Box::new(FirstSource { set, failures })),
+            Err(error) => {
+                failures.failed(0, error)?;
+                Ok(Box::new(MergedSet::new(Vec::new(), 0, failures)))
+            }
+        }
+    }
+
+    async fn open(&self, source: usize, request: SelectRequest) -> Opened {
+        let probe = self.trace.source(source);
+        Ok(probe.set(probe.run(self.selects[source].select(request)).await?))
+    }
+}
+
+fn sorted(request: &SelectRequest) -> SelectRequest {
+    SelectRequest {
+        sorted: true,
+        ..request.clone()
+    }
+}
+
+/// The source of each input, or `None` if no other input reads its blocks. The failure of such an input ends the merge.
+struct ByInput(Vec<Option<usize>>, Failures);
+
+impl OnFailure for ByInput {
+    fn failed(&mut self, input: usize, error: SelectError) -> Result<(), SelectError> {
+        match self.0[input] {
+            Some(source) => self.1.failed(source, error),
+            None => Err(error),
+        }
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.1.warnings()
+    }
+
+    fn patience(&self, missing: &[usize]) -> Option<BoxFuture<'static, ()>> {
+        let sources = missing.iter().map(|input| self.0[*input]);
+        self.1.patience(&sources.collect::<Option<Vec<_>>>()?)
+    }
+
+    fn given_up(&mut self, input: usize) -> Result<(), SelectError> {
+        self.0[input].map_or(Ok(()), |source| self.1.given_up(source))
+    }
+}
+
+/// A response whose first batch was already read.
+struct Peeked {
+    first: Option<Vec<Series>>,
+    set: Box<dyn SeriesSet>,
+}
+
+impl SeriesSet for Peeked {
+    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
+        match self.first.take() {
+            Some(batch) => Box::pin(async move { Some(Ok(batch)) }),
+            None => self.set.next(),
+        }
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.set.warnings()
+    }
+
+    fn blocks(&self) -> Vec<String> {
+        self.set.blocks()
+    }
+}
+
+struct FirstSource {
+    set: Box<dyn SeriesSet>,
+    failures: Failures,
+}
+
+impl SeriesSet for FirstSource {
+    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
+        Box::pin(async move {
+            match self.set.next().await? {
+                Ok(batch) => Some(Ok(batch)),
+                Err(error) => self.failures.failed(0, error).err().map(Err),
+            }
+        })
+    }
+
+    fn series_max(&self) -> usize {
+        self.set.series_max()
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        [self.failures.warnings(), self.set.warnings()].concat()
+    }
+
+    fn blocks(&self) -> Vec<String> {
+        self.set.blocks()
+    }
+}
+
+/// A merge that turns to the fallback if it fails.
+struct Resuming {
+    set: Box<dyn SeriesSet>,
+    /// `None` once it was used.
+    fallback: Option<(TenantFanout, SelectRequest)>,
+    /// The last series that was returned.
+    last: Option<Labels>,
+}
+
+impl Resuming {
+    async fn next_batch(&mut self) -> Result<Option<Vec<Series>>, SelectError> {
+        loop {
+            match self.set.next().await.transpose() {
+                Ok(Some(mut batch)) => {
+                    let returned = batch.partition_point(|series| Some(&series.labels) <= self.last.as_ref());
+                    batch.drain(..returned);
+                    if let Some(series) = batch.last() {
+                        self.last = Some(series.labels.clone());
+                        return Ok(Some(batch));
+                    }
+                }
+                Err(error) if is_retryable(&error) => match self.fallback.take() {
+                    Some((fanout, request)) => self.set = fanout.repeat(&request, &error).await?,
+                    None => return Err(error),
+                },
+                ended => return ended,
+            }
+        }
+    }
+}
+
+impl SeriesSet for Resuming {
+    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
+        Box::pin(async move { self.next_batch().await.transpose() })
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.set.warnings()
+    }
+
+    fn blocks(&self) -> Vec<String> {
+        self.set.blocks()
+    }
+}
