@@ -45,7 +45,13 @@ use parking_lot::RwLock;
 use plan::{Read, ReadPlan};
 use prometheus_client::registry::Registry;
 use pushdown::Outcome;
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Samples younger than this are still in the head.
@@ -148,6 +154,8 @@ struct Options {
     zone: Option<Arc<str>>,
     /// Whether the sources are fan-outs themselves, which explain their own reads.
     is_nested: bool,
+    /// How often a read has gone on without a source.
+    failure_count: Arc<AtomicU64>,
 }
 
 /// The zones of replicated sources.
@@ -274,6 +282,11 @@ impl Fanout {
     /// accounts for [`Spare::thin`].
     pub fn set_zones(&self, own: Option<Zone>, by_name: BTreeMap<String, Zone>, lost: Option<Zone>) {
         *self.options.zones.write() = Zones { own, by_name, lost };
+    }
+
+    /// How often a read has gone on without a source. Such a result may lack data that the versions cover.
+    pub(crate) fn failure_count(&self) -> u64 {
+        self.options.failure_count.load(Ordering::SeqCst)
     }
 
     /// The sources as they are now.

@@ -3,7 +3,7 @@
 use super::{LoadArguments, parse_duration};
 use crate::{
     benchmark::{
-        cluster,
+        bucket, cluster,
         compare::{Extent, Row, contest, contest_thanos, questions_table, table},
         dashboards,
         html::{page, suite_page},
@@ -46,7 +46,7 @@ pub struct CompareArguments {
     /// The VictoriaMetrics to compare with [default: that below the folder in NARTHEX_PEERS, or else Debian's].
     #[arg(long)]
     victoria_metrics: Option<PathBuf>,
-    /// Also measure ingestion by this `thanos` binary, as a single Thanos Receive.
+    /// Also measure ingestion by this `thanos` binary, as a single Thanos Receive; with --bucket, its store gateway.
     #[arg(long, value_name = "FILE", conflicts_with = "suite")]
     thanos: Option<PathBuf>,
     /// How often to run each query of `loadtest query` after the load; 0 skips them.
@@ -68,6 +68,10 @@ pub struct CompareArguments {
     /// Measure dashboard queries on one node, on a ring and on that ring after a rolling restart, beside VictoriaMetrics.
     #[arg(long, conflicts_with_all = ["cluster", "suite", "servers", "rounds", "questions", "mixed", "html", "thanos", "json", "replicas", "tenants", "late"])]
     dashboards: bool,
+    /// Measure cold queries over one block of a day in a bucket with 30 ms of latency, beside Thanos. The block is kept in
+    /// --dir for the next run, and takes 4 kB for each series.
+    #[arg(long, requires = "thanos", conflicts_with_all = ["dashboards", "cluster", "suite", "servers", "rounds", "questions", "mixed", "html", "json", "replicas", "tenants", "late", "churn", "jitter", "scrapes", "step"])]
+    bucket: bool,
     /// Divide the suite's series counts by this, for a smoke test; the figures are then meaningless.
     #[arg(long, value_name = "NUMBER", requires = "suite", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     fraction: u32,
@@ -85,6 +89,10 @@ impl CompareArguments {
         };
         if self.suite {
             return self.run_suite(&binaries);
+        }
+        if let Some(thanos) = self.thanos.as_ref().filter(|_| self.bucket) {
+            println!("{}", bucket::run(&self.dir, self.load.series, thanos)?);
+            return Ok(true);
         }
         let now = now_ms();
         let plan = self.load.plan(Url::parse("http://127.0.0.1:1")?, now)?;

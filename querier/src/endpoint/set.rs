@@ -130,7 +130,7 @@ impl EndpointSet {
 
     /// A number that grows whenever reads may have used other sources than before.
     pub(crate) fn epoch(&self) -> u64 {
-        self.changes.load(Ordering::SeqCst)
+        self.changes.load(Ordering::SeqCst) + self.fanout.failure_count()
     }
 
     /// Asks every endpoint what it holds.

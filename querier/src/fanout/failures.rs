@@ -10,7 +10,10 @@ use model::{
     select::{BucketStatus, BucketView, SelectError},
     time::Timestamp,
 };
-use std::{collections::HashSet, sync::Arc};
+use std::{
+    collections::HashSet,
+    sync::{Arc, atomic::Ordering},
+};
 
 #[derive(Clone)]
 pub(super) struct Failures {
@@ -196,6 +199,7 @@ impl OnFailure for Failures {
             return Err(named(&source.name, error));
         }
         tracing::debug!(source = &*source.name, %error, "source failed");
+        self.options.failure_count.fetch_add(1, Ordering::SeqCst);
         self.failed.push((index, error));
         self.enforce()
     }

@@ -3,7 +3,11 @@
 mod cluster;
 
 use cluster::{Cluster, Data, Fault, Node};
-use model::{label::Labels, sample::SampleBuffer};
+use model::{
+    histogram::{Histogram, Span},
+    label::Labels,
+    sample::{HistogramSample, SampleBuffer},
+};
 use promql::{
     engine::{Engine, EngineOptions, Query, QueryError, QueryResult, Times},
     script::{self, LoadedSeries, Target},
@@ -211,12 +215,156 @@ async fn a_gateway_is_replaced_only_by_one_with_the_same_blocks() {
 }
 
 #[tokio::test]
-async fn a_process_of_an_older_version_is_read_as_before() {
+async fn a_process_without_sessions_does_not_stop_the_push_down_to_others() {
     let mut nodes = with_bucket();
     nodes[0].serves_sessions = false;
     let cluster = Cluster::start(nodes).await;
     assert_eq!(last_value(&check(&cluster, TOTAL, &plain()).await), 40.0 * 55.0);
+    assert_eq!(cluster.count("fallbacks"), 0);
+
+    // Ten series are also in a process that serves only StoreAPI, with later samples.
+    let mut sidecar = Node::store(&[("a".to_owned(), 0, counters(10, 5..11))]);
+    sidecar.serves_sessions = false;
+    let cluster = Cluster::start(vec![Node::member(counters(200, 0..8)), sidecar]).await;
+    check(&cluster, "sum by (group) (rate(m_total[1m]))", &plain()).await;
+    assert_eq!((cluster.count("sent"), cluster.count("aggregated")), (10, 190));
+    *cluster.nodes[1].fault.lock() = Some(Fault::Down);
+    let result = (cluster.evaluate(&Engine::default(), &graph("count(m_total)"), &plain(), true)).await;
+    assert_eq!((result.unwrap().warnings.len(), cluster.count("aggregated")), (1, 390));
+    assert_eq!(cluster.count("fallbacks"), 0);
+}
+
+/// Three buckets each of 40 histograms, for two HA replicas.
+fn buckets() -> Data {
+    let one = |number: i64| {
+        let [id, replica] = [number / 6, number % 2].map(|value| value.to_string());
+        let (bucket, group) = (number / 2 % 3, (number / 6 % 4).to_string());
+        let le = ["1", "5", "+Inf"][bucket as usize];
+        let labels = [
+            ("__name__", "b"),
+            ("group", &*group),
+            ("id", &*id),
+            ("le", le),
+            ("replica", &*replica),
+        ];
+        // The first histogram is not monotonic.
+        let slope = if number < 6 {
+            3 - bucket
+        } else {
+            (bucket + 1) * 64 + number / 6
+        };
+        series(&labels, (0..11).map(|step| (step, (step * slope) as f64)))
+    };
+    (0..240).map(one).collect()
+}
+
+#[tokio::test]
+async fn rankings_and_label_and_histogram_functions_are_pushed_down() {
+    let cluster = Cluster::start((0..3).map(|_| Node::member(buckets())).collect()).await;
+    let deduplicated = Reading {
+        replica_labels: ["replica".to_owned()].into(),
+        ..plain()
+    };
+    for reading in [plain(), deduplicated] {
+        for text in [
+            "topk(3, rate(b[1m]))",
+            "bottomk by (group) (2, b > 70)",
+            "count by (group) (ln(b) > 5)",
+            r#"sum by (first) (label_replace(b, "first", "$1", "id", "(.).*"))"#,
+            "max by (group) (histogram_quantile(0.5, rate(b[1m])))",
+            "topk(2, histogram_fraction(0, 1, b))",
+        ] {
+            let before = cluster.count("aggregated");
+            check(&cluster, text, &reading).await;
+            assert_eq!(cluster.count("aggregated") - before, 240, "{text}");
+        }
+    }
     assert_eq!((cluster.count("sent"), cluster.count("fallbacks")), (0, 0));
+}
+
+#[tokio::test]
+async fn series_that_belong_together_may_be_on_different_members() {
+    let all = buckets();
+    // One member has the last histograms whole, and the first ones are spread over all.
+    let part = |member: usize| {
+        let is_held = |(index, _): &(usize, &_)| if *index < 120 { index % 3 == member } else { member == 0 };
+        Node::member(
+            all.iter()
+                .enumerate()
+                .filter(is_held)
+                .map(|(_, one)| one.clone())
+                .collect(),
+        )
+    };
+    let cluster = Cluster::start((0..3).map(part).collect()).await;
+    check(&cluster, "max by (group) (histogram_quantile(0.5, b))", &plain()).await;
+    assert_eq!((cluster.count("sent"), cluster.count("aggregated")), (120, 120));
+    // The two replicas of a bucket become the same series, and no member has both.
+    let collides = graph(r#"sum(label_replace(b{id="1"}, "replica", "", "id", ".*"))"#);
+    let result = cluster.evaluate(&Engine::default(), &collides, &plain(), true).await;
+    assert!(result.unwrap_err().to_string().contains("same labelset"));
+}
+
+#[tokio::test]
+async fn native_histograms_are_pushed_down() {
+    let one = |number: u32| {
+        let mut samples = SampleBuffer::default();
+        let histogram = |step: i64| Histogram {
+            schema: (number % 2) as i32,
+            count: step as f64 + 1.0,
+            sum: number.into(),
+            positive_spans: vec![Span {
+                offset: (number % 5) as i32,
+                length: 1,
+            }],
+            positive_buckets: vec![step as f64 + 1.0],
+            ..Histogram::default()
+        };
+        samples.histograms.extend((0..11).map(|step| HistogramSample {
+            at: step * STEP,
+            start: 0,
+            histogram: histogram(step).into(),
+        }));
+        (
+            Labels::new([("__name__", "h"), ("id", &*number.to_string())]).unwrap(),
+            samples,
+        )
+    };
+    let cluster = Cluster::start(vec![
+        Node::member((0..16).map(one).collect()),
+        Node::member((16..32).map(one).collect()),
+    ])
+    .await;
+    for text in ["histogram_quantile(0.5, sum(h))", "histogram_sum(avg(h))", "count(h)"] {
+        check(&cluster, text, &plain()).await;
+    }
+    assert_eq!((cluster.count("aggregated"), cluster.count("sent")), (96, 0));
+}
+
+#[tokio::test]
+async fn a_series_lookup_sends_each_series_once() {
+    let cluster = Cluster::start(
+        (0..3)
+            .map(|member| Node::member(counters(200 + member, 0..5 + member as i64)))
+            .collect(),
+    )
+    .await;
+    assert_eq!((cluster.count_series().await, cluster.count("sent")), (202, 202));
+}
+
+#[tokio::test]
+async fn a_block_that_only_one_member_has_uploaded_changes_no_vote() {
+    let data = |value: f64| vec![series(&[("__name__", "m")], [(10, value)])];
+    let bucket = [("a".to_owned(), 0, data(3.0))];
+    let nodes = vec![
+        Node::member(Vec::new()).with_local(bucket[0].clone()),
+        Node::member(data(1.0)),
+        Node::member(data(1.0)),
+        Node::store(&bucket),
+        Node::store(&bucket),
+    ];
+    let cluster = Cluster::start(nodes).await;
+    assert_eq!(last_value(&check(&cluster, "m", &plain()).await), 1.0);
 }
 
 /// What one process holds of twelve series, three HA pairs in two groups: nothing, the usual samples, or others.
@@ -261,7 +409,7 @@ proptest! {
             let cluster = Cluster::start(nodes).await;
             let deduplicated = |dedup| Reading { replica_labels: ["replica".to_owned()].into(), dedup, ..plain() };
             for reading in [plain(), deduplicated(Dedup::Gaps), deduplicated(Dedup::Penalty)] {
-                for text in ["m", "sum by (group) (m)", "max without (id) (increase(m[1m]))", "count(m == 2)"] {
+                for text in ["m", "sum by (group) (m)", "max without (id) (increase(m[1m]))", "count(m == 2)", "topk by (group) (2, m)"] {
                     check(&cluster, text, &reading).await;
                 }
             }

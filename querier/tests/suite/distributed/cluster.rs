@@ -308,6 +308,16 @@ impl Cluster {
         )
     }
 
+    /// The number of series that a lookup of everything returns, in label order.
+    pub(super) async fn count_series(&self) -> usize {
+        let mut request = SelectRequest::new(vec![Matcher::not_equal("__name__", "")], TimeRange::ALL);
+        request.labels_only = true;
+        let source = self.fanouts[1].tenant(&Tenant::default());
+        let all = collect(&mut *source.select(request).await.unwrap()).await.unwrap();
+        assert!(all.is_sorted_by(|a, b| a.0 < b.0));
+        all.len()
+    }
+
     /// The counter of scans whose line contains `name`, over all processes.
     pub(super) fn count(&self, name: &str) -> u64 {
         let mut text = String::new();
