@@ -15,7 +15,7 @@ RELEASED := 35140cd
 # Tests compile in a quarter of the time so. Cargo keeps our crates apart from those of other verbs, which compile them once more.
 QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 
-.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard panels protocols speed gate model history crash s3s buckets fuzz parsers soak overload scale repair sim outages rules-differential planted
+.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak overload scale repair sim outages rules-differential planted
 
 help: ## list the verbs
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
@@ -80,6 +80,9 @@ dashboard: build ## CPU of refreshing a 24-hour dashboard with the result cache,
 
 panels: build ## CPU of 22 dashboard queries on one node, a ring and a restarted ring, beside VictoriaMetrics (ten minutes)
 	$(CARGO) run --release -p loadtest -- compare --dashboards --snappy patched --jitter 33 --churn 0.1
+
+cold: build ## time and requests of cold queries over a bucket with 30 ms of latency, beside the Thanos in NARTHEX_PEERS (five minutes)
+	$(CARGO) run --release -p loadtest -- compare --bucket --series 600000 --thanos $(NARTHEX_PEERS)/thanos
 
 rules: build ## CPU and memory of 1,000 rules over 100,000 series beside Prometheus (PROMETHEUS names another than Debian's; ten minutes)
 	$(CARGO) run --release -p loadtest --example rules -- $(PROMETHEUS)

@@ -74,7 +74,9 @@ async fn check(cluster: &Cluster, text: &str, reading: &Reading) -> QueryResult 
     let expected = cluster.evaluate(&engine, &graph(text), reading, false).await.unwrap();
     cluster.set_block_reads(reads);
     assert_eq!(format!("{:?}", found.value), format!("{:?}", expected.value), "{text}");
-    assert_eq!(found.infos, expected.infos, "{text}");
+    // The HTTP API sorts them.
+    let infos = |result: &QueryResult| std::collections::BTreeSet::from_iter(result.infos.clone());
+    assert_eq!(infos(&found), infos(&expected), "{text}");
     let counts = |result: &QueryResult| (result.stats.series, result.stats.total_queryable_samples);
     assert_eq!(counts(&found), counts(&expected), "{text}");
     found

@@ -214,10 +214,17 @@ fn other_answers_are_written_as_described() {
     assert_described("thanos.LabelValuesResponse", &values.encode_to_vec());
     let hints = wire::SeriesRequestHints {
         block_matchers: matchers(),
+        enable_query_stats: true,
     };
     assert_described("hintspb.SeriesRequestHints", &hints.encode_to_vec());
     let told = wire::SeriesResponseHints {
         queried_blocks: vec![wire::Block { id: "01A".into() }],
+        query_stats: Some(wire::QueryStats {
+            postings_fetch_count: 1,
+            series_fetch_count: 2,
+            chunks_fetch_count: 3,
+            data_downloaded_size_sum: 4,
+        }),
     };
     assert_described("hintspb.SeriesResponseHints", &told.encode_to_vec());
     let data = wire::ExemplarData {

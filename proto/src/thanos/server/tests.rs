@@ -112,6 +112,7 @@ async fn who_gives_hints_chooses_blocks_and_learns_of_them() {
     assert_eq!(all.len(), 2);
     let one = wire::SeriesRequestHints {
         block_matchers: vec![matcher(BLOCK_ID, "01B")],
+        enable_query_stats: false,
     };
     let one = frames(Some(request_hints(one.encode_to_vec()))).await.unwrap();
     assert_eq!(blocks_of(one.last()), ["01B"]);

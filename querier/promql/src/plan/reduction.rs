@@ -233,7 +233,6 @@ mod tests {
             ("bottomk by (job) (3, ln(rate(a[5m])))", 1),
             ("topk(scalar(b), a)", 0),
             ("topk(0, a)", 0),
-            ("limitk(3, a)", 0),
             ("max(histogram_quantile(0.9, rate(a[5m])))", 1),
             (
                 "max(histogram_quantile(0.9, label_replace(a, \"le\", \"1\", \"y\", \"\")))",

@@ -44,7 +44,7 @@ impl Scans {
         let help = "Series that this process sent to queriers in distributed reads, or aggregated for them";
         registry.register("narthex_scan_series", help, series.clone());
         let fallbacks = Counter::default();
-        let help = "Distributed or divided reads that this querier repeated in a plainer way";
+        let help = "Planned reads that this querier repeated in a plainer way";
         registry.register("narthex_scan_fallbacks", help, fallbacks.clone());
         let outcome = |name| series.get_or_create(&[("outcome", name)]).clone();
         Arc::new(Self {
