@@ -5,5 +5,6 @@ pub(crate) mod inventory;
 pub(crate) mod objects;
 pub(crate) mod deletions;
 pub(crate) mod manifest;
+pub(crate) mod undo;
 pub(crate) mod create;
 pub(crate) mod restore;

@@ -35,7 +35,7 @@ impl Ingester {
                 let until = Some(block.range()).filter(|held| held.overlaps(range));
                 local.since = until.map_or(local.since, |held| local.since.max(held.max.saturating_add(1)));
             } else if block.range().max >= kept_since && block.range().min >= retained_since {
-                local.blocks.push(block.ulid);
+                local.blocks.push(block.bucket_id());
             }
         }
         Some(local)

@@ -8,8 +8,11 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
-use std::sync::{Arc, atomic::Ordering};
-use storage::bucket::{Corrections, DeletionRequest, DeletionState};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+};
+use storage::bucket::{Corrections, DeletionRequest, DeletionState, UndoBlocks};
 use ulid::Ulid;
 
 impl Ingester {
@@ -46,6 +49,11 @@ impl Ingester {
         corrections: Corrections,
     ) -> Result<Vec<String>, AdminError> {
         self.maintenance.restore(request.without_blocks(), corrections).await
+    }
+
+    /// Uploads the undo blocks that a backup needs to the bucket's staging area. Returns them by deletion.
+    pub async fn stage_undo_blocks(&self) -> Result<BTreeMap<Ulid, UndoBlocks>, AdminError> {
+        self.maintenance.stage_undo_blocks().await
     }
 
     /// Drops the undo copy of a deletion that has become final.

@@ -3,12 +3,17 @@
 //! The undo blocks and the record are durable before a sample is removed, so a crash at any point leaves a deletion
 //! that can be repeated or cancelled.
 
-use super::{Maintenance, cut_short, local_retention, rewrite::rewrite, series_gc, undo};
+use super::{Maintenance, cut_short, local_retention, rewrite::rewrite_with_hint, series_gc, undo};
 use crate::{
     commit::delete,
-    state::{Core, deletions::DeletionRecord},
+    state::{
+        Core,
+        deletions::DeletionRecord,
+        local_blocks::{LocalBlock, UPLOADED_AS_HINT},
+    },
     wal::tombstones::Deletion,
 };
+use futures::future::{self, Either};
 use model::{
     admin::{AdminError, Deleted},
     external::rewrite_selectors,
@@ -16,13 +21,26 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
-use std::{collections::BTreeSet, fmt::Display, sync::Arc};
-use storage::bucket::{Corrections, DeletionRequest, DeletionState};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    sync::Arc,
+    time::Duration,
+};
+use storage::bucket::{
+    Corrections, DeletionRequest, DeletionState, UndoBlocks, missing_blocks, undo_staging, upload_block,
+};
 use tokio::sync::watch;
 use ulid::Ulid;
 
 /// A ring member keeps a record for this long, for members that missed the deletion.
 const RECORD_LIFE_MS: i64 = 30 * 24 * 3_600_000;
+
+/// How long a purge waits to learn which uploaded blocks the bucket has.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long the undo blocks of one deletion may take to reach the bucket.
+const STAGING_TIMEOUT: Duration = Duration::from_secs(3 * 60);
 
 fn failed<E: Display>(what: &'static str) -> impl Fn(E) -> AdminError {
     move |error| AdminError::Storage(format!("{what}: {error}"))
@@ -102,7 +120,7 @@ impl Maintenance {
             if missed.is_some() {
                 let blocks = this.core.blocks.of(&deletion.tenant, deletion.range);
                 let uncovered = record.uncovered.get_or_insert_default();
-                uncovered.extend(blocks.iter().map(|local| local.ulid));
+                uncovered.extend(blocks.iter().map(|local| local.bucket_id()));
             }
             let deleted = this.apply_record(record, deletion.clone()).await;
             if deleted.is_err() || !request.has_members() {
@@ -196,12 +214,69 @@ impl Maintenance {
         }
     }
 
+    /// `None` after the timeout, or if the ingester closes.
+    async fn within<T>(&self, timeout: Duration, work: impl Future<Output = T>) -> Option<T> {
+        match future::select(Box::pin(self.unless_closed(work)), self.core.env.clock.sleep(timeout)).await {
+            Either::Left((done, _)) => done,
+            Either::Right(_) => None,
+        }
+    }
+
+    /// The local blocks with tombstones that the bucket is seen to have; none if it does not respond.
+    async fn confirmed_uploads(&self, tenant: &Tenant, range: TimeRange) -> BTreeSet<Ulid> {
+        let mut blocks = self.core.blocks.of(tenant, range);
+        blocks.retain(|local| local.block.has_tombstones() && local.state().shipped.is_some());
+        let ids = BTreeSet::from_iter(blocks.iter().map(|local| local.bucket_id()));
+        match self.within(LOOKUP_TIMEOUT, missing_blocks(&*self.bucket, &ids)).await {
+            Some(Ok(missing)) => &ids - &missing,
+            _ => BTreeSet::new(),
+        }
+    }
+
+    /// Uploads the undo blocks whose samples the bucket lacks to its staging area, for a backup.
+    pub(crate) async fn stage_undo_blocks(self: &Arc<Self>) -> Result<BTreeMap<Ulid, UndoBlocks>, AdminError> {
+        // In turn, so that no upload is running when a purge clears the staging area.
+        let staged = self.in_turn(async move |this| {
+            let (mut staged, mut records) = (BTreeMap::new(), this.core.deletions.all());
+            records.retain(|record| record.state == DeletionState::Undecided && record.is_applied);
+            for record in records {
+                let (id, mut undo) = (record.request.id(), UndoBlocks::default());
+                undo.tenant = record.request.tenant().to_owned();
+                let uploaded = this
+                    .within(STAGING_TIMEOUT, this.stage(&record, &mut undo.blocks))
+                    .await;
+                match uploaded.unwrap_or_else(|| Err("the upload did not finish in time".to_owned())) {
+                    Ok(()) => undo.is_complete = true,
+                    Err(reason) => tracing::warn!(deletion = %id, reason, "cannot upload undo blocks for a backup"),
+                }
+                staged.insert(id, undo);
+            }
+            staged
+        });
+        staged.await.map_err(AdminError::Unavailable)
+    }
+
+    async fn stage(&self, record: &DeletionRecord, staged: &mut BTreeSet<Ulid>) -> Result<(), String> {
+        let (core, id) = (&self.core, record.request.id());
+        let staging = undo_staging(&self.bucket, record.request.tenant(), id);
+        for &(ulid, _) in &record.undo {
+            if !undo::is_in_bucket(&undo::open(core, id, ulid)??) {
+                let dir = core.deletions.undo_dir(id).join(ulid.to_string());
+                let uploaded = upload_block(&staging, &*core.env.fs, &dir, core.env.clock.now()).await;
+                uploaded.map_err(|error| error.to_string())?;
+                staged.insert(ulid);
+            }
+        }
+        Ok(())
+    }
+
     /// Replaces every file that may still hold deleted samples or their labels. Returns warnings about those it leaves.
     async fn erase_files(&self, deletion: &Deletion) -> Result<Vec<String>, AdminError> {
         let (tenant, range) = (deletion.tenant.clone(), deletion.range);
+        let in_bucket = self.confirmed_uploads(&tenant, range).await;
         let rewritten = self.with_core(move |core| {
             series_gc::drop_empty_series(core, &tenant);
-            rewrite_blocks(core, &tenant, range).map_err(failed("rewrite a local block"))
+            rewrite_blocks(core, &tenant, range, &in_bucket).map_err(failed("rewrite a local block"))
         });
         let superseded = rewritten.await?;
         if self.core.blocks.need_log() {
@@ -340,27 +415,40 @@ fn spent_records(core: &Core) -> BTreeSet<Ulid> {
 
 /// Rewrites the tenant's blocks with tombstones, uploaded or not. Returns those to be deleted instead, because the
 /// bucket has a newer version of them.
+///
+/// The successor of a block that is `in_bucket` stands in for it and is not uploaded: a second copy would be unrelated
+/// to the windows that were made from the first, and could not be told from backfill.
 fn rewrite_blocks(
     core: &Core,
     tenant: &Tenant,
     range: TimeRange,
-) -> Result<Vec<Arc<crate::state::local_blocks::LocalBlock>>, String> {
+    in_bucket: &BTreeSet<Ulid>,
+) -> Result<Vec<Arc<LocalBlock>>, String> {
     let mut blocks = core.blocks.of(tenant, range);
     blocks.retain(|local| local.block.has_tombstones());
     let (superseded, current): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|local| {
         let state = local.state();
         state.shipped.is_some() && (state.superseded || state.elsewhere)
     });
+    let mut has_stand_ins = false;
     for local in current {
-        rewrite(core, &local)?;
-        // The bucket does not know the new block, so it is uploaded; the compactor merges the two.
+        let id = local.bucket_id();
+        let stands_in = local.state().stands_in || in_bucket.contains(&id);
+        rewrite_with_hint(core, &local, stands_in.then(|| format!("{UPLOADED_AS_HINT}{id}")))?;
+        has_stand_ins |= stands_in;
         let blocks = core.blocks.of(tenant, local.range());
         for successor in blocks
             .iter()
             .filter(|new| new.block.meta().parents.contains(&local.ulid))
         {
-            successor.change(|state| (state.shipped, state.attempted) = (None, false));
+            successor.change(|state| match stands_in {
+                true => state.stands_in = true,
+                false => (state.shipped, state.attempted) = (None, false),
+            });
         }
+    }
+    if has_stand_ins {
+        core.blocks.save_shipped().map_err(|error| error.to_string())?;
     }
     Ok(superseded)
 }

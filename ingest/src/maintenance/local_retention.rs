@@ -83,14 +83,16 @@ pub(crate) async fn follow_bucket(
     mut blocks: Vec<Arc<LocalBlock>>,
 ) -> Result<Vec<Arc<LocalBlock>>, BucketError> {
     let listed = list_blocks(bucket).await?;
-    let find = |local: &LocalBlock| listed.get(&local.ulid).filter(|block| block.is_complete());
+    let find = |local: &LocalBlock| listed.get(&local.bucket_id()).filter(|block| block.is_complete());
     let vanished = blocks
         .iter()
         .filter(|local| find(local).is_none() && !local.state().superseded);
     let missing = missing_blocks(bucket, &ids(vanished)).await?;
     let mut changed = false;
     for local in &blocks {
-        let superseded = find(local).map_or(!missing.contains(&local.ulid), |block| block.is_marked_for_deletion());
+        let superseded = find(local).map_or(!missing.contains(&local.bucket_id()), |block| {
+            block.is_marked_for_deletion()
+        });
         local.change(|state| changed |= std::mem::replace(&mut state.superseded, superseded) != superseded);
     }
     if changed && let Err(error) = core.blocks.save_shipped() {
@@ -99,7 +101,7 @@ pub(crate) async fn follow_bucket(
     blocks.retain(|local| local.state().superseded && local.state().absorbed);
     if !blocks.is_empty() {
         let removed = removed_blocks(bucket).await?;
-        blocks.retain(|local| removed.contains(&local.ulid));
+        blocks.retain(|local| removed.contains(&local.bucket_id()));
     }
     Ok(blocks)
 }
@@ -114,13 +116,13 @@ pub(crate) async fn skip_superseded(core: &Core, bucket: &dyn ObjectStore) -> Re
     }
     let listed = list_blocks(bucket).await?;
     // A block that is still there goes through the upload, which verifies it.
-    let is_absent = |local: &&Arc<LocalBlock>| !listed.get(&local.ulid).is_some_and(|block| block.is_complete());
+    let is_absent = |local: &&Arc<LocalBlock>| !listed.get(&local.bucket_id()).is_some_and(|block| block.is_complete());
     let absent = ids(blocks.iter().filter(is_absent));
     let missing = missing_blocks(bucket, &absent).await?;
     for local in blocks {
         local.change(|state| {
             state.inherited = false;
-            if absent.contains(&local.ulid) && !missing.contains(&local.ulid) {
+            if absent.contains(&local.bucket_id()) && !missing.contains(&local.bucket_id()) {
                 (state.shipped, state.superseded) = (Some(core.env.clock.now()), true);
             }
         });
@@ -155,15 +157,15 @@ pub(crate) async fn confirm(
              local copies again"
         );
     }
-    for local in shipped.iter().filter(|local| missing.contains(&local.ulid)) {
+    expired.retain(|local| !missing.contains(&local.bucket_id()));
+    for local in shipped.iter().filter(|local| missing.contains(&local.bucket_id())) {
         local.change(|state| state.shipped = None);
     }
-    expired.retain(|local| !missing.contains(&local.ulid));
     Ok(expired)
 }
 
 fn ids<'a>(blocks: impl IntoIterator<Item = &'a Arc<LocalBlock>>) -> BTreeSet<Ulid> {
-    blocks.into_iter().map(|local| local.ulid).collect()
+    blocks.into_iter().map(|local| local.bucket_id()).collect()
 }
 
 /// Deletes the copies of blocks that [`confirm`] gave.

@@ -21,9 +21,15 @@ const NAMED_MAX: u64 = 100;
 /// Writes `local` anew and lets the new block take its place. A block that has no sample left just goes. What is damaged is left out where
 /// there is no other copy of it, or it would never get into the bucket.
 pub(crate) fn rewrite(core: &Core, local: &LocalBlock) -> Result<(), String> {
+    rewrite_with_hint(core, local, None)
+}
+
+/// [`rewrite`] that adds a compaction hint to the new block.
+pub(super) fn rewrite_with_hint(core: &Core, local: &LocalBlock, hint: Option<String>) -> Result<(), String> {
     let failed = |reason| format!("block {}: {reason}", local.ulid);
     let old = local.block.open().map_err(|error| failed(error.to_string()))?;
-    let meta = successor(old.meta(), new_ulid(core));
+    let mut meta = successor(old.meta(), new_ulid(core));
+    meta.compaction.hints.extend(hint);
     let ulid = meta.ulid;
     let mut lost = None;
     let written = match write(core, &old, meta.clone()) {

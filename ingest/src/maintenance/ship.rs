@@ -303,7 +303,7 @@ pub(crate) async fn set_damaged_aside(core: &Core, bucket: &dyn ObjectStore, eve
 
 /// Whether the bucket has a block that was uploaded. It may have been another bucket then; what it lacks waits for its upload from now on.
 async fn is_in(bucket: &dyn ObjectStore, local: &LocalBlock) -> bool {
-    match missing_blocks(bucket, &BTreeSet::from([local.ulid])).await {
+    match missing_blocks(bucket, &BTreeSet::from([local.bucket_id()])).await {
         Ok(missing) if missing.is_empty() || local.state().superseded => true,
         Ok(_) => {
             local.change(|state| state.shipped = None);

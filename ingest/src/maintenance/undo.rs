@@ -43,6 +43,9 @@ const SERIES_BYTES: usize = 256;
 
 const BATCH_SERIES: usize = 1024;
 
+/// The compaction hint of an undo block whose samples are in an uploaded block too.
+const IN_BUCKET_HINT: &str = "narthex-in-bucket";
+
 fn text(error: impl Display) -> String {
     error.to_string()
 }
@@ -59,8 +62,24 @@ struct Copier<'a> {
 enum Target {
     /// To the undo blocks of this deletion.
     Undo(Ulid),
+    /// The same for samples that the bucket has too.
+    UndoOfUploaded(Ulid),
     /// To the local blocks.
     Local,
+}
+
+impl Target {
+    fn undo(id: Ulid, is_uploaded: bool) -> Self {
+        match is_uploaded {
+            true => Self::UndoOfUploaded(id),
+            false => Self::Undo(id),
+        }
+    }
+}
+
+/// Whether the bucket has the samples of an undo block too.
+pub(super) fn is_in_bucket(block: &Block) -> bool {
+    block.meta().compaction.hints.iter().any(|hint| hint == IN_BUCKET_HINT)
 }
 
 impl<'a> Copier<'a> {
@@ -119,8 +138,11 @@ impl<'a> Copier<'a> {
         let meta = BlockMeta::new(new_ulid(core), span.min, span.max.saturating_add(1));
         let mut meta = meta.with_thanos(core.external_labels(self.tenant), "receive");
         meta.compaction.hints.push(RESTORED_HINT.to_owned());
+        if matches!(target, Target::UndoOfUploaded(_)) {
+            meta.compaction.hints.push(IN_BUCKET_HINT.to_owned());
+        }
         let folder: PathBuf = match target {
-            Target::Undo(id) => core.deletions.create_undo_dir(id).map_err(text)?,
+            Target::Undo(id) | Target::UndoOfUploaded(id) => core.deletions.create_undo_dir(id).map_err(text)?,
             Target::Local => core.blocks.folder().to_owned(),
         };
         let mut writer = BlockWriter::create(Arc::clone(&core.env.fs), &folder, meta, symbols).map_err(text)?;
@@ -173,7 +195,8 @@ pub(super) fn copy_blocks(core: &Core, deletion: &Deletion, id: Ulid) -> Result<
         let copy = || {
             let block = local.block.open().map_err(text)?;
             let found = copier.find(&block, &deletion.selectors, deletion.range)?;
-            copier.copy((&block, &found), deletion.range, Target::Undo(id), |_, _| Vec::new())
+            let target = Target::undo(id, local.state().shipped.is_some());
+            copier.copy((&block, &found), deletion.range, target, |_, _| Vec::new())
         };
         written.extend(copy().map_err(|reason| format!("block {}: {reason}", local.ulid))?);
     }
@@ -231,7 +254,7 @@ fn matches_any(selectors: &[Vec<Matcher>], labels: &Labels) -> bool {
 }
 
 /// Opens an undo block. The inner error says that it is damaged for good.
-fn open(core: &Core, id: Ulid, ulid: Ulid) -> Result<Result<Block, String>, String> {
+pub(super) fn open(core: &Core, id: Ulid, ulid: Ulid) -> Result<Result<Block, String>, String> {
     match Block::open(&*core.env.fs, &core.deletions.undo_dir(id).join(ulid.to_string())) {
         Err(BlockError::Io(error)) if is_of_the_process(&error) => Err(error.to_string()),
         opened => Ok(opened.map_err(text)),
@@ -257,7 +280,8 @@ pub(super) fn erase(core: &Core, deletion: &Deletion) -> Result<(), String> {
             let omitted = |labels: &Labels, _: &SampleBuffer| {
                 Vec::from_iter(matches_any(&deletion.selectors, labels).then_some(deletion.range))
             };
-            let rest = copier.copy((&block, &all), TimeRange::ALL, Target::Undo(id), omitted)?;
+            let target = Target::undo(id, is_in_bucket(&block));
+            let rest = copier.copy((&block, &all), TimeRange::ALL, target, omitted)?;
             undo.extend(rest.map(|ulid| (ulid, sequence)));
         }
         match undo == record.undo {
@@ -313,9 +337,10 @@ pub(super) fn restore(core: &Core, tenant: &Tenant, cancelled: &DeletionRecord) 
                 continue;
             };
             if heir.state == DeletionState::Undecided {
-                let (found, target) = (copier.find(&block, selectors, heir.range())?, heir.request.id());
+                let found = copier.find(&block, selectors, heir.range())?;
+                let target = Target::undo(heir.request.id(), is_in_bucket(&block));
                 let omitted = |labels: &Labels, samples: &SampleBuffer| omitted(position, labels, samples);
-                if let Some(ulid) = copier.copy((&block, &found), heir.range(), Target::Undo(target), omitted)? {
+                if let Some(ulid) = copier.copy((&block, &found), heir.range(), target, omitted)? {
                     heir.undo.push((ulid, heir.sequence));
                     core.deletions.save(heir).map_err(text)?;
                 }

@@ -59,7 +59,7 @@ impl IdentityJoin {
             match set.await {
                 Ok(set) => {
                     sets.push(set);
-                    ulids.push(local.ulid);
+                    ulids.push(local.bucket_id());
                 }
                 Err(error) => warnings.push(damaged(error)?),
             }

@@ -26,7 +26,7 @@ pub(super) async fn merge(
         match local.readable().select(inner).await {
             Ok(set) => {
                 sets.push(Some(set));
-                ulids.push(local.ulid.to_string());
+                ulids.push(local.bucket_id().to_string());
             }
             Err(error) => skipped.0.push(damaged(error)?),
         }

@@ -5,7 +5,7 @@
 mod readers;
 mod lazy;
 
-pub(crate) use lazy::{LazyBlock, RESTORED_HINT, Summary};
+pub(crate) use lazy::{LazyBlock, RESTORED_HINT, Summary, UPLOADED_AS_HINT};
 pub(crate) use readers::Pin;
 
 use super::changes::Changes;
@@ -53,6 +53,9 @@ struct ShippedFile {
     /// Those with [`BlockState::superseded`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     superseded: BTreeSet<Ulid>,
+    /// Those with [`BlockState::stands_in`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    stand_ins: BTreeSet<Ulid>,
     /// See [`LocalBlocks::dropped_until`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     dropped_until: Option<Timestamp>,
@@ -90,6 +93,8 @@ pub(crate) struct BlockState {
     pub(crate) elsewhere: bool,
     /// Whether the uploaded block was seen marked for deletion, or replaced by a compactor. It is never uploaded again.
     pub(crate) superseded: bool,
+    /// Whether it is a rewrite of an uploaded block, and `shipped` and `superseded` describe that one.
+    pub(crate) stands_in: bool,
     /// Whether an earlier process may have uploaded it, and the bucket was not asked about that yet.
     pub(crate) inherited: bool,
     /// Whether every byte was compared since the start, or written since.
@@ -129,6 +134,12 @@ impl LocalBlock {
         }
     }
 
+    /// The ULID under which the bucket has its samples, or will have them.
+    pub(crate) fn bucket_id(&self) -> Ulid {
+        let uploaded = self.block.meta().uploaded_as.as_deref();
+        *uploaded.filter(|_| self.state.lock().stands_in).unwrap_or(&self.ulid)
+    }
+
     pub(crate) fn state(&self) -> BlockState {
         self.state.lock().clone()
     }
@@ -137,6 +148,8 @@ impl LocalBlock {
         let mut state = self.state.lock();
         let was_waiting = state.is_waiting();
         change(&mut state);
+        // It is uploaded under its own ULID.
+        state.stands_in &= state.shipped.is_some();
         self.unshipped
             .inc_by(i64::from(state.is_waiting()) - i64::from(was_waiting));
     }
@@ -310,6 +323,7 @@ impl LocalBlocks {
                     opened.change(|state| {
                         state.shipped = shipped.blocks.get(&ulid).copied();
                         state.superseded = state.shipped.is_some() && shipped.superseded.contains(&ulid);
+                        state.stands_in = shipped.stand_ins.contains(&ulid);
                         state.inherited = state.shipped.is_none();
                         state.forgotten = true;
                     });
@@ -466,10 +480,12 @@ impl LocalBlocks {
         let shipped = |block: &Arc<LocalBlock>| Some((block.ulid, block.state().shipped?));
         let blocks = self.all();
         let superseded = blocks.iter().filter(|block| block.state().superseded);
+        let stand_ins = blocks.iter().filter(|block| block.state().stands_in);
         let file = ShippedFile {
             version: 1,
             blocks: blocks.iter().filter_map(shipped).collect(),
             superseded: superseded.map(|block| block.ulid).collect(),
+            stand_ins: stand_ins.map(|block| block.ulid).collect(),
             dropped_until: self.dropped_until(),
         };
         let bytes = serde_json::to_vec_pretty(&file).map_err(io::Error::other)?;

@@ -304,6 +304,34 @@ async fn a_purge_leaves_no_byte_in_any_file() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_purged_block_is_uploaded_again_only_to_a_bucket_that_lacks_it() {
+    let mut fs = MemoryFs::new();
+    let mut world = World::in_memory(&fs);
+    let ingester = world.open().await;
+    push(&ingester, &batch(&[(series(1), &samples(0..10))])).await;
+    ingester.cut_now().await.unwrap();
+    let uploaded = async |world: &World| {
+        let listed = storage::bucket::list_blocks(&*world.bucket).await.unwrap();
+        Vec::from_iter(listed.into_keys())
+    };
+    let original = uploaded(&world).await;
+    let purge = final_request(1, "1", seconds(0, 4)).with_purge();
+    ingester.apply_deletion(&purge).await.unwrap();
+    let ingester = lose_power(&mut world, &mut fs, ingester, 1).await;
+    ingester.cut_now().await.unwrap();
+    assert_eq!(uploaded(&world).await, original);
+    assert_eq!(
+        content(&ingester, TENANT).await,
+        expected(&[(series(1), &samples(5..10))])
+    );
+    storage::bucket::delete_block(&*world.bucket, original[0])
+        .await
+        .unwrap();
+    ingester.cut_now().await.unwrap();
+    assert_eq!(uploaded(&world).await, [ingester.blocks(&Tenant::default())[0].ulid]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_missed_deletion_is_applied_once_and_spares_newer_samples() {
     let ingester = filled(&World::in_memory(&MemoryFs::new())).await;
     let missed = request(1, "1", TimeRange::ALL).with_members(["a".to_owned()].into(), NOW + 24_000);

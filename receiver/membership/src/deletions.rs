@@ -28,7 +28,10 @@ use std::{
     time::Duration,
 };
 use storage::{
-    bucket::{Corrections, Decision, DeletionRequest, DeletionState, decide_deletion, read_deletion},
+    bucket::{
+        Corrections, Decision, DeletionRequest, DeletionState, UndoBlocks, clear_undo_staging, decide_deletion,
+        read_deletion,
+    },
     gateway::Gateway,
 };
 use tokio::sync::oneshot;
@@ -191,6 +194,12 @@ impl Deletions {
         stored.map(|request| request.is_some()).map_err(text)
     }
 
+    /// Whether a restore has put all undo blocks of the deletion into the bucket; `None` if none is recorded.
+    async fn is_undo_restored(&self, id: Ulid) -> Option<bool> {
+        let restored = UndoBlocks::read(&*self.ingester.bucket(), id).await;
+        restored.ok().flatten().map(|undo| undo.is_complete)
+    }
+
     async fn delete_everywhere(&self, request: DeletionRequest) -> Result<DeletionReceipt, AdminError> {
         let earlier = self.earlier_attempt(&request).await;
         let (is_repeated, request) = (earlier.is_some(), earlier.unwrap_or(request));
@@ -238,6 +247,12 @@ impl Deletions {
                 "cannot delete from the bucket; repeat the request: {reason} (deletion {id} is applied to the heads)"
             ))
         })?);
+        if request.cancellable_until().is_none() {
+            let cleared = clear_undo_staging(&*self.ingester.bucket(), &[request.tenant()]).await;
+            deleted.unreached.extend(cleared.err().map(|error| {
+                format!("an interrupted backup may have left the samples in the bucket; repeat the request: {error}")
+            }));
+        }
         deleted
             .unreached
             .extend(self.membership.rival_warning(Some(request.tenant())));
@@ -275,7 +290,8 @@ impl Deletions {
         };
         let decision = Decision::cancel(self.env.clock.now(), corrections);
         // In a ring, the members that the request names tell the same.
-        let lacks_undo = record.is_none() && state == DeletionState::Undecided && !request.has_members();
+        let lacks_undo = record.is_none() && state == DeletionState::Undecided;
+        let lacks_undo = lacks_undo && !self.is_undo_restored(id).await.unwrap_or(request.has_members());
         let tenant = tenant.clone();
         let cancelled = self.detached(async move |this| this.cancel_everywhere(&tenant, request, decision).await);
         let mut cancellation = cancelled.await?;
@@ -332,7 +348,10 @@ impl Deletions {
                 )]
             }));
         }
-        let departed = self.membership.departed_names(request.members(), &self.others());
+        let mut departed = self.membership.departed_names(request.members(), &self.others());
+        if !departed.is_empty() && self.is_undo_restored(id).await == Some(true) {
+            departed.clear();
+        }
         warnings.extend(departed.iter().map(|name| {
             format!("{name} has left the ring; samples that were only in its head at the deletion are not restored")
         }));

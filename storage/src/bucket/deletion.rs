@@ -17,6 +17,7 @@
 mod apply;
 mod corrections;
 mod state;
+mod undo;
 
 pub use apply::{BlockDeletions, remove_intervals};
 pub(crate) use corrections::CORRECTION_TIME_MS;
@@ -26,6 +27,7 @@ pub use state::{
     read_decision,
 };
 pub(crate) use state::{list_deletion_parts, list_tenant_deletions};
+pub use undo::{UndoBlocks, clear_undo_staging, undo_staging};
 
 use super::BucketError;
 use crate::block::BlockMeta;

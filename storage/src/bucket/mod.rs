@@ -10,6 +10,7 @@
 //!     no-downsample-mark.json  optional
 //!     no-query-mark.json       optional, ours: not to be read
 //! narthex-deletions/01J….json  optional: deletion requests
+//! narthex-undo/                optional: undo blocks on their way to a backup
 //! narthex-manifest.json        optional: what a listing would say, in one object
 //! ```
 //!
@@ -34,8 +35,8 @@ pub use deletion::{
 };
 pub(crate) use deletion::{CORRECTION_TIME_MS, list_deletion_ids, list_deletion_parts, list_tenant_deletions};
 pub use deletion::{
-    Corrections, Decision, DeletionIndex, DeletionState, StoredDeletion, cancel_deletion, decide_deletion,
-    list_deletion_states, read_decision, read_deletion,
+    Corrections, Decision, DeletionIndex, DeletionState, StoredDeletion, UndoBlocks, cancel_deletion,
+    clear_undo_staging, decide_deletion, list_deletion_states, read_decision, read_deletion, undo_staging,
 };
 pub(crate) use download::compare_with_file;
 pub use download::{DownloadError, check_files, download_block, list_block};

@@ -5,11 +5,12 @@ use super::{
     inventory::{Block, Inventory},
     manifest::{self, CHECKSUMS_DIR, CONTENT_DIR, Entry, MARKER, Manifest},
     objects::{self, OBJECTS_IN_FLIGHT, RULES_DIR},
+    undo::{self, Undo},
 };
 use anyhow::{Result, anyhow, bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::{ObjectStore, path::Path};
-use std::{collections::BTreeSet, num::NonZeroUsize};
+use std::{collections::BTreeSet, num::NonZeroUsize, sync::Arc};
 use storage::bucket::{NO_COMPACT_MARK_FILE, block_object, delete_block, list_blocks, removed_blocks};
 use ulid::Ulid;
 
@@ -21,7 +22,7 @@ const ABANDONED_AFTER_MS: i64 = 48 * 3_600_000;
 
 /// A backup in progress.
 pub(crate) struct Backup<'a> {
-    source: &'a dyn ObjectStore,
+    source: &'a Arc<dyn ObjectStore>,
     target: &'a dyn ObjectStore,
     pub(crate) manifest: Manifest,
     /// The blocks and bytes that were not in the target yet.
@@ -30,7 +31,7 @@ pub(crate) struct Backup<'a> {
 
 impl<'a> Backup<'a> {
     /// Fails if the target is in use for something else.
-    pub(crate) async fn begin(source: &'a dyn ObjectStore, target: &'a dyn ObjectStore, id: Ulid) -> Result<Self> {
+    pub(crate) async fn begin(source: &'a Arc<dyn ObjectStore>, target: &'a dyn ObjectStore, id: Ulid) -> Result<Self> {
         ensure!(
             !manifest::is_backup_bucket(source).await?,
             "the source is itself a backup bucket; are the two buckets swapped?"
@@ -62,7 +63,7 @@ impl<'a> Backup<'a> {
     }
 
     /// Copies the source and records the backup. The blocks in `uploaded` must have reached the source.
-    pub(crate) async fn run(&mut self, uploaded: &[Ulid]) -> Result<()> {
+    pub(crate) async fn run(&mut self, uploaded: &[Ulid], staged: &Undo) -> Result<()> {
         let mut listing = Inventory::read(self.source, &Inventory::default()).await?;
         let removed = removed_blocks(self.source).await?;
         let is_missing = |id: &&Ulid| !listing.has_source(**id) && !removed.contains(id);
@@ -82,6 +83,7 @@ impl<'a> Backup<'a> {
             // After the blocks, so that every deletion request is known that is older than one of them.
             self.copy_objects(&listing).await?;
             if self.copy_blocks(&listing).await? {
+                undo::back_up((self.source, self.target), staged, &mut self.manifest).await?;
                 return self.finish().await;
             }
         }

@@ -76,6 +76,12 @@ pub(crate) struct Extension {
     pub(crate) is_partial: bool,
 }
 
+impl Extension {
+    pub(super) fn covers(&self, meta: &BlockMeta) -> bool {
+        self.part.as_ref().is_some_and(|part| part.covers(meta))
+    }
+}
+
 impl Target<'_> {
     /// Plans to extend the deletion that consists of `parts` to `blocks`, which hold only samples from before it.
     pub(crate) fn plan(&self, parts: &[&DeletionRequest], blocks: &[&BlockMeta]) -> Result<Extension> {

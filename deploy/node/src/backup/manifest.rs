@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
-use storage::block::BlockMeta;
+use storage::{block::BlockMeta, bucket::UndoBlocks};
 use ulid::Ulid;
 
 /// Tells a backup bucket from one that is in use.
@@ -71,6 +71,9 @@ pub(crate) struct Manifest {
     pub(crate) blocks: BTreeMap<Ulid, Entry>,
     /// The SHA-256 of each of the [`objects`], by its path.
     pub(crate) objects: BTreeMap<String, String>,
+    /// Which of the blocks are undo blocks, by deletion.
+    #[serde(default)]
+    pub(crate) undo: BTreeMap<Ulid, UndoBlocks>,
     pub(crate) limits: Limits,
     /// What the backup lacks.
     pub(crate) problems: Vec<String>,
@@ -83,6 +86,7 @@ impl Manifest {
             id,
             blocks: BTreeMap::new(),
             objects: BTreeMap::new(),
+            undo: BTreeMap::new(),
             limits: Limits::default(),
             problems: Vec::new(),
         }

@@ -6,6 +6,7 @@ use super::{
     inventory::Inventory,
     manifest::{Entry, Manifest, read_checksums, read_content},
     objects::{self, Kind},
+    undo,
 };
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use futures::{StreamExt as _, stream};
@@ -74,7 +75,9 @@ impl Restore<'_> {
         let mut report = Report::default();
         let mut blocks = Vec::from_iter(&self.manifest.blocks);
         blocks.retain(|(_, block)| self.selection.has_block(block));
-        let tenants = BTreeSet::from_iter(blocks.iter().map(|(_, block)| self.selection.tenant_of(block)));
+        let needed = undo::needed(self.target, self.manifest, |tenant| self.selection.has_tenant(tenant)).await?;
+        let is_among = |undo: &undo::Undo, id: &Ulid| undo.values().any(|undo| undo.blocks.contains(id));
+        let mut tenants = BTreeSet::from_iter(blocks.iter().map(|(_, block)| self.selection.tenant_of(block)));
         report.tenants.extend(tenants.iter().map(|tenant| (*tenant).to_owned()));
         let (default, all) = (&self.selection.default_tenant, self.manifest.blocks.values());
         let unlabeled = all.filter(|block| block.tenant.is_none()).count();
@@ -86,11 +89,26 @@ impl Restore<'_> {
         }
         let stored = Inventory::read(self.backup, &Inventory::default()).await?;
         let present = Inventory::read(self.target, &Inventory::default()).await?;
+        blocks.retain(|(id, _)| is_among(&needed, id) || !is_among(&self.manifest.undo, id));
         let metas = blocks.iter().filter_map(|(id, _)| stored.blocks.get(id)?.whole().ok());
+        let (copies, metas): (Vec<_>, Vec<_>) = metas.partition(|meta| is_among(&needed, &meta.ulid));
+        if !self.dry_run {
+            undo::begin(self.target, &needed).await?;
+        }
+        let owners = needed
+            .values()
+            .filter(|undo| copies.iter().any(|meta| undo.blocks.contains(&meta.ulid)));
+        tenants.extend(owners.map(|undo| &*undo.tenant));
         // First, so that the target never serves deleted samples.
-        self.restore_deletions(&tenants, &Vec::from_iter(metas), &present, &mut report)
-            .await?;
-        self.restore_blocks(blocks, &stored, &present, &mut report).await;
+        self.restore_deletions(&tenants, &metas, &present, &mut report).await?;
+        if !self.dry_run {
+            let exposed = undo::cover(&self.destination(&present), &copies, &mut report.warnings).await?;
+            blocks.retain(|(id, _)| !exposed.contains(id));
+        }
+        let arrived = self.restore_blocks(blocks, &stored, &present, &mut report).await;
+        if !self.dry_run {
+            undo::finish(self.target, &needed, &arrived).await?;
+        }
         if self.selection.range.is_none() {
             self.restore_rules(&mut report).await?;
         }
@@ -269,13 +287,14 @@ impl Restore<'_> {
         Ok(())
     }
 
+    /// Returns those whose samples the target has now.
     async fn restore_blocks(
         &self,
         mut blocks: Vec<(&Ulid, &Entry)>,
         stored: &Inventory,
         present: &Inventory,
         report: &mut Report,
-    ) {
+    ) -> BTreeSet<Ulid> {
         // A compactor on the target would otherwise downsample again what is about to arrive.
         blocks.sort_by_key(|(_, block)| -block.resolution);
         let restores = blocks.into_iter().map(async |(id, block)| {
@@ -283,7 +302,9 @@ impl Restore<'_> {
             (id, block, restored)
         });
         let mut restores = stream::iter(restores).buffered(BLOCKS_IN_FLIGHT);
+        let mut arrived = BTreeSet::new();
         while let Some((id, block, restored)) = restores.next().await {
+            arrived.extend(restored.is_ok().then_some(*id));
             match restored {
                 Ok(true) => {
                     report.blocks.push(block.clone());
@@ -295,6 +316,7 @@ impl Restore<'_> {
                 Err(error) => report.failures.push(format!("block {id}: {error:#}")),
             }
         }
+        arrived
     }
 
     /// Returns `false` if the target has its samples already.

@@ -65,7 +65,7 @@ const ALWAYS: &[OtherCall] = &[
         answers: &[
             (
                 "200",
-                "The uploaded blocks, the limits file, and under `problems` why the bucket may still lack samples.",
+                "The uploaded blocks and undo blocks, the limits file, and under `problems` why the bucket may still lack samples.",
                 "application/json",
             ),
             ("403", "The admin API is disabled.", "application/json"),

@@ -15,7 +15,7 @@ use model::env::Env;
 use object_store::ObjectStore;
 use serde_json::Value;
 use std::{num::NonZeroUsize, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
-use storage::bucket::{DeletionState, list_deletion_states};
+use storage::bucket::{DeletionState, UndoBlocks, clear_undo_staging, list_deletion_states};
 use ulid::Ulid;
 
 /// Longer than the server waits for its members.
@@ -70,7 +70,7 @@ impl Backup {
     pub(crate) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
         let (source, target) = (self.bucket.open(env)?, self.backup.open(env)?);
         let id = Ulid::from_parts(env.clock.now().unsigned_abs(), env.rng.next_u64().into());
-        let mut backup = create::Backup::begin(&*source, &*target, id).await?;
+        let mut backup = create::Backup::begin(&source, &*target, id).await?;
         let mut flushed = Flushed::default();
         if !self.bucket_only {
             let prepared = self.flush().await;
@@ -79,7 +79,13 @@ impl Backup {
         }
         flushed.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         backup.manifest.problems = flushed.problems;
-        backup.run(&flushed.blocks).await?;
+        let done = backup.run(&flushed.blocks, &flushed.undo).await;
+        if !self.bucket_only
+            && let Err(error) = clear_undo_staging(&*source, &[]).await
+        {
+            tracing::warn!("cannot remove the copies of undo blocks from the source bucket: {error}");
+        }
+        done?;
         let (manifest, (copied, copied_bytes)) = (&backup.manifest, backup.copied);
         let (rule_groups, deletions) = manifest.count_objects();
         let bytes: u64 = manifest.blocks.values().map(|block| block.bytes).sum();
@@ -93,9 +99,14 @@ impl Backup {
         for stored in list_deletion_states(&*target).await.unwrap_or_default() {
             let (request, now) = (&stored.request, env.clock.now());
             let is_open = stored.state == DeletionState::Undecided && request.refusal(stored.state, now).is_none();
-            if is_open && request.id() == request.deletion_id() {
+            if !is_open || request.id() != request.deletion_id() {
+                continue;
+            }
+            let restored = UndoBlocks::read(&*target, request.id()).await.ok().flatten();
+            let mut undo = manifest.undo.get(&request.id()).into_iter().chain(&restored);
+            if !undo.any(|undo| undo.is_complete) {
                 tracing::warn!(
-                    "{} can still be cancelled, but the backup lacks the deleted samples that were not uploaded yet",
+                    "{} can still be cancelled, but the backup may lack deleted samples that were not uploaded yet",
                     describe(request)
                 );
             }

@@ -34,6 +34,9 @@ const OPEN_BYTES: usize = 24 << 10;
 /// The compaction hint of a block that was made from an undo copy.
 pub(crate) const RESTORED_HINT: &str = "narthex-restored";
 
+/// Starts the compaction hint of a block that a purge has rewritten after its upload. The uploaded ULID follows.
+pub(crate) const UPLOADED_AS_HINT: &str = "narthex-uploaded-as:";
+
 /// What stays in memory of a block's `meta.json`.
 pub(crate) struct Summary {
     pub(crate) ulid: Ulid,
@@ -48,6 +51,8 @@ pub(crate) struct Summary {
     pub(crate) bytes: u64,
     /// Whether a cancelled deletion restored it. Neither the WAL nor a checkpoint has its samples.
     pub(crate) is_restored: bool,
+    /// See [`UPLOADED_AS_HINT`].
+    pub(crate) uploaded_as: Option<Box<Ulid>>,
     labels_hash: Option<u64>,
 }
 
@@ -63,6 +68,9 @@ impl Summary {
             parents: meta.compaction.parents.iter().map(|parent| parent.ulid).collect(),
             bytes: files.map(|file| file.size_bytes).fold(0, u64::saturating_add),
             is_restored: meta.compaction.hints.iter().any(|hint| hint == RESTORED_HINT),
+            uploaded_as: (meta.compaction.hints.iter())
+                .rev()
+                .find_map(|hint| hint.strip_prefix(UPLOADED_AS_HINT)?.parse().ok().map(Box::new)),
             labels_hash: meta.thanos.as_ref().map(|thanos| hash(&thanos.labels)),
         }
     }

@@ -110,7 +110,7 @@ fn a_restore_keeps_a_pending_deletion_and_leaves_out_a_cancelled_one() -> Result
     site.run("tools bucket replicate", &[&first.flag("objstore-to")])?;
     let node = first.launch()?.start()?;
     let id = delete(&node, "")?;
-    let report = first.run("tools backup", &[&to, &server_flag(&node)])?;
+    let report = first.run("tools backup", &[&to, "--bucket-only"])?;
     assert!(report.contains("can still be cancelled"), "{report}");
     let older = report
         .split_once("backup ")
@@ -131,6 +131,89 @@ fn a_restore_keeps_a_pending_deletion_and_leaves_out_a_cancelled_one() -> Result
     let report = third.run("tools restore", &[&to, &older.context("no backup id")?])?;
     assert!(report.contains("was cancelled, and is not restored"), "{report}");
     expect_count(&third.launch()?.start()?, "main", Some("4"))
+}
+
+#[test]
+fn a_restored_deletion_can_be_cancelled_and_purged_samples_stay_away() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups, standby, copy, again, last] =
+        ["a", "b", "c", "d", "e", "f"].map(|name| Site::new(dir.path(), name).unwrap());
+    let (node, to) = (site.launch()?.start()?, backups.flag("objstore-backup"));
+    let back_up = |site: &Site, node: &Server, to: &str| {
+        let report = site.run("tools backup --keep=1", &[to, &server_flag(node)])?;
+        ensure!(!report.contains("can still be cancelled"), "{report}");
+        Ok(())
+    };
+    upload_four_blocks(&node)?;
+    // Four more samples are only in the head.
+    let start = now_ms() / 1000 - 600;
+    write(&node, "main", "m", &[0, 1, 2, 3].map(|n| ((start + n) * 1000, 1.0)))?;
+    let only = |n| format!("&start={0}&end={0}", start + n);
+    let (first, second) = (delete(&node, "")?, delete(&node, &only(0))?);
+    back_up(&site, &node, &to)?;
+    assert!(!has_files(&site.bucket.join("narthex-undo")));
+    // The site has the undo blocks itself.
+    assert_fails(site.run("tools restore", &[&to]), "nothing to restore");
+    standby.run("tools restore", &[&to])?;
+    delete(&node, &format!("{}&purge=true", only(1)))?;
+    back_up(&site, &node, &to)?;
+    standby.run("tools restore", &[&to])?;
+    copy.run("tools restore", &[&to])?;
+    back_up(&copy, &copy.launch()?.start()?, &again.flag("objstore-backup"))?;
+    last.run("tools restore", &[&again.flag("objstore-backup")])?;
+
+    for site in [&standby, &copy, &last] {
+        let restored = site.launch()?.start()?;
+        expect_count(&restored, "main", None)?;
+        cancel(&restored, &first)?;
+        expect_count(&restored, "main", Some("6"))?;
+        cancel(&restored, &second)?;
+        expect_count(&restored, "main", Some("7"))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_deletion_in_a_ring_can_be_cancelled_after_a_restore() -> Result<()> {
+    let deployment = Deployment::new()?;
+    let (dir, ring) = (deployment.dir("")?, deployment.ring(|_| Vec::new())?);
+    let [source, backups, target] = ["", "backups", "target"].map(|name| Site::new(&dir, name).unwrap());
+    write(&ring[0], "main", "m", &[(now_ms() - 2000, 1.0), (now_ms() - 1000, 1.0)])?;
+    write(&ring[0], "acme", "m", &[(now_ms(), 1.0)])?;
+    let (id, to) = (delete(&ring[0], "")?, backups.flag("objstore-backup"));
+    let report = source.run("tools backup", &[&to, &server_flag(&ring[1])])?;
+    assert!(!report.contains("can still be cancelled"), "{report}");
+    drop(ring);
+    target.run("tools restore", &[&to])?;
+    let restored = target.launch()?.start()?;
+    expect_count(&restored, "acme", Some("1"))?;
+    expect_count(&restored, "main", None)?;
+    cancel(&restored, &id)?;
+    expect_count(&restored, "main", Some("2"))
+}
+
+fn has_files(path: &std::path::Path) -> bool {
+    let mut entries = std::fs::read_dir(path).into_iter().flatten().flatten();
+    path.is_file() || entries.any(|entry| has_files(&entry.path()))
+}
+
+#[test]
+fn a_purge_does_not_upload_a_block_again() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let site = Site::new(dir.path(), "a")?;
+    let (node, start) = (site.launch()?.start()?, (now_ms() / DAY - 3) * DAY / 1000);
+    write(&node, "main", "m", &[0, 1, 2].map(|n| ((start + n) * 1000, 1.0)))?;
+    cut(&node)?;
+    for (at, left) in [(start, "2"), (start + 1, "1")] {
+        delete(&node, &format!("&start={at}&end={at}&purge=true"))?;
+        cut(&node)?;
+        expect_count(&node, "main", Some(left))?;
+    }
+    node.kill()?;
+    let node = site.launch()?.start()?;
+    cut(&node)?;
+    assert_eq!(site.live_blocks()?.len(), 1);
+    expect_count(&node, "main", Some("1"))
 }
 
 #[test]

@@ -18,8 +18,8 @@ use std::{
     time::Duration,
 };
 use storage::bucket::{
-    BucketError, Corrections, Decision, DeletionIndex, DeletionRequest, DeletionState, decide_deletion, read_decision,
-    read_deletion,
+    BucketError, Corrections, Decision, DeletionIndex, DeletionRequest, DeletionState, clear_undo_staging,
+    decide_deletion, read_decision, read_deletion,
 };
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -397,6 +397,13 @@ impl Deletions {
                     state = Some(decided.map_err(text)?.state);
                 }
                 if state == Some(DeletionState::Final) {
+                    if record.has_undo() {
+                        // An interrupted backup may have left copies.
+                        let (bucket, name) = (self.ingester.bucket(), id.to_string());
+                        clear_undo_staging(&*bucket, &[request.tenant(), &name])
+                            .await
+                            .map_err(text)?;
+                    }
                     self.ingester.finalize_deletion(id).await.map_err(text)?;
                 }
             }

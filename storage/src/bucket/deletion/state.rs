@@ -24,11 +24,12 @@ use ulid::Ulid;
 const REQUEST: &str = "json";
 const DECISION: &str = "decision";
 const CANCELLED: &str = "cancelled";
+pub(super) const UNDO: &str = "undo";
 
 /// How often a decision is put with a condition before it is put without. A put also fails while a rival one is running.
 const CONDITIONAL_PUTS: usize = 3;
 
-fn path_of(id: Ulid, extension: &str) -> Path {
+pub(super) fn path_of(id: Ulid, extension: &str) -> Path {
     Path::from(format!("{DELETIONS_DIR}/{id}.{extension}"))
 }
 
@@ -206,14 +207,14 @@ impl StoredDeletion {
 
     /// Removes all objects of a deletion that covers no block.
     pub(crate) async fn remove(&self, store: &dyn ObjectStore) -> Result<(), BucketError> {
-        for extension in [REQUEST, CANCELLED, DECISION] {
+        for extension in [REQUEST, CANCELLED, DECISION, UNDO] {
             delete(store, &path_of(self.request.id(), extension)).await?;
         }
         Ok(())
     }
 }
 
-async fn delete(store: &dyn ObjectStore, path: &Path) -> Result<(), BucketError> {
+pub(super) async fn delete(store: &dyn ObjectStore, path: &Path) -> Result<(), BucketError> {
     match store.delete(path).await {
         Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
         Err(error) => Err(BucketError::store(format!("delete {path}"))(error)),

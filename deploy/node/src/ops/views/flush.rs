@@ -6,11 +6,18 @@ use config::reload;
 use membership::readers::Ring;
 use querier::cluster::{Outcome, Report, Topic};
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use storage::bucket::UndoBlocks;
 use ulid::Ulid;
 
 /// A cut writes and uploads everything that is in memory.
 const TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+const STAGING_TIMEOUT: Duration = Duration::from_secs(4 * 60);
 
 /// Samples that are not uploaded yet are normally younger than this.
 const HEAD_SPAN_MS: i64 = 4 * 3_600_000;
@@ -26,11 +33,23 @@ impl Topic for Flush {
     type Reply = Vec<Ulid>;
 }
 
+#[derive(Serialize, Deserialize)]
+struct StageUndo;
+
+impl Topic for StageUndo {
+    const NAME: &'static str = "stage-undo";
+    /// The undo blocks that the process has staged, by deletion.
+    type Reply = BTreeMap<Ulid, UndoBlocks>;
+}
+
 /// The response of the route.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Flushed {
     pub(crate) blocks: Vec<Ulid>,
+    /// The undo blocks in the bucket's staging area, by deletion.
+    #[serde(default)]
+    pub(crate) undo: BTreeMap<Ulid, UndoBlocks>,
     /// Why the bucket may lack acknowledged samples.
     pub(crate) problems: Vec<String>,
     /// Failures that copies make up for, and processes outside the ring.
@@ -40,6 +59,16 @@ pub(crate) struct Flushed {
 }
 
 pub(super) fn serve(views: &Views) {
+    let ingester = views.ingester.clone().filter(|_| views.admin_api);
+    views.cluster.serve(move |StageUndo| {
+        let ingester = ingester.clone();
+        async move {
+            match ingester {
+                Some(ingester) => ingester.stage_undo_blocks().await.map_err(|error| error.to_string()),
+                None => Ok(BTreeMap::new()),
+            }
+        }
+    });
     let (ingester, is_enabled) = (views.ingester.clone(), views.admin_api);
     views.cluster.serve(move |Flush| {
         let ingester = ingester.clone();
@@ -74,6 +103,17 @@ pub(super) async fn flush(State(views): State<Arc<Views>>) -> Response {
     let ring = Ring::Own(Arc::clone(membership));
     let members = ring.others();
     let tolerated = ring.tolerated_failures(views.env.clock.now().saturating_sub(HEAD_SPAN_MS));
+    // First, so that a cancellation in between leaves its samples in one of the two.
+    let staged = views.cluster.gather(&StageUndo, STAGING_TIMEOUT).await;
+    let staged = staged.into_iter().enumerate();
+    let staged = staged.filter(|(index, report)| *index == 0 || members.contains(&report.node));
+    let staged = staged.filter_map(|(_, report)| match report.outcome {
+        Outcome::Reply(undo) => Some(undo),
+        _ => None,
+    });
+    let records = views.ingester.iter().flat_map(|ingester| ingester.deletion_records());
+    let holders = records.map(|record| (record.request.id(), record.request.members().count()));
+    let undo = merge_undo(staged, &holders.collect(), members.len() + 1);
     let reports = views.cluster.gather(&Flush, TIMEOUT).await;
     let replied = reports
         .iter()
@@ -85,10 +125,29 @@ pub(super) async fn flush(State(views): State<Arc<Views>>) -> Response {
     let outcomes = reports.into_iter().map(|Report { node, outcome, .. }| (node, outcome));
     let mut flushed = Flushed {
         limits_file,
+        undo,
         ..summarize(outcomes, members, tolerated)
     };
     flushed.problems.extend(gaps);
     success(flushed, Vec::new())
+}
+
+/// Joins the members' undo blocks. Those of a deletion are complete if all its `holders` have staged theirs; if their
+/// number is not known, all `members` must have.
+fn merge_undo(
+    staged: impl Iterator<Item = BTreeMap<Ulid, UndoBlocks>>,
+    holders: &BTreeMap<Ulid, usize>,
+    members: usize,
+) -> BTreeMap<Ulid, UndoBlocks> {
+    let (mut merged, mut counts) = (BTreeMap::<_, UndoBlocks>::new(), BTreeMap::<_, usize>::new());
+    for (id, undo) in staged.flatten() {
+        let (all, count) = (merged.entry(id).or_default(), counts.entry(id).or_default());
+        *count += usize::from(undo.is_complete);
+        all.is_complete = *count >= holders.get(&id).map_or(members, |holders| (*holders).max(1));
+        all.tenant = undo.tenant;
+        all.blocks.extend(undo.blocks);
+    }
+    merged
 }
 
 /// The first outcome is that of this process; `members` are the other members of its ring.

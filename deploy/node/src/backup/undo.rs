@@ -1,0 +1,159 @@
+//! Keeps deletions cancellable across a restore.
+//!
+//! The samples that a deletion removed before they were uploaded exist only in the receivers' undo blocks. A backup
+//! copies these. A restore adds them to the bucket as ordinary blocks that the deletion and all later ones cover, so
+//! cancellations, purges and the compactor treat them like any other block.
+
+use super::{
+    copy::{block_files, copy_block, put},
+    deletions::{Target, describe, in_force},
+    inventory::Inventory,
+    manifest::{Entry, Manifest, checksums_path},
+    objects::{self, Kind},
+};
+use anyhow::{Context, Result, anyhow};
+use object_store::ObjectStore;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+use storage::{
+    block::BlockMeta,
+    bucket::{DELETIONS_DIR, UndoBlocks, list_deletion_states, read_deletion, undo_staging},
+};
+use ulid::Ulid;
+
+/// By the id of the deletion.
+pub(crate) type Undo = BTreeMap<Ulid, UndoBlocks>;
+
+/// Adds the `staged` blocks of the deletions in `manifest` to the backup.
+pub(super) async fn back_up(
+    (source, target): (&Arc<dyn ObjectStore>, &dyn ObjectStore),
+    staged: &Undo,
+    manifest: &mut Manifest,
+) -> Result<()> {
+    for (id, undo) in staged {
+        let is_copied = |extension| (manifest.objects).contains_key(&format!("{DELETIONS_DIR}/{id}.{extension}"));
+        if !is_copied("json") && !is_copied("cancelled") {
+            continue;
+        }
+        let (staging, mut undo) = (undo_staging(source, &undo.tenant, *id), undo.clone());
+        let listed = Inventory::read(&staging, &Inventory::default()).await?;
+        for block in std::mem::take(&mut undo.blocks) {
+            match copy_staged((&staging, target), &listed, block).await {
+                Ok(entry) => {
+                    manifest.blocks.insert(block, entry);
+                    undo.blocks.insert(block);
+                }
+                Err(error) => {
+                    tracing::warn!("cannot copy undo block {block} of deletion {id}: {error:#}");
+                    undo.is_complete = false;
+                }
+            }
+        }
+        manifest.undo.insert(*id, undo);
+    }
+    Ok(())
+}
+
+async fn copy_staged(stores: (&dyn ObjectStore, &dyn ObjectStore), listed: &Inventory, id: Ulid) -> Result<Entry> {
+    let block = listed.blocks.get(&id);
+    let block = block.context("a purge or another backup has removed it")?;
+    let meta = block.whole().map_err(|problem| anyhow!(problem))?;
+    let (copied, target) = (copy_block(stores, &block.listing, None).await?, stores.1);
+    put(
+        target,
+        &checksums_path(id),
+        serde_json::to_vec(&copied.checksums)?.into(),
+    )
+    .await?;
+    copied.publish(target).await?;
+    let bytes = block_files(&block.listing).map(|(_, size)| size).sum();
+    Ok(Entry::new(meta, bytes))
+}
+
+/// The undo blocks of the selected tenants that the target needs. One that has the deletion from elsewhere than a
+/// restore needs none: it belongs to the receivers that hold them.
+pub(super) async fn needed(
+    target: &dyn ObjectStore,
+    manifest: &Manifest,
+    has_tenant: impl Fn(&str) -> bool,
+) -> Result<Undo> {
+    let stored = list_deletion_states(target).await?;
+    let (known, mut needed) = (
+        BTreeSet::from_iter(stored.iter().map(|stored| stored.request.deletion_id())),
+        Undo::new(),
+    );
+    for (id, undo) in manifest.undo.iter().filter(|(_, undo)| has_tenant(&undo.tenant)) {
+        let is_begun = |recorded: UndoBlocks| recorded.blocks == undo.blocks;
+        if !known.contains(id) || UndoBlocks::read(target, *id).await?.is_some_and(is_begun) {
+            needed.insert(*id, undo.clone());
+        }
+    }
+    Ok(needed)
+}
+
+/// Records that a restore is about to add these blocks, so that it can be resumed.
+pub(super) async fn begin(target: &dyn ObjectStore, needed: &Undo) -> Result<()> {
+    for (id, undo) in needed {
+        if read_deletion(target, *id).await?.is_none() {
+            let mut begun = undo.clone();
+            begun.is_complete = false;
+            begun.write(target, *id).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Extends the target's deletions to the undo blocks of the same or an earlier deletion: to those among `copies`, which
+/// are about to be restored, and to those that earlier restores have added. Returns the copies that would show deleted
+/// samples nevertheless.
+pub(super) async fn cover(
+    target: &Target<'_>,
+    copies: &[&BlockMeta],
+    warnings: &mut Vec<String>,
+) -> Result<BTreeSet<Ulid>> {
+    let (mut owners, mut exposed) = (BTreeMap::new(), BTreeSet::new());
+    for path in objects::deletions(target.store).await? {
+        if let Some(Kind::DeletionState(id)) = Kind::of(path.as_ref())
+            && path == UndoBlocks::path(id)
+            && let Some(undo) = UndoBlocks::read(target.store, id).await?
+        {
+            owners.extend(undo.blocks.into_iter().map(|block| (block, id)));
+        }
+    }
+    if owners.is_empty() {
+        return Ok(exposed);
+    }
+    let owner = |meta: &BlockMeta| {
+        let sources = meta.compaction.sources.iter().chain([&meta.ulid]);
+        sources.filter_map(|source| owners.get(source).copied()).min()
+    };
+    let mut blocks = Vec::from_iter(copies.iter().copied().chain(target.present.metas()));
+    blocks.retain(|meta| owner(meta).is_some());
+    let mut stored = list_deletion_states(target.store).await?;
+    // The others stand for values that a cancellation has replaced in other blocks.
+    stored.retain(|stored| stored.request.has_terms());
+    for (id, parts) in in_force(&stored) {
+        let is_earlier = |meta: &&BlockMeta| owner(meta).is_some_and(|own| own.timestamp_ms() <= id.timestamp_ms());
+        let extension = target.plan(&parts, &Vec::from_iter(blocks.iter().copied().filter(is_earlier)))?;
+        target.extend(&extension).await?;
+        let is_covered = |meta: &BlockMeta| extension.covers(meta) || parts.iter().any(|part| part.covers(meta));
+        let own = copies.iter().filter(|meta| owner(meta) == Some(id));
+        let uncovered = Vec::from_iter(own.filter(|meta| !is_covered(meta)).map(|meta| meta.ulid));
+        if extension.is_partial || !uncovered.is_empty() {
+            let name = describe(parts[0]);
+            warnings.push(format!("{name} cannot be extended to all undo blocks; repeat it"));
+        }
+        exposed.extend(uncovered);
+    }
+    Ok(exposed)
+}
+
+/// Records the deletions whose undo blocks are all in the target.
+pub(super) async fn finish(target: &dyn ObjectStore, needed: &Undo, arrived: &BTreeSet<Ulid>) -> Result<()> {
+    for (id, undo) in needed.iter().filter(|(_, undo)| undo.blocks.is_subset(arrived)) {
+        undo.write(target, *id).await?;
+    }
+    Ok(())
+}

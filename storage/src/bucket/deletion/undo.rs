@@ -1,0 +1,66 @@
+//! The objects by which undo blocks travel through a backup.
+//!
+//! ```text
+//! narthex-undo/<tenant>/<id>/<ULID>/  an undo block on its way from a receiver to a backup; no query reads it
+//! narthex-deletions/<id>.undo         the undo blocks that a restore has added to the bucket as ordinary blocks
+//! ```
+
+use super::{
+    BucketError, read_object,
+    state::{UNDO, delete, path_of},
+};
+use futures::TryStreamExt as _;
+use object_store::{ObjectStore, ObjectStoreExt as _, path::Path, prefix::PrefixStore};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeSet, sync::Arc};
+use ulid::Ulid;
+
+const STAGING_DIR: &str = "narthex-undo";
+
+/// The blocks with the samples that a deletion removed before they were uploaded.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct UndoBlocks {
+    /// The tenant of the deletion.
+    pub tenant: String,
+    /// The ids of the blocks.
+    pub blocks: BTreeSet<Ulid>,
+    /// Whether they have all such samples.
+    pub is_complete: bool,
+}
+
+impl UndoBlocks {
+    /// Where a restore records those of the deletion `id`.
+    pub fn path(id: Ulid) -> Path {
+        path_of(id, UNDO)
+    }
+
+    /// Those that a restore has recorded for the deletion `id`.
+    pub async fn read(store: &dyn ObjectStore, id: Ulid) -> Result<Option<Self>, BucketError> {
+        read_object(store, &Self::path(id)).await
+    }
+
+    /// Records them for the deletion `id`.
+    pub async fn write(&self, store: &dyn ObjectStore, id: Ulid) -> Result<(), BucketError> {
+        let path = Self::path(id);
+        let bytes = serde_json::to_vec(self).map_err(|error| BucketError::invalid(&path, error.to_string()))?;
+        let put = store.put(&path, bytes.into()).await;
+        put.map(drop).map_err(BucketError::store(format!("write {path}")))
+    }
+}
+
+/// The part of the bucket in which the undo blocks of the tenant's deletion `id` are staged.
+pub fn undo_staging(store: &Arc<dyn ObjectStore>, tenant: &str, id: Ulid) -> impl ObjectStore + use<> {
+    let prefix = Path::from_iter([STAGING_DIR, tenant, &id.to_string()]);
+    PrefixStore::new(Arc::clone(store), prefix)
+}
+
+/// Removes the staged undo blocks below `scope`: nothing for all, a tenant, or a tenant and the id of a deletion.
+pub async fn clear_undo_staging(store: &dyn ObjectStore, scope: &[&str]) -> Result<(), BucketError> {
+    let prefix = Path::from_iter([STAGING_DIR].iter().chain(scope).copied());
+    let listed: Result<Vec<_>, _> = store.list(Some(&prefix)).try_collect().await;
+    for object in listed.map_err(BucketError::store(format!("list {prefix}")))? {
+        delete(store, &object.location).await?;
+    }
+    Ok(())
+}
