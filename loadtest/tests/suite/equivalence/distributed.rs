@@ -21,11 +21,43 @@ fn total<'a>(servers: impl IntoIterator<Item = &'a Server>, name: &str) -> anyho
 const WINDOW_MS: i64 = 2 * 3_600_000;
 const AGGREGATED: &str = "narthex_scan_series_total{outcome=\"aggregated\"}";
 
+/// The store gateways behind `querier` must not have read any chunk yet.
+fn check_explanation(querier: &Server, at: i64) -> anyhow::Result<()> {
+    let time = loadtest::api::seconds(at);
+    let call = |path: &str, more: &[(&str, &str)]| {
+        let query = [
+            ("query", "count(count_over_time(requests_total[1d]))"),
+            ("time", &*time),
+            ("dedup", "false"),
+        ];
+        let (data, _) = querier
+            .api()
+            .call::<serde_json::Value>(path, &[&query[..], more].concat())?;
+        anyhow::Ok(data)
+    };
+    let plan = call("/api/v1/query_explain", &[])?;
+    let selector = plan["children"][0]["name"].as_str().unwrap_or_default();
+    ensure!(
+        selector.starts_with(r#"[push-down] {__name__="requests_total"}"#),
+        "{plan}"
+    );
+    let data = call("/api/v1/query", &[("stats", "all"), ("analyze", "true")])?;
+    let read = &data["stats"]["selectors"][0];
+    ensure!(read["plan"] == "push-down" && read["resolution"] == "raw", "{read}");
+    let series = read["series"].to_string();
+    ensure!(data["result"][0]["value"][1] == series, "{data}");
+    for member in ["bucketRequests", "bucketBytes", "bytes", "assignedBlocks"] {
+        ensure!(read[member].as_u64() > Some(0), "{member} of {read}");
+        ensure!(data["analysis"]["children"][0][member] == read[member], "{data}");
+    }
+    Ok(())
+}
+
 #[test]
 fn push_down_agrees_with_one_head_with_holes_and_during_a_join() -> anyhow::Result<()> {
     let reference = Reference::record(&Deployment::new()?.process("", 0)?.start()?)?;
     let deployment = Deployment::new()?;
-    let mut ring = deployment.ring(|_| Vec::new())?;
+    let mut ring = deployment.ring(|_| vec!["--cluster.fill-holes=false".to_owned()])?;
     let join = format!("--cluster.join={}", grpc(ring[0].launch()));
     // One member misses the late samples of both tenants, and stays in the ring with those holes.
     reference.data.write(&ring[2], false)?;
@@ -65,6 +97,7 @@ fn push_down_agrees_with_one_head_with_holes_and_during_a_join() -> anyhow::Resu
     let store = |number| deployment.process("store", number)?.start();
     let mut stores = vec![store(0)?, store(1)?];
     let querier = deployment.querier(1, &[&stores[0], &stores[1]])?;
+    check_explanation(&querier, reference.data.end)?;
     reference.check("two gateways", &querier, Exemplars::Absent)?;
     let shares = [total(&stores[..1], AGGREGATED)?, total(&stores[1..], AGGREGATED)?];
     // The blocks of two windows may go to different gateways, and then neither holds a whole series.

@@ -163,6 +163,14 @@ impl Evaluator<'_> {
                 }
                 continue;
             }
+            if op.is_comparison() && !binary.return_bool && !column.cells.has_histograms() {
+                let holds = |left, right| compare(op, left, right) == Some(true);
+                column.cells.retain_floats(|step, value| match swapped {
+                    false => holds(value, scalars.at(step)),
+                    true => holds(scalars.at(step), value),
+                });
+                continue;
+            }
             let mut cells = Cells::default();
             for (step, cell) in column.cells.iter() {
                 let scalar = Cell::Float(scalars.at(step));

@@ -234,6 +234,28 @@ impl Cells {
         }
     }
 
+    /// Keeps the floats for which `keep` holds. There are no histograms.
+    pub(crate) fn retain_floats(&mut self, keep: impl Fn(usize, f64) -> bool) {
+        let absent = f64::from_bits(ABSENT);
+        for (index, value) in self.values.iter_mut().enumerate() {
+            *value = if keep(self.first + index, *value) {
+                *value
+            } else {
+                absent
+            };
+        }
+        let is_present = |value: &f64| value.to_bits() != ABSENT;
+        self.values
+            .truncate(self.values.iter().rposition(is_present).map_or(0, |last| last + 1));
+        let leading = self.values.iter().position(is_present).unwrap_or(0);
+        self.values.drain(..leading);
+        self.first += leading;
+        // The budget counts cells, not capacity.
+        if self.values.len() < self.values.capacity() / 2 {
+            self.values.shrink_to_fit();
+        }
+    }
+
     /// What `combine` makes of the floats at steps where both have one; neither has histograms.
     pub(crate) fn combine_floats(&self, other: &Cells, combine: impl Fn(f64, f64) -> f64) -> Cells {
         let (mine, theirs) = (self.steps(), other.steps());
