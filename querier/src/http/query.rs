@@ -65,7 +65,11 @@ pub(super) async fn explain_range(State(querier): State<Arc<Querier>>, asked: As
 async fn plan_only(querier: &Querier, asked: &Asked, times: Times) -> Result<Answer, ApiError> {
     let evaluation = Evaluation::new(querier, asked, times, false)?;
     let (evaluated, reads) = Box::pin(observe(querier.env.clock.clone(), Depth::Plan, evaluation.run(times))).await;
-    let warnings = evaluated?.result.warnings;
+    let warnings = match evaluated {
+        // Without series, a parameter such as `scalar(k)` has no valid value.
+        Err(EvaluateError::Query(QueryError::Execution(_))) if !reads.is_empty() => Vec::new(),
+        evaluated => evaluated?.result.warnings,
+    };
     Ok(Answer::of(&explain::explanation(asked.first("query"), &reads)).warned(warnings))
 }
 

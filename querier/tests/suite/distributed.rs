@@ -236,6 +236,24 @@ async fn a_process_without_sessions_does_not_stop_the_push_down_to_others() {
     assert_eq!(cluster.count("fallbacks"), 0);
 }
 
+#[tokio::test]
+async fn a_replica_label_that_only_a_sidecar_adds_causes_no_fallback() {
+    let labelled = |(labels, samples): (Labels, _)| (labels.with("replica", "a"), samples);
+    let mut sidecar = Node::store(&[(
+        "a".to_owned(),
+        0,
+        counters(2, 0..11).into_iter().map(labelled).collect(),
+    )]);
+    sidecar.serves_sessions = false;
+    let cluster = Cluster::start(vec![Node::member(counters(30, 0..11)), sidecar]).await;
+    let reading = Reading {
+        replica_labels: ["replica".to_owned()].into(),
+        ..plain()
+    };
+    check(&cluster, "sum(m_total)", &reading).await;
+    assert_eq!((cluster.count("aggregated"), cluster.count("fallbacks")), (28, 0));
+}
+
 /// Three buckets each of 40 histograms, for two HA replicas.
 fn buckets() -> Data {
     let one = |number: i64| {

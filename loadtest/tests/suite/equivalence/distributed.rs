@@ -41,6 +41,10 @@ fn check_explanation(querier: &Server, at: i64) -> anyhow::Result<()> {
         selector.starts_with(r#"[push-down] {__name__="requests_total"}"#),
         "{plan}"
     );
+    let computed = [("query", "topk(scalar(up), up)")];
+    querier
+        .api()
+        .call::<serde_json::Value>("/api/v1/query_explain", &computed)?;
     let data = call("/api/v1/query", &[("stats", "all"), ("analyze", "true")])?;
     let read = &data["stats"]["selectors"][0];
     ensure!(read["plan"] == "push-down" && read["resolution"] == "raw", "{read}");

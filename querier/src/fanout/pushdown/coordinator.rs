@@ -65,6 +65,10 @@ impl TenantFanout {
     ) -> Outcome {
         let (nothing, mut unlimited) = (PushDown::default(), request.clone());
         (unlimited.sorted, unlimited.limit) = (false, 0);
+        // Replicas of another system may have other replica labels, and their order then depends on all labels.
+        if work.is_some_and(|work| work.deduplication.is_some()) && assignment.inputs.iter().any(Input::is_whole) {
+            unlimited.hints.labels = None;
+        }
         let opened = async {
             let set = (self.open_scans(&unlimited, work.unwrap_or(&nothing), assignment, planning)).await?;
             match set {
