@@ -8,7 +8,7 @@ use super::{
     },
     limit_of,
     places::Place,
-    portable::{EncodeChunks, portable},
+    portable::{EncodeChunks, Reader, portable},
 };
 use futures::{FutureExt as _, future::Either};
 use model::{
@@ -71,7 +71,7 @@ pub(super) struct Frames {
     range: TimeRange,
     labels_only: bool,
     /// `None` sends chunks as stored.
-    encode: Option<EncodeChunks>,
+    encode: Option<(EncodeChunks, Reader)>,
     /// The aggregates to send of downsampled chunks.
     aggregates: Vec<i32>,
     shard: Option<Shard>,
@@ -129,7 +129,11 @@ impl Frames {
             parts: VecDeque::new(),
             range: TimeRange::new(request.min_time, request.max_time),
             labels_only: request.skip_chunks,
-            encode: encode.filter(|_| !request.stored_chunks),
+            encode: encode.zip(Some(if request.stored_chunks {
+                Reader::Narthex
+            } else {
+                Reader::Thanos
+            })),
             aggregates: request.aggregates.clone(),
             shard,
             left,
@@ -246,7 +250,7 @@ impl Frames {
 fn wanted(
     samples: &dyn Samples,
     range: TimeRange,
-    encode: Option<EncodeChunks>,
+    encode: Option<(EncodeChunks, Reader)>,
     aggregates: &[i32],
 ) -> Result<Vec<Chunk>, Status> {
     let mut chunks = samples.chunks().map_err(|error| convert::status_of(&error))?;
@@ -254,7 +258,8 @@ fn wanted(
         .extract_if(.., |chunk| chunk.encoding == aggregate::ENCODING)
         .collect();
     chunks.retain(|chunk| range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time)));
-    if let Some(encode) = encode {
+    // Beside windows, a Narthex querier compares the chunks as they are stored.
+    if let Some(encode) = encode.filter(|(_, reader)| *reader == Reader::Thanos || downsampled.is_empty()) {
         chunks = portable(chunks, samples, range, encode).map_err(|error| convert::status_of(&error))?;
     }
     if !downsampled.is_empty() {

@@ -1,7 +1,8 @@
-//! Chunks that a Thanos querier reads correctly.
+//! Chunks that a querier reads as this process does.
 //!
 //! StoreAPI defines three encodings, while imported blocks may hold others. Thanos also skips the samples of a chunk
-//! that precede the end of the previous one, so overlapping chunks would hide late samples.
+//! that precede the end of the previous one, so overlapping chunks would hide late samples. A Narthex querier
+//! merges overlapping chunks, but cannot tell which of two conflicting values this process prefers.
 
 use model::{
     sample::SampleBuffer,
@@ -19,12 +20,20 @@ const ENCODINGS: RangeInclusive<u8> = 1..=3;
 /// Chunks decoded together. A group grows beyond this only while its chunks overlap.
 const GROUP_CHUNKS: usize = 64;
 
-/// Re-encodes the groups of `chunks` that overlap or have another encoding. `chunks` are those of `samples` in `range`.
+/// Who reads the chunks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reader {
+    Thanos,
+    /// It knows all encodings. The others keep start timestamps, which re-encoding would lose.
+    Narthex,
+}
+
+/// Re-encodes the groups of `chunks` that `reader` could misread. `chunks` are those of `samples` in `range`.
 pub(super) fn portable(
     chunks: Vec<Chunk>,
     samples: &dyn Samples,
     range: TimeRange,
-    encode: EncodeChunks,
+    (encode, reader): (EncodeChunks, Reader),
 ) -> Result<Vec<Chunk>, SelectError> {
     if is_portable(&chunks) {
         return Ok(chunks);
@@ -34,11 +43,11 @@ pub(super) fn portable(
         let (mut count, mut end) = (1, first.max_time);
         while let Some(next) = rest
             .get(count)
-            .filter(|next| count < GROUP_CHUNKS || next.min_time <= end)
+            .filter(|next| (reader == Reader::Thanos && count < GROUP_CHUNKS) || next.min_time <= end)
         {
             (count, end) = (count + 1, end.max(next.max_time));
         }
-        if is_portable(&rest[..count]) {
+        if is_portable(&rest[..count]) || (reader == Reader::Narthex && !has_known_encodings(&rest[..count])) {
             out.extend_from_slice(&rest[..count]);
         } else {
             buffer.clear();
@@ -54,8 +63,11 @@ pub(super) fn portable(
 }
 
 fn is_portable(chunks: &[Chunk]) -> bool {
+    has_known_encodings(chunks) && chunks.windows(2).all(|pair| pair[0].max_time < pair[1].min_time)
+}
+
+fn has_known_encodings(chunks: &[Chunk]) -> bool {
     chunks.iter().all(|chunk| ENCODINGS.contains(&chunk.encoding))
-        && chunks.windows(2).all(|pair| pair[0].max_time < pair[1].min_time)
 }
 
 #[cfg(test)]
@@ -92,6 +104,15 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_narthex_querier_gets_only_overlaps_resolved() {
+        let kept = [chunk(0, 5, 1), chunk(6, 7, 4), chunk(7, 8, 1)];
+        let stored = Ends([&kept[..], &[chunk(10, 12, 1), chunk(10, 11, 1)]].concat());
+        let encode: EncodeChunks = |buffer| vec![chunk(buffer.timestamps[0], buffer.timestamps[2], 2)];
+        let sent = portable(stored.0.clone(), &stored, TimeRange::ALL, (encode, Reader::Narthex)).unwrap();
+        assert_eq!(sent, [&kept[..], &[chunk(10, 12, 2)]].concat());
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
@@ -104,7 +125,7 @@ mod tests {
             }
             let range = TimeRange::new(3, 1992);
             let encode: EncodeChunks = |buffer| buffer.timestamps.iter().map(|at| chunk(*at, *at, 1)).collect();
-            let sent = portable(stored.0.clone(), &stored, range, encode).unwrap();
+            let sent = portable(stored.0.clone(), &stored, range, (encode, Reader::Thanos)).unwrap();
             prop_assert!(sent.iter().all(|chunk| chunk.encoding <= 3));
             prop_assert!(sent.is_sorted_by(|a, b| a.max_time < b.min_time));
             prop_assert_eq!(times(&sent, range), times(&stored.0, range));

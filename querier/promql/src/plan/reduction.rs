@@ -7,10 +7,7 @@ use super::{
     needed::{self, is_range_function},
     subquery_grid,
 };
-use crate::{
-    ast::{AggregateOp, Function, Span, ValueType},
-    function::math,
-};
+use crate::ast::{AggregateOp, Function, Span, ValueType};
 use model::{label::METRIC_NAME, matcher::MatchOp};
 
 /// An aggregation over one selection.
@@ -184,7 +181,10 @@ fn reads_buckets(function: Function) -> bool {
 fn is_series_wise(function: Function) -> bool {
     use Function as F;
     is_range_function(function)
-        || math::of_one(function).is_some()
+        || matches!(
+            function,
+            F::Abs | F::Ceil | F::Floor | F::Sgn | F::Exp | F::Ln | F::Log2 | F::Log10 | F::Sqrt
+        )
         || matches!(function, F::Round | F::Clamp | F::ClampMin | F::ClampMax)
         || matches!(
             function,
