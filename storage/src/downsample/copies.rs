@@ -139,6 +139,18 @@ fn could_contain(whole: &Window, part: &Window) -> bool {
     is_identical(whole, part) || (others > 0.0 && !exceeds(part, whole) && !is_impossible && has_extremes())
 }
 
+/// The windows for which only their value suggests that one or two `raw` samples repeat them. A window with a single
+/// sample does not record its time, so a new sample of that value looks the same.
+pub(super) fn matched_by_value(coarse: Run<'_>, raw: &[Window]) -> Vec<TimeRange> {
+    let (ends, schedule) = (coarse.ends(), coarse.schedule());
+    let is_known = |at: Timestamp| ends.contains(&Some(at)) || schedule.as_ref().is_some_and(|of| of.has(at));
+    if raw.len() > 2 || raw.iter().any(|sample| is_known(sample.span.max)) {
+        return Vec::new();
+    }
+    let is_matched = |own: &&Window| own.count == 1.0 && raw.iter().any(|sample| own.span.overlaps(sample.span));
+    coarse.windows.iter().filter(is_matched).map(|own| own.span).collect()
+}
+
 /// Whether two runs hold the same samples where they overlap. `coarse` is not raw, and not finer than `fine`.
 /// `has_backfill` is whether backfill has been added to one of them, so that its ends no longer show all schedules.
 pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>, has_backfill: bool) -> bool {

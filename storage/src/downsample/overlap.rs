@@ -8,7 +8,7 @@
 //! 3. The same scheduling chooses among HA replicas.
 
 use super::{
-    copies::{Run, are_copies},
+    copies::{Run, are_copies, matched_by_value},
     counter::{self, Spacing},
     part::{AggregateChunk, Piece, Projection, Window, read_raw},
     uncertain,
@@ -216,8 +216,13 @@ impl Overlapping {
                     Some(_) => are_copies(run(a), run(b), self.has_backfill),
                     None => {
                         let (windows, resolution) = (within(&members[b], own.span), 0);
-                        let raw = Run { windows, resolution };
-                        !windows.is_empty() && (was_added(a, raw) || are_copies(run(a), raw, false))
+                        let stretch = Run { windows, resolution };
+                        let is_known = !windows.is_empty() && was_added(a, stretch);
+                        let is_alike = !windows.is_empty() && !is_known && are_copies(run(a), stretch, false);
+                        if is_alike {
+                            uncertain.extend(matched_by_value(run(a), within(raw, own.span)));
+                        }
+                        is_known || is_alike
                     }
                 };
                 if is_copy {

@@ -329,6 +329,14 @@ fn a_constant_series_on_a_second_schedule_is_added() {
 }
 
 #[test]
+fn a_late_sample_that_equals_the_only_one_of_its_window_warns() {
+    let stored = ones([0, 7, 21, 33, 58, 71].into_iter(), 7);
+    let chunks = downsample(&floats(stored.clone()), RESOLUTION_5M).unwrap();
+    assert_eq!(counted(&chunks, &ones([22].into_iter(), 40)), (6.0, true));
+    assert_eq!(counted(&chunks, &stored), (6.0, false));
+}
+
+#[test]
 fn a_ring_copy_of_added_backfill_counts_once_or_warns() {
     let stored = floats(ones((0..62).chain(98..131).chain(134..200).chain(210..240), 7));
     let late = ones((62..98).chain(131..134).chain(200..210), 27);
