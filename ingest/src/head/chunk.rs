@@ -155,6 +155,17 @@ impl Hot {
         2 + usize::from(self.words) * 8 + usize::from(self.register_bits.div_ceil(8))
     }
 
+    /// [`Self::must_cut`] when the end is predicted. Out of line, to keep the registers of the append path free.
+    #[cold]
+    #[inline(never)]
+    fn predict_and_check(&mut self, at: Timestamp) -> bool {
+        self.end = match self.is_replicated {
+            true => aligned_end(self.open_begin(), self.span),
+            false => predict_end(self.span, self.end, self.number),
+        };
+        at.saturating_sub(self.open_begin()) >= i64::from(self.end)
+    }
+
     /// Whether the open chunk must end before a sample at `at`. Chunks are about as long as Prometheus's, so that blocks look like its own.
     #[inline(always)]
     pub(crate) fn must_cut(&mut self, at: Timestamp) -> bool {
@@ -165,10 +176,7 @@ impl Hot {
             return true;
         }
         if self.count == PREDICT_AT {
-            self.end = match self.is_replicated {
-                true => aligned_end(self.open_begin(), self.span),
-                false => predict_end(self.span, self.end, self.number),
-            };
+            return self.predict_and_check(at);
         }
         at.saturating_sub(self.open_begin()) >= i64::from(self.end) || self.count >= SAMPLES_MAX
     }
