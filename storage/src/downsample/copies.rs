@@ -139,19 +139,12 @@ fn could_contain(whole: &Window, part: &Window) -> bool {
     is_identical(whole, part) || (others > 0.0 && !exceeds(part, whole) && !is_impossible && has_extremes())
 }
 
-fn share_an_extreme(a: &Window, b: &Window) -> bool {
-    [a.min, a.max].iter().any(|value| [b.min, b.max].contains(value))
-}
-
 /// The windows for which only their value suggests that one or two `raw` samples repeat them. A window with a single
-/// sample does not record its time, so a new sample of that value looks the same, unless the series never repeats one.
+/// sample does not record its time, so a new sample of that value looks the same.
 pub(super) fn matched_by_value(coarse: Run<'_>, raw: &[Window]) -> Vec<TimeRange> {
     let (ends, schedule) = (coarse.ends(), coarse.schedule());
     let is_known = |at: Timestamp| ends.contains(&Some(at)) || schedule.as_ref().is_some_and(|of| of.has(at));
-    let always_changes = coarse.windows.len() >= STEADY_WINDOWS_MIN
-        && coarse.windows.iter().all(|own| own.count == 1.0 || own.min < own.max)
-        && (coarse.windows.windows(2)).all(|pair| !share_an_extreme(&pair[0], &pair[1]));
-    if always_changes || raw.len() > 2 || raw.iter().any(|sample| is_known(sample.span.max)) {
+    if raw.len() > 2 || raw.iter().any(|sample| is_known(sample.span.max)) {
         return Vec::new();
     }
     let is_matched = |own: &&Window| own.count == 1.0 && raw.iter().any(|sample| own.span.overlaps(sample.span));

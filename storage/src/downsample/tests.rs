@@ -334,10 +334,6 @@ fn a_late_sample_that_equals_the_only_one_of_its_window_warns() {
     let chunks = downsample(&floats(stored.clone()), RESOLUTION_5M).unwrap();
     assert_eq!(counted(&chunks, &ones([22].into_iter(), 40)), (6.0, true));
     assert_eq!(counted(&chunks, &stored), (6.0, false));
-    // In a series that changes with every sample, an equal value is the same sample.
-    let rising = Vec::from_iter((0..16).map(|index| ((index * 9 + index % 3) * 60_000, index as f64)));
-    let chunks = downsample(&floats(rising.clone()), RESOLUTION_5M).unwrap();
-    assert_eq!(counted(&chunks, &rising[7..8]), (16.0, false));
 }
 
 #[test]
