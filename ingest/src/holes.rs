@@ -290,7 +290,7 @@ fn agreed(copies: &[Vec<ChunkData<'_>>], quorum: usize) -> Vec<Sample> {
 struct Filler<'a> {
     core: &'a Core,
     batch: WriteBatch,
-    /// Covers the batch and the series at hand.
+    /// Covers the batch and the current series.
     charge: Charge,
     /// The oldest inserted sample of each two-hour window.
     windows: BTreeMap<Timestamp, Timestamp>,

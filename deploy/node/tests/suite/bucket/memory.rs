@@ -22,7 +22,7 @@ const CACHE_BYTES: usize = 16 << 20;
 /// Most memory that a store may ever have besides its cache, whatever one asks of it.
 const PROCESS_BYTES: usize = 50_000_000;
 
-/// What all questions together may hold, as it is set here: the bound when many ask.
+/// The memory limit that this test sets for all concurrent queries.
 const QUERIES_BYTES: usize = 16 << 20;
 
 /// Questions over everything at the same time.
