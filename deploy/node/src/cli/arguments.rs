@@ -81,6 +81,7 @@ pub(super) fn prepared(command: Command) -> Command {
 /// Whether a tool accepts `flag` only because it shares a group of flags with other subcommands.
 fn ignores(tool: &str, flag: &str) -> bool {
     match tool {
+        _ if settings::thanos::is_compat_flag(flag) => tool == "import",
         "sidecar" => !settings::sidecar::uses(flag),
         _ if settings::sidecar::is_sidecar_flag(flag) => true,
         "import" => !import::uses(flag),

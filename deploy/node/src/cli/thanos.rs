@@ -111,6 +111,9 @@ pub(super) fn translate(root: &Command, arguments: Vec<OsString>) -> Result<Tran
     if line.is_thanos {
         keep_meaning(name, &mut line);
         add_defaults(name, &mut line)?;
+        if line.arg("compat.thanos").is_some() && !line.is_set("compat.thanos") {
+            line.set("compat.thanos", "true");
+        }
     }
     let words = native_path
         .into_iter()

@@ -82,6 +82,10 @@ pub struct ServerSettings {
     #[command(flatten)]
     pub sidecar: super::SidecarSettings,
 
+    /// Compatibility with Thanos.
+    #[command(flatten)]
+    pub thanos: super::ThanosSettings,
+
     /// The flags that were set by argument, variable or file, without their dashes.
     #[arg(skip)]
     pub given: Vec<String>,
@@ -92,6 +96,11 @@ pub struct ServerSettings {
 }
 
 impl ServerSettings {
+    /// Whether the process has a Thanos command line.
+    pub fn is_thanos(&self) -> bool {
+        self.thanos.is_thanos
+    }
+
     /// Names and values for the status routes.
     pub fn shown(&self) -> Vec<(String, String)> {
         let mut shown = self.values.clone();

@@ -45,6 +45,7 @@ fn native(line: &str) -> String {
         .join(" ".as_ref())
         .into_string()
         .unwrap()
+        .replace(" --compat.thanos=true", "")
 }
 
 fn file(line: &str, flag: &str) -> Value {
