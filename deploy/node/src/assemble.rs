@@ -72,6 +72,8 @@ pub struct Assembly {
     pub(crate) ruler: Option<Arc<::rules::ruler::Ruler>>,
     /// What `--remote-write.address` serves.
     pub(crate) write_front: Option<(Front, Arc<Web>)>,
+    /// Takes the writes of Thanos receivers.
+    pub(crate) take_write: Option<proto::grpc::thanos_write::TakeWrite>,
 }
 
 /// Where a process listens.
@@ -279,11 +281,12 @@ impl Build<'_> {
             false => router,
         };
         // From Thanos samples come over gRPC, placed already or not.
-        let thanos = membership.as_ref().zip(receiver.clone()).map(|(membership, receiver)| {
+        let take_write = membership.as_ref().zip(receiver.clone()).map(|(membership, receiver)| {
             let near = receiver.beside(membership.near());
-            let store = WriteableStore::new(receiver::thanos::taker(receiver, near));
-            (membership, store.with_memory(self.env.memory().clone()))
+            receiver::thanos::taker(receiver, near)
         });
+        let store = |take| WriteableStore::new(take).with_memory(self.env.memory().clone());
+        let thanos = membership.as_ref().zip(take_write.clone().map(store));
         let tracing = &self.settings.tracing;
         let front = Front {
             router: tenancy::guard(trace_requests(router, tracing), tenancy, &web, &self.env)?,
@@ -302,6 +305,7 @@ impl Build<'_> {
             membership,
             ruler: None,
             write_front,
+            take_write,
         })
     }
 }

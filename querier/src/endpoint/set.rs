@@ -93,6 +93,11 @@ impl EndpointSet {
     /// Makes the set hold exactly `addresses`. Those that stay keep their connection. An address that cannot be one is left out and
     /// named in a warning.
     pub fn update(&self, addresses: &BTreeSet<String>) {
+        self.update_with(addresses, |_, _| {});
+    }
+
+    /// Like [`Self::update`]; `adjust` changes the settings of each new endpoint.
+    pub(super) fn update_with(&self, addresses: &BTreeSet<String>, adjust: impl Fn(&str, &mut EndpointSettings)) {
         let mut held = self.held.lock();
         let before = held.len();
         held.retain(|address, _| addresses.contains(address));
@@ -102,7 +107,9 @@ impl EndpointSet {
             if held.contains_key(address) {
                 continue;
             }
-            match Endpoint::verified(address, self.settings.clone(), &self.env, self.verifier.get().cloned()) {
+            let mut settings = self.settings.clone();
+            adjust(address, &mut settings);
+            match Endpoint::verified(address, settings, &self.env, self.verifier.get().cloned()) {
                 Ok(endpoint) => {
                     tracing::info!(address, "new endpoint");
                     held.insert(address.clone(), endpoint);

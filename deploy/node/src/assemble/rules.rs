@@ -76,14 +76,13 @@ fn load(settings: &ServerSettings, env: &Env) -> anyhow::Result<Loaded> {
         .as_ref()
         .map(|path| relabel_rules(&reload::read(env, path)?));
     let write_relabel = |node: &Node| relabel_rules(&node.to_yaml()).map(Into::into);
-    let destinations = (flags.remote_write_config_file.as_ref()).map(|path| {
-        remote_write::Destination::parse_all(
-            &reload::read(env, path)?,
-            &labels::visible(settings)?,
-            &write_relabel,
-            env,
-        )
-    });
+    let text = (flags.remote_write_config_file.as_ref()).map(|path| reload::read(env, path));
+    let text = text.transpose().context("--remote-write.config-file")?;
+    if text.as_ref().is_some_and(|text| text.trim().is_empty()) {
+        tracing::warn!("--remote-write.config-file is empty, so rule output is stored locally");
+    }
+    let destinations = (text.filter(|text| !text.trim().is_empty()))
+        .map(|text| remote_write::Destination::parse_all(&text, &labels::visible(settings)?, &write_relabel, env));
     Ok(Loaded {
         files: RuleFiles {
             patterns: flags.rule_files.clone(),

@@ -134,6 +134,7 @@ pub(crate) fn assemble_sidecar(
         membership: None,
         ruler: None,
         write_front: None,
+        take_write: None,
     };
     Ok((assembly, Box::pin(async move { sidecar.follow().await })))
 }
