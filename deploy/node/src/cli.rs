@@ -74,6 +74,8 @@ enum Tool {
     /// Test rules
     #[command(subcommand)]
     Rules(tools::rules::RulesTool),
+    /// Validate rule files, with the flags of `thanos tools rules-check`
+    RulesCheck(tools::rules::Patterns),
     /// Copy a running node or cluster to another bucket; a repeated run copies only what is new
     Backup(Box<tools::backup::Backup>),
     /// Bring back a backup, or one tenant or time range of it
@@ -100,10 +102,16 @@ enum Check {
 pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode> {
     // One TLS stack for everything in the process; an error means that it was installed before, which is as good.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let arguments = match arguments::parse(CommandLine::command(), arguments.collect()) {
+    let mut arguments = match arguments::parse(CommandLine::command(), arguments.collect()) {
         Ok(arguments) => arguments,
         Err(error) => error.downcast::<clap::Error>()?.exit(),
     };
+    if matches!(arguments.matches.subcommand_name(), Some("tools" | "compact")) {
+        let command = arguments::prepared(CommandLine::command());
+        arguments
+            .warnings
+            .extend(tools::owner::adopt(&command, &arguments.matches));
+    }
     let start_tool = || {
         banner::start_tool_logging();
         warn(&arguments.warnings);
@@ -147,6 +155,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
         }
         Some(Command::Tools(Tool::Released(tool))) => return tool.run(&start_tool()?),
         Some(Command::Tools(Tool::Rules(tool))) => return Ok(start_tool()?.block_on(tool.run())),
+        Some(Command::Tools(Tool::RulesCheck(tool))) => return Ok(start_tool()?.block_on(tool.check())),
         Some(Command::Tools(Tool::Backup(tool))) => {
             let runtime = start_tool()?;
             return runtime.block_on(tool.run(&env::real(runtime.handle().clone())));

@@ -15,6 +15,7 @@ mod transfer;
 pub(crate) mod backup;
 pub(crate) mod restore;
 pub(crate) mod maintenance;
+pub(crate) mod owner;
 
 use clap::Subcommand;
 use std::process::ExitCode;

@@ -14,6 +14,7 @@ mod frontend;
 mod first_minutes;
 mod full_disk;
 mod history;
+mod import;
 mod interop;
 mod ledger;
 mod long_term;

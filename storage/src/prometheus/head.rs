@@ -1,21 +1,24 @@
-//! The head of a Prometheus, put together from its logs.
+//! Replays the head of a Prometheus in one pass, by the rules that it applies at a restart: head chunks, the WAL's
+//! checkpoint and segments, then the out-of-order log. One rule differs: Prometheus discards all that follows a damaged
+//! record, and this goes on with the next page.
 
 use super::{
     frames::{Decompress, WalCompression, read_segment},
+    head_chunks::{self, HeadChunk},
     records::{Entry, Unread, read_record},
+    series::{HeadSeries, Mapped, Value, samples_in},
+    summary::{Skip, Summary},
 };
 use model::{
-    env::Fs,
-    histogram::Histogram,
+    env::{Entry as DirEntry, Fs},
     label::Labels,
-    sample::{HistogramSample, SampleBuffer},
+    sample::SampleBuffer,
     time::{TimeRange, Timestamp},
 };
 use std::{
     collections::{BTreeMap, HashMap},
     io,
     path::{Path, PathBuf},
-    sync::Arc,
 };
 
 /// What reading the logs met.
@@ -35,190 +38,279 @@ pub struct HeadReport {
     pub span: Option<(Timestamp, Timestamp)>,
 }
 
-/// The samples of a series as they come.
-#[derive(Debug, Default)]
-struct Gathered {
-    floats: Vec<(Timestamp, f64)>,
-    histograms: Vec<(Timestamp, Arc<Histogram>)>,
-}
-
-/// Reads the samples in `range` that the logs in a data folder of Prometheus hold, by series. Memory is about 16 bytes for a float;
-/// `range` keeps it in bounds. `decompress` undoes what Prometheus compressed.
+/// Reads the samples in `range` of the head in a data folder of Prometheus, by series, as if it had no blocks. The
+/// result takes about 16 bytes for a float. `decompress` undoes what Prometheus compressed.
 pub fn read_head(
     fs: &dyn Fs,
     data: &Path,
     range: TimeRange,
     mut decompress: impl FnMut(WalCompression, &[u8]) -> Option<Vec<u8>>,
 ) -> io::Result<(BTreeMap<Labels, SampleBuffer>, HeadReport)> {
-    let mut reader = Reader {
-        range,
-        ..Reader::default()
+    let mut all = BTreeMap::new();
+    let (report, _) = replay(fs, data, Timestamp::MIN, &mut decompress, |labels, samples| {
+        let samples = part(samples, range);
+        if !samples.is_empty() {
+            all.insert(labels.clone(), samples);
+        }
+    })?;
+    Ok((all, report))
+}
+
+/// The samples within a range.
+pub(super) fn part(samples: &SampleBuffer, range: TimeRange) -> SampleBuffer {
+    let (times, histograms) = (&samples.timestamps, &samples.histograms);
+    let floats = times.partition_point(|&at| at < range.min)..times.partition_point(|&at| at <= range.max);
+    let within = histograms.partition_point(|sample| sample.at < range.min)
+        ..histograms.partition_point(|sample| sample.at <= range.max);
+    SampleBuffer {
+        timestamps: times.get(floats.clone()).unwrap_or_default().to_vec(),
+        values: samples.values.get(floats).unwrap_or_default().to_vec(),
+        starts: Vec::new(),
+        histograms: histograms.get(within).unwrap_or_default().to_vec(),
+    }
+}
+
+/// Visits each series of the head once. In-order samples before `min_time` are left to the blocks.
+pub(super) fn replay(
+    fs: &dyn Fs,
+    data: &Path,
+    min_time: Timestamp,
+    decompress: &mut Decompress<'_>,
+    mut visit: impl FnMut(&Labels, &SampleBuffer),
+) -> io::Result<(HeadReport, Summary)> {
+    let mut replay = Replay {
+        min_time,
+        ..Replay::default()
     };
-    for log in ["wal", "wbl"] {
-        for segment in segments(fs, &data.join(log), &mut reader.report)? {
-            reader.segment(fs, &segment, &mut decompress)?;
+    replay.load_chunks(fs, &data.join("chunks_head"))?;
+    for (name, log) in [("wal", Log::InOrder), ("wbl", Log::OutOfOrder)] {
+        for segment in segments(fs, &data.join(name), log, &mut replay.report)? {
+            replay.segment(fs, &segment, log, decompress)?;
         }
     }
-    Ok(reader.finish())
+    let (mut report, mut summary) = (replay.report, replay.summary);
+    summary.skip(Skip::UnknownSeries, replay.mapped.values().map(Mapped::samples).sum());
+    for series in replay.series {
+        let (labels, samples, error) = series.finish(&mut summary);
+        report
+            .damage
+            .extend(error.map(|error| format!("a head chunk of {labels}: {error}")));
+        if !samples.is_empty() {
+            visit(&labels, &samples);
+        }
+    }
+    report.samples_of_unknown_series = summary.skipped(Skip::UnknownSeries);
+    Ok((report, summary))
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Log {
+    InOrder,
+    OutOfOrder,
+}
+
+/// The entries whose name is `prefix` and a number, ascending.
+fn numbered(entries: &[DirEntry], dir: &Path, prefix: &str) -> Vec<(u64, PathBuf)> {
+    let number = |entry: &DirEntry| Some((entry.name.strip_prefix(prefix)?.parse().ok()?, dir.join(&entry.name)));
+    let mut found: Vec<_> = entries.iter().filter_map(number).collect();
+    found.sort_unstable();
+    found
+}
+
+fn list(fs: &dyn Fs, dir: &Path) -> io::Result<Vec<DirEntry>> {
+    match fs.list(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries,
+    }
 }
 
 /// The segments of a log in the order in which they are to be read: those of the newest checkpoint, then those behind it.
-fn segments(fs: &dyn Fs, log: &Path, report: &mut HeadReport) -> io::Result<Vec<PathBuf>> {
-    let entries = match fs.list(log) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(error),
-    };
-    let number = |name: &str| (name.len() >= 8).then(|| name.parse::<u64>().ok()).flatten();
-    let checkpoint = |name: &str| number(name.strip_prefix("checkpoint.")?);
-    let newest = entries
-        .iter()
-        .filter(|entry| entry.is_dir)
-        .filter_map(|entry| checkpoint(&entry.name))
-        .max();
-    let mut paths = Vec::new();
-    if let Some(newest) = newest {
-        let dir = log.join(format!("checkpoint.{newest:08}"));
-        let inside = fs.list(&dir)?.into_iter().filter(|entry| number(&entry.name).is_some());
-        paths.extend(inside.map(|entry| dir.join(entry.name)));
+fn segments(fs: &dyn Fs, dir: &Path, log: Log, report: &mut HeadReport) -> io::Result<Vec<PathBuf>> {
+    let entries = list(fs, dir)?;
+    let (mut paths, mut segments) = (Vec::new(), numbered(&entries, dir, ""));
+    // The out-of-order log is truncated without a checkpoint.
+    let mut expected = (log == Log::InOrder).then_some(0);
+    if let Some((newest, checkpoint)) = numbered(&entries, dir, "checkpoint.").pop() {
+        let inside = numbered(&fs.list(&checkpoint)?, &checkpoint, "");
+        paths.extend(inside.into_iter().map(|(_, path)| path));
+        segments.retain(|(number, _)| *number > newest);
+        expected = newest.checked_add(1);
     }
-    let mut numbers: Vec<u64> = entries
-        .iter()
-        .filter(|entry| !entry.is_dir)
-        .filter_map(|entry| number(&entry.name))
-        .filter(|number| newest.is_none_or(|newest| *number > newest))
-        .collect();
-    numbers.sort_unstable();
-    for pair in numbers.windows(2).filter(|pair| pair[0] + 1 != pair[1]) {
-        report
-            .damage
-            .push(format!("{}: segment {:08} is missing", log.display(), pair[0] + 1));
+    for (number, path) in segments {
+        if let Some(missing) = expected.filter(|expected| *expected != number) {
+            report
+                .damage
+                .push(format!("{}: segment {missing:08} is missing", dir.display()));
+        }
+        expected = number.checked_add(1);
+        paths.push(path);
     }
-    paths.extend(numbers.into_iter().map(|number| log.join(format!("{number:08}"))));
     Ok(paths)
 }
 
-struct Reader {
-    range: TimeRange,
-    labels: HashMap<u64, Labels>,
-    gathered: HashMap<Labels, Gathered>,
+#[derive(Default)]
+struct Replay {
+    min_time: Timestamp,
+    /// Head chunks by series reference, until a series record claims them.
+    mapped: HashMap<u64, Mapped>,
+    series: Vec<HeadSeries>,
+    /// Indexes into `series`. One series can have several references.
+    by_reference: HashMap<u64, usize>,
+    by_labels: HashMap<Labels, usize>,
     report: HeadReport,
+    summary: Summary,
 }
 
-impl Default for Reader {
-    fn default() -> Self {
-        Self {
-            range: TimeRange::ALL,
-            labels: HashMap::new(),
-            gathered: HashMap::new(),
-            report: HeadReport::default(),
+impl Replay {
+    fn load_chunks(&mut self, fs: &dyn Fs, dir: &Path) -> io::Result<()> {
+        let mut is_whole = true;
+        for (_, path) in numbered(&list(fs, dir)?, dir, "") {
+            // In-order chunks behind a gap would hide the WAL's samples in that gap.
+            let trusts_order = is_whole;
+            let is_readable = head_chunks::read_file(&fs.map(&path)?, |chunk| {
+                if trusts_order || chunk.is_out_of_order {
+                    self.add_chunk(chunk);
+                }
+            });
+            if !is_readable {
+                is_whole = false;
+                let note = format!(
+                    "{} is damaged; its later chunks are rebuilt from the logs",
+                    path.display()
+                );
+                self.summary.notes.push(note);
+            }
+        }
+        Ok(())
+    }
+
+    fn add_chunk(
+        &mut self,
+        HeadChunk {
+            reference,
+            is_out_of_order,
+            chunk,
+        }: HeadChunk,
+    ) {
+        let samples = samples_in(&chunk);
+        self.summary.chunk_samples += samples;
+        if !is_out_of_order && chunk.max_time < self.min_time {
+            return self.summary.skip(Skip::InBlocks, samples);
+        }
+        let mapped = self.mapped.entry(reference).or_default();
+        if is_out_of_order {
+            mapped.out_of_order.push(chunk);
+        } else if mapped
+            .in_order
+            .last()
+            .is_some_and(|last| last.max_time >= chunk.min_time)
+        {
+            self.summary.skip(Skip::Copy, samples);
+        } else {
+            mapped.in_order.push(chunk);
         }
     }
-}
 
-impl Reader {
-    fn segment(&mut self, fs: &dyn Fs, path: &Path, decompress: &mut Decompress<'_>) -> io::Result<()> {
+    fn segment(&mut self, fs: &dyn Fs, path: &Path, log: Log, decompress: &mut Decompress<'_>) -> io::Result<()> {
         let bytes = fs.map(path)?;
         self.report.segments += 1;
         let mut wrong = 0u64;
         let damage = read_segment(&bytes, decompress, |record| {
             self.report.records += 1;
-            match read_record(record, |entry| self.entry(entry)) {
+            match read_record(record, |entry| self.entry(log, entry)) {
                 Ok(()) => {}
                 Err(Unread::Passed) => self.report.records_passed += 1,
                 Err(Unread::Damaged) => wrong += 1,
+                Err(Unread::Unknown(kind)) => {
+                    self.report.records_passed += 1;
+                    let text = format!("{}: records of the unknown type {kind}", path.display());
+                    if !self.report.damage.contains(&text) {
+                        self.report.damage.push(text);
+                    }
+                }
             }
         });
-        let places = damage.places + wrong;
+        let (places, path) = (damage.places + wrong, path.display());
         if places > 0 {
-            let path = path.display();
             self.report
                 .damage
                 .push(format!("{path}: {places} regions cannot be read"));
         }
         if damage.torn {
-            let text = format!("{}: ends inside a record", path.display());
-            self.report.damage.push(text);
+            self.report.damage.push(format!("{path}: ends inside a record"));
         }
         Ok(())
     }
 
-    fn entry(&mut self, entry: Entry) {
+    fn entry(&mut self, log: Log, entry: Entry) {
         match entry {
-            Entry::Series { reference, labels } => {
-                self.labels.insert(reference, labels);
-            }
-            Entry::Float { reference, at, value } => {
-                if let Some(gathered) = self.gathered(reference, at) {
-                    gathered.floats.push((at, value));
-                }
-            }
+            Entry::Series { reference, labels } => self.create(reference, labels),
+            Entry::Float { reference, at, value } => self.sample(log, reference, at, Value::Float(value)),
             Entry::Histogram {
                 reference,
                 at,
                 histogram,
             } => {
-                if let Some(gathered) = self.gathered(reference, at) {
-                    gathered.histograms.push((at, Arc::new(*histogram)));
-                }
+                self.sample(log, reference, at, Value::Histogram(histogram.into()));
             }
-            Entry::Tombstone { reference, range } => {
-                // What comes behind a deletion stays.
-                let labels = self.labels.get(&reference);
-                if let Some(gathered) = labels.and_then(|labels| self.gathered.get_mut(labels)) {
-                    gathered.floats.retain(|(at, _)| !range.contains(*at));
-                    gathered.histograms.retain(|(at, _)| !range.contains(*at));
-                }
-            }
+            Entry::Tombstone { reference, range } => self.delete(reference, range),
         }
     }
 
-    fn gathered(&mut self, reference: u64, at: Timestamp) -> Option<&mut Gathered> {
+    /// A second record for the same labels means that the series had left the head, so its earlier samples go.
+    fn create(&mut self, reference: u64, labels: Labels) {
+        let (all, mapped) = (&mut self.series, self.mapped.remove(&reference));
+        let index = *self.by_labels.entry(labels).or_insert_with_key(|labels| {
+            all.push(HeadSeries::new(labels.clone(), reference));
+            all.len() - 1
+        });
+        let (series, is_known) = (
+            &mut all[index],
+            self.by_reference.insert(reference, index) == Some(index),
+        );
+        if is_known && series.reference == reference {
+            return;
+        }
+        series.reference = reference;
+        self.summary
+            .skip(Skip::Evicted, series.reset(mapped.unwrap_or_default()));
+    }
+
+    fn sample(&mut self, log: Log, reference: u64, at: Timestamp, value: Value) {
         let (oldest, newest) = self.report.span.unwrap_or((at, at));
         self.report.span = Some((oldest.min(at), newest.max(at)));
-        if !self.range.contains(at) {
-            return None;
+        match log {
+            Log::InOrder => self.summary.wal_samples += 1,
+            Log::OutOfOrder => self.summary.out_of_order_samples += 1,
         }
-        let Some(labels) = self.labels.get(&reference) else {
-            self.report.samples_of_unknown_series += 1;
-            return None;
+        let series = self.by_reference.get(&reference).map(|&index| &mut self.series[index]);
+        let result = match (log, series) {
+            (Log::InOrder, _) if at < self.min_time => Err(Skip::InBlocks),
+            (_, None) => Err(Skip::UnknownSeries),
+            (_, Some(series)) if series.is_evicted => Err(Skip::Evicted),
+            (Log::InOrder, Some(series)) => series.append(at, &value),
+            (Log::OutOfOrder, Some(series)) => {
+                series.insert(at, value);
+                Ok(())
+            }
         };
-        if !self.gathered.contains_key(labels) {
-            self.gathered.insert(labels.clone(), Gathered::default());
+        if let Err(reason) = result {
+            self.summary.skip(reason, 1);
         }
-        self.gathered.get_mut(labels)
     }
 
-    fn finish(self) -> (BTreeMap<Labels, SampleBuffer>, HeadReport) {
-        let series = self
-            .gathered
-            .into_iter()
-            .map(|(labels, gathered)| (labels, gathered.finish()));
-        (series.filter(|(_, samples)| !samples.is_empty()).collect(), self.report)
-    }
-}
-
-impl Gathered {
-    /// Ascending, no timestamp twice: checkpoint and segments may hold the same sample, and the first one counts.
-    fn finish(mut self) -> SampleBuffer {
-        self.floats.sort_by_key(|(at, _)| *at);
-        self.floats.dedup_by_key(|(at, _)| *at);
-        self.histograms.sort_by_key(|(at, _)| *at);
-        self.histograms.dedup_by_key(|(at, _)| *at);
-        let mut samples = SampleBuffer::default();
-        for (at, value) in self.floats {
-            samples.push_float(at, value);
+    fn delete(&mut self, reference: u64, range: TimeRange) {
+        let Some(series) = self.by_reference.get(&reference).map(|&index| &mut self.series[index]) else {
+            return;
+        };
+        // Prometheus logs the whole range when it moves a stale series to a block. A later record starts a new series.
+        if (range.min, range.max) == (Timestamp::MIN, Timestamp::MAX) {
+            if !std::mem::replace(&mut series.is_evicted, true) {
+                self.by_labels.remove(&series.labels);
+                self.summary.skip(Skip::Evicted, series.reset(Mapped::default()));
+            }
+        } else if range.max >= self.min_time {
+            series.tombstones.push(range);
         }
-        let has_float = |at: Timestamp| samples.timestamps.binary_search(&at).is_ok();
-        let histograms = self.histograms.into_iter().filter(|(at, _)| !has_float(*at));
-        let histograms: Vec<_> = histograms
-            .map(|(at, histogram)| HistogramSample {
-                at,
-                start: 0,
-                histogram,
-            })
-            .collect();
-        samples.histograms = histograms;
-        samples
     }
 }

@@ -3,11 +3,12 @@
 
 use super::{
     frames::WalCompression,
-    head::{HeadReport, read_head},
+    head::{HeadReport, part, replay},
+    summary::{Skip, Summary},
 };
 use crate::{
     block::{Block, BlockMeta, BlockWriteError, BlockWriter},
-    chunk::encode_samples,
+    chunk::{decode, encode_samples},
 };
 use futures::executor::block_on;
 use model::{
@@ -15,7 +16,7 @@ use model::{
     label::Labels,
     sample::SampleBuffer,
     select::{Chunk, Select as _, SelectError, SelectRequest, Series},
-    time::{BLOCK_RANGE_MS, TimeRange, Timestamp, block_start},
+    time::{BLOCK_RANGE_MS, TimeRange, Timestamp},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,6 +31,12 @@ type NewUlid<'a> = dyn Fn(Timestamp, &[(Labels, Vec<Chunk>)]) -> Ulid + 'a;
 
 /// Undoes a compression; `None` when the bytes make no sense.
 type Decompress<'a> = dyn FnMut(WalCompression, &[u8]) -> Option<Vec<u8>> + 'a;
+
+/// The encoded series of one block range.
+type Window = BTreeMap<Labels, Vec<Chunk>>;
+
+/// Blocks with these hints hold only some samples of their time range, so the head may have others.
+const PARTIAL_HINTS: [&str; 3] = ["from-out-of-order", "from-stale-series", "from-selected-series"];
 
 /// What is brought along, and to where.
 pub struct Import<'a> {
@@ -76,69 +83,106 @@ pub enum ImportError {
 impl Import<'_> {
     /// Writes the new blocks. `new_ulid` gives an id to the block that is made of a window of the head: the same one for the same content, so
     /// that an import can be repeated, and another one for any other; `decompress` undoes what Prometheus compressed.
-    /// Memory: symbols of one block, and about 16 bytes for each float of two hours of the head.
+    /// Memory: symbols of one block, and the head in compressed form.
     pub fn run(&self, new_ulid: &NewUlid<'_>, decompress: &mut Decompress<'_>) -> Result<Imported, ImportError> {
-        self.write(true, new_ulid, decompress)
+        Ok(self.run_selected(&mut |_| Ok(true), new_ulid, decompress)?.0)
     }
 
     /// Like [`Self::run`], but writes only the samples of the head that no existing block has.
     pub fn run_head(&self, new_ulid: &NewUlid<'_>, decompress: &mut Decompress<'_>) -> Result<Imported, ImportError> {
-        self.write(false, new_ulid, decompress)
+        Ok(self.run_selected(&mut |_| Ok(false), new_ulid, decompress)?.0)
     }
 
-    fn write(
+    /// Like [`Self::run`], with a summary. For each block that Prometheus would load, `select` says whether to write a
+    /// copy (the caller may upload the original instead), or gives the reason to skip it.
+    pub fn run_selected(
         &self,
-        with_blocks: bool,
+        select: &mut dyn FnMut(&Block) -> Result<bool, String>,
         new_ulid: &NewUlid<'_>,
         decompress: &mut Decompress<'_>,
-    ) -> Result<Imported, ImportError> {
+    ) -> Result<(Imported, Summary), ImportError> {
         let mut imported = Imported::default();
-        let old = self.open_blocks(&mut imported)?;
-        for block in old.iter().filter(|_| with_blocks) {
-            imported.blocks.extend(self.rewrite(block)?);
-        }
-        let read = |range: TimeRange, decompress: &mut Decompress<'_>| {
-            read_head(&*self.fs, self.data, range, decompress).map_err(|error| ImportError::Read {
-                path: self.data.display().to_string(),
-                error,
-            })
-        };
-        // The first pass gathers nothing and tells what time the samples span.
-        let (_, report) = read(TimeRange::new(1, 0), decompress)?;
-        if let Some((oldest, newest)) = report.span {
-            let mut window = block_start(oldest);
-            while window <= newest {
-                let range = TimeRange::new(window, window.saturating_add(BLOCK_RANGE_MS - 1));
-                let (series, _) = read(range, decompress)?;
-                imported
-                    .blocks
-                    .extend(self.write_window(&old, range, series, new_ulid)?);
-                window = match window.checked_add(BLOCK_RANGE_MS) {
-                    Some(next) => next,
-                    None => break,
-                };
+        let (old, replaced) = self.open_blocks(&mut imported)?;
+        let metas = old.iter().map(Block::meta);
+        let complete = metas.filter(|meta| {
+            !meta
+                .compaction
+                .hints
+                .iter()
+                .any(|hint| PARTIAL_HINTS.contains(&&**hint))
+        });
+        let min_time = complete.map(|meta| meta.max_time).max().unwrap_or(Timestamp::MIN);
+        let mut windows = BTreeMap::new();
+        let replayed = replay(&*self.fs, self.data, min_time, decompress, |labels, samples| {
+            split(labels, samples, &mut windows);
+        });
+        let (report, mut summary) = replayed.map_err(|error| ImportError::Read {
+            path: self.data.display().to_string(),
+            error,
+        })?;
+        imported.head = report;
+        summary.blocks_read = (old.len() + replaced.len()) as u64;
+        let reason = "Prometheus has replaced it, and would delete it at its next start";
+        summary
+            .skipped_blocks
+            .extend(replaced.into_iter().map(|id| (id, reason.to_owned())));
+        for block in &old {
+            let meta = block.meta();
+            match select(block) {
+                Ok(false) => {}
+                Ok(true) => {
+                    let copy = self.rewrite(block)?;
+                    let kept = copy.as_ref().map_or(0, |copy| copy.stats.num_samples);
+                    summary.deleted_in_blocks += meta.stats.num_samples.saturating_sub(kept);
+                    if copy.is_none() {
+                        summary
+                            .skipped_blocks
+                            .push((meta.ulid, "all its samples are deleted".to_owned()));
+                    }
+                    imported.blocks.extend(copy);
+                }
+                Err(reason) => summary.skipped_blocks.push((meta.ulid, reason)),
             }
         }
-        imported.head = report;
-        Ok(imported)
+        for (start, series) in windows {
+            if let Some(meta) = self.write_window(&old, start, series, new_ulid, &mut summary)? {
+                summary.imported_samples += meta.stats.num_samples;
+                imported.blocks.push(meta);
+            }
+        }
+        Ok((imported, summary))
     }
 
-    fn open_blocks(&self, imported: &mut Imported) -> Result<Vec<Block>, ImportError> {
+    /// The blocks that Prometheus would load, and those that it would delete because a compaction has replaced them.
+    fn open_blocks(&self, imported: &mut Imported) -> Result<(Vec<Block>, Vec<Ulid>), ImportError> {
         let entries = self.fs.list(self.data).map_err(|error| ImportError::Read {
             path: self.data.display().to_string(),
             error,
         })?;
-        let mut blocks = Vec::new();
+        let (mut blocks, mut unreadable) = (Vec::new(), Vec::new());
         for entry in entries {
-            if !entry.is_dir || Ulid::from_string(&entry.name).is_err() {
+            let Ok(id) = Ulid::from_string(&entry.name) else {
                 continue;
-            }
+            };
             match Block::open(&*self.fs, &self.data.join(&entry.name)) {
                 Ok(block) => blocks.push(block),
-                Err(error) => imported.unreadable.push(format!("block {}: {error}", entry.name)),
+                Err(error) => unreadable.push((id, error)),
             }
         }
-        Ok(blocks)
+        let parents = blocks.iter().flat_map(|block| &block.meta().compaction.parents);
+        let parents: BTreeSet<Ulid> = parents.map(|parent| parent.ulid).collect();
+        let is_replaced = |block: &mut Block| block.meta().compaction.deletable || parents.contains(&block.meta().ulid);
+        let mut replaced: Vec<_> = blocks
+            .extract_if(.., is_replaced)
+            .map(|block| block.meta().ulid)
+            .collect();
+        for (id, error) in unreadable {
+            match parents.contains(&id) {
+                true => replaced.push(id),
+                false => imported.unreadable.push(format!("block {id}: {error}")),
+            }
+        }
+        Ok((blocks, replaced))
     }
 
     /// A block of the Prometheus with external labels and without what was deleted; `None` when nothing is left.
@@ -163,35 +207,35 @@ impl Import<'_> {
     fn write_window(
         &self,
         old: &[Block],
-        range: TimeRange,
-        mut series: BTreeMap<Labels, SampleBuffer>,
+        start: Timestamp,
+        mut series: Window,
         new_ulid: &NewUlid<'_>,
+        summary: &mut Summary,
     ) -> Result<Option<BlockMeta>, ImportError> {
+        let range = window_of(start);
         for block in old.iter().filter(|block| block.meta().range().overlaps(range)) {
             each_series(block, false, |known| {
-                if let Some(samples) = series.get_mut(&known.labels) {
-                    let mut held = SampleBuffer::default();
+                if let Some(chunks) = series.get_mut(&known.labels) {
+                    let (mut held, mut samples) = (SampleBuffer::default(), SampleBuffer::default());
                     known.samples.read(range, &mut held)?;
-                    *samples = without(samples, &held);
+                    for chunk in &*chunks {
+                        decode(chunk.encoding, &chunk.data, range, &mut samples).expect("the chunk was just encoded");
+                    }
+                    let left = without(&samples, &held);
+                    summary.skip(Skip::InBlocks, (samples.len() - left.len()) as u64);
+                    *chunks = encode_samples(&left);
                 }
                 Ok(())
             })?;
         }
-        series.retain(|_, samples| !samples.is_empty());
+        series.retain(|_, chunks| !chunks.is_empty());
         if series.is_empty() {
             return Ok(None);
         }
         let mut symbols = BTreeSet::new();
         series.keys().for_each(|labels| add_symbols(&mut symbols, labels));
-        let encoded = series
-            .into_iter()
-            .map(|(labels, samples)| (labels, encode_samples(&samples)));
-        let series: Vec<_> = encoded.collect();
-        let meta = self.meta(
-            new_ulid(range.min, &series),
-            range.min,
-            range.min.saturating_add(BLOCK_RANGE_MS),
-        );
+        let series: Vec<_> = series.into_iter().collect();
+        let meta = self.meta(new_ulid(range.min, &series), range.min, range.max.saturating_add(1));
         let mut writer = BlockWriter::create(Arc::clone(&self.fs), self.folder, meta, symbols)?;
         for (labels, chunks) in &series {
             writer.add_series(labels, chunks)?;
@@ -201,6 +245,36 @@ impl Import<'_> {
 
     fn meta(&self, ulid: Ulid, min_time: Timestamp, max_time: Timestamp) -> BlockMeta {
         BlockMeta::new(ulid, min_time, max_time).with_thanos(self.labels.clone(), "import")
+    }
+}
+
+/// The block range around a time, cut off at the ends of the number range.
+fn window_of(at: Timestamp) -> TimeRange {
+    let offset = at.rem_euclid(BLOCK_RANGE_MS);
+    TimeRange::new(
+        at.saturating_sub(offset),
+        at.saturating_add(BLOCK_RANGE_MS - 1 - offset),
+    )
+}
+
+/// Adds a series to each block range in which it has samples.
+fn split(labels: &Labels, samples: &SampleBuffer, windows: &mut BTreeMap<Timestamp, Window>) {
+    let (mut floats, mut histograms) = (0, 0);
+    loop {
+        let next = samples.timestamps.get(floats).copied().into_iter();
+        let Some(at) = next
+            .chain(samples.histograms.get(histograms).map(|sample| sample.at))
+            .min()
+        else {
+            return;
+        };
+        let range = window_of(at);
+        let within = part(samples, range);
+        (floats, histograms) = (floats + within.timestamps.len(), histograms + within.histograms.len());
+        windows
+            .entry(range.min)
+            .or_default()
+            .insert(labels.clone(), encode_samples(&within));
     }
 }
 

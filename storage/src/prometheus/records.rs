@@ -40,8 +40,10 @@ pub(super) enum Entry {
 pub(super) enum Unread {
     /// It ends too early or contradicts itself. What came before the damage was handed over.
     Damaged,
-    /// It is of a kind that is not needed here, or not known.
+    /// It is of a kind that is not needed here.
     Passed,
+    /// It is of this unknown kind, and may hold samples.
+    Unknown(u8),
 }
 
 /// Hands over the entries of a record.
@@ -57,7 +59,8 @@ pub(super) fn read_record(record: &[u8], mut visit: impl FnMut(Entry)) -> Result
         11 => samples(&mut cursor, Header::Previous, &mut visit, float),
         12 => samples(&mut cursor, Header::Previous, &mut visit, integer_histogram),
         13 => samples(&mut cursor, Header::Previous, &mut visit, float_histogram),
-        _ => return Err(Unread::Passed),
+        4..=6 => return Err(Unread::Passed),
+        _ => return Err(Unread::Unknown(kind)),
     };
     read.ok_or(Unread::Damaged)
 }
@@ -264,7 +267,8 @@ mod tests {
             .to_vec();
         assert_eq!(read(&first), (expected.clone(), Ok(())));
         assert_eq!(read(&second), (expected, Ok(())));
-        assert_eq!(read(&[200, 1, 2]).1, Err(Unread::Passed));
+        assert_eq!(read(&[200, 1, 2]).1, Err(Unread::Unknown(200)));
+        assert_eq!(read(&[6, 1, 2]).1, Err(Unread::Passed));
         assert_eq!(read(&[]).1, Err(Unread::Damaged));
     }
 

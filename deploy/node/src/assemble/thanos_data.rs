@@ -3,7 +3,7 @@
 use super::{
     Build,
     local::Local,
-    tsdb::{convert, keep_stopped},
+    tsdb::{DELETED_AFTER_UPLOAD, convert, keep_stopped},
 };
 use anyhow::{Context as _, Result, ensure};
 use membership::ToRingSettings as _;
@@ -14,6 +14,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use storage::{
+    block::META_FILE,
     bucket::{ObjectStore, UploadError, upload_block_as},
     prometheus::Import,
 };
@@ -37,9 +38,28 @@ const OWN_NAMES: [&str; 11] = [
     STATE_DIR,
 ];
 
-/// Only Prometheus's storage has `chunks_head`.
-fn is_tsdb(fs: &dyn Fs, dir: &Path) -> bool {
-    fs.list(&dir.join("chunks_head")).is_ok() && fs.list(&dir.join("wal")).is_ok()
+/// Narthex's own WAL has no such names. Copies of a directory may lack the empty `chunks_head`.
+fn has_head(fs: &dyn Fs, dir: &Path) -> bool {
+    let is_segment = |name: &str| name.trim_start_matches("checkpoint.").parse::<u64>().is_ok();
+    let wal = fs.list(&dir.join("wal"));
+    wal.is_ok_and(|wal| wal.iter().any(|entry| is_segment(&entry.name)) || fs.list(&dir.join("chunks_head")).is_ok())
+}
+
+/// Whether it has blocks as Prometheus writes them. Those of a bucket have external labels.
+fn has_blocks(fs: &dyn Fs, dir: &Path) -> bool {
+    let is_local = |name: &str| {
+        let meta = fs.read(&dir.join(name).join(META_FILE)).ok();
+        let meta = meta.and_then(|bytes| serde_json::from_slice::<serde_json::Value>(&bytes).ok());
+        meta.is_some_and(|meta| {
+            meta["thanos"]["labels"]
+                .as_object()
+                .is_none_or(serde_json::Map::is_empty)
+        })
+    };
+    let entries = fs.list(dir).unwrap_or_default();
+    entries
+        .iter()
+        .any(|entry| entry.name.parse::<Ulid>().is_ok() && is_local(&entry.name))
 }
 
 impl Build<'_> {
@@ -54,29 +74,44 @@ impl Build<'_> {
             .map(|name| own.join(name))
             .into_iter()
             .chain([own.clone()])
-            .find(|dir| is_tsdb(fs, dir));
+            .find(|dir| has_head(fs, dir));
         if let Some(dir) = in_the_way {
             anyhow::bail!(
                 "{} holds data of Thanos or Prometheus; choose another --data.dir, and give this one to --import.thanos-dir",
                 dir.display()
             );
         }
-        // A ruler has one TSDB, and a receiver one for each tenant.
-        if is_tsdb(fs, root) {
-            return Ok(vec![(self.default_tenant.clone(), root.clone())]);
-        }
+        let is_named = root != own;
+        let is_tsdb = |dir: &Path| has_head(fs, dir) || (is_named && has_blocks(fs, dir));
         let entries = match fs.list(root) {
-            Err(error) if root == own || error.kind() == ErrorKind::NotFound => Vec::new(),
+            Err(error) if !is_named || error.kind() == ErrorKind::NotFound => Vec::new(),
             entries => entries.with_context(|| format!("list {}", root.display()))?,
         };
-        // Thanos opens the directory that contains Narthex's as a tenant, after a rollback.
-        let dirs = entries.iter().map(|entry| (&entry.name, root.join(&entry.name)));
-        let dirs = dirs.filter(|(_, dir)| is_tsdb(fs, dir) && !own.starts_with(dir));
-        let named = |(name, dir): (&String, PathBuf)| {
-            let advice = || format!("{} is not named after a valid tenant; rename or move it", dir.display());
-            Ok((Tenant::new(name).with_context(advice)?, dir))
-        };
-        dirs.map(named).collect()
+        // A ruler has one TSDB, and a receiver one for each tenant.
+        let is_single = is_tsdb(root);
+        let mut found = Vec::from_iter(is_single.then(|| (self.default_tenant.clone(), root.clone())));
+        for entry in entries {
+            let (dir, tenant) = (root.join(&entry.name), Tenant::new(&entry.name));
+            // Thanos opens the directory that contains Narthex's as a tenant, after a rollback.
+            if entry.name == "lost+found" || (own.starts_with(&dir) && (entry.name == "_narthex" || tenant.is_err())) {
+                continue;
+            }
+            if is_tsdb(&dir) {
+                let advice = || format!("{} is not named after a valid tenant; rename or move it", dir.display());
+                found.push((tenant.with_context(advice)?, dir));
+            } else if is_named && !is_single && entry.is_dir && !own.starts_with(&dir) {
+                for part in [dir.clone(), dir.join("wal")] {
+                    match fs.list(&part) {
+                        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                            return Err(error).context(format!("list {}", part.display()));
+                        }
+                        _ => {}
+                    }
+                }
+                tracing::warn!("skipped {}: it has neither a WAL nor blocks of Thanos", dir.display());
+            }
+        }
+        Ok(found)
     }
 
     /// Uploads the data of each directory that has changed since its last import. It can be interrupted at any time.
@@ -87,17 +122,27 @@ impl Build<'_> {
         let (fs, state_dir) = (&*self.env.fs, self.settings.data_dir.join(STATE_DIR));
         let ring_labels = membership::member::tenant_labels(&self.settings.base.to_ring_settings(), &self.env);
         fs.create_dir(&state_dir)?;
+        let mut seen = BTreeSet::new();
         for (tenant, dir) in found {
             let _lock = keep_stopped(fs, &dir, "Thanos")?;
-            let (state, listing) = (state_dir.join(format!("{tenant}.txt")), listing(fs, &dir)?);
+            // The default tenant can have both the directory itself and one in it.
+            let extension = if seen.insert(tenant.to_string()) {
+                "txt"
+            } else {
+                "inner"
+            };
+            let (state, listing) = (state_dir.join(format!("{tenant}.{extension}")), listing(fs, &dir)?);
             if fs.read(&state).is_ok_and(|known| known == listing.as_bytes()) {
+                tracing::info!(%tenant, "skipped {}: it has not changed since its import", dir.display());
                 continue;
             }
             let mut labels = ring_labels.get(tenant.as_str()).cloned().unwrap_or_default();
             labels.extend(self.settings.labels.iter().cloned());
-            labels.insert(TENANT_LABEL.to_owned(), tenant.to_string());
+            if !(self.imports_as_ruler() && tenant == self.default_tenant) {
+                labels.insert(TENANT_LABEL.to_owned(), tenant.to_string());
+            }
             tracing::info!(%tenant, "importing {}", dir.display());
-            let blocks = self.import_tsdb(&dir, labels, &**bucket).await;
+            let blocks = self.import_tsdb(&tenant, &dir, labels, &**bucket).await;
             let blocks = blocks.with_context(|| format!("import {}; the next start resumes", dir.display()))?;
             storage::file::replace(fs, &state, listing.as_bytes())
                 .with_context(|| format!("write {}", state.display()))?;
@@ -110,8 +155,14 @@ impl Build<'_> {
         Ok(())
     }
 
+    /// The blocks of Thanos's ruler have exactly its `--label` values.
+    fn imports_as_ruler(&self) -> bool {
+        self.settings.is_thanos() && self.settings.rules.is_separate_role && !self.settings.labels.is_empty()
+    }
+
     async fn import_tsdb(
         &self,
+        tenant: &Tenant,
         dir: &Path,
         labels: BTreeMap<String, String>,
         bucket: &dyn ObjectStore,
@@ -121,15 +172,29 @@ impl Build<'_> {
             fs.remove_dir(&work)?;
         }
         fs.create_dir(&work)?;
-        let head = convert(
-            &Import {
-                fs: self.env.fs.clone(),
-                data: dir,
-                folder: &work,
-                labels: labels.clone(),
-            },
-            true,
-        )?;
+        // What Thanos has uploaded is not in the embedded bucket.
+        let uploaded = match self.settings.objstore_config.is_some() || self.settings.objstore_config_file.is_some() {
+            true => sidecar::shipper::uploaded_blocks(&self.env, &dir.join("thanos.shipper.json")),
+            false => BTreeSet::new(),
+        };
+        let job = Import {
+            fs: self.env.fs.clone(),
+            data: dir,
+            folder: &work,
+            labels: labels.clone(),
+        };
+        let mut blocks = Vec::new();
+        let (head, summary) = convert(&job, |block| {
+            // An upload leaves tombstones behind, so a block with deletions is rewritten.
+            let (id, has_deletions) = (block.meta().ulid, !block.tombstones().is_empty());
+            match (uploaded.contains(&id), has_deletions) {
+                (true, false) => return Err("Thanos has uploaded it".to_owned()),
+                (true, true) => return Err(DELETED_AFTER_UPLOAD.to_owned()),
+                (false, false) => blocks.push(dir.join(id.to_string())),
+                (false, true) => {}
+            }
+            Ok(has_deletions)
+        })?;
         ensure!(
             head.unreadable.is_empty(),
             "{}; move what is damaged out of the directory",
@@ -137,29 +202,20 @@ impl Build<'_> {
         );
         // A crash tears the last record, which Thanos discards too.
         for damage in &head.head.damage {
-            tracing::error!("skipped a damaged part of the WAL in {}: {damage}", dir.display());
+            tracing::error!(%tenant, "skipped a damaged part of the WAL in {}: {damage}", dir.display());
         }
-        // What Thanos has uploaded is not in the embedded bucket.
-        let uploaded = match self.settings.objstore_config.is_some() || self.settings.objstore_config_file.is_some() {
-            true => sidecar::shipper::uploaded_blocks(&self.env, &dir.join("thanos.shipper.json")),
-            false => BTreeSet::new(),
-        };
-        let ids = fs
-            .list(dir)?
-            .into_iter()
-            .filter_map(|entry| entry.name.parse::<Ulid>().ok());
-        let mut blocks: Vec<_> = ids
-            .filter(|id| !uploaded.contains(id))
-            .map(|id| dir.join(id.to_string()))
-            .collect();
         blocks.extend(head.blocks.iter().map(|meta| work.join(meta.ulid.to_string())));
+        let source = if self.imports_as_ruler() { "ruler" } else { "receive" };
         for block in &blocks {
-            match upload_block_as(bucket, fs, block, labels.clone(), "receive", self.env.clock.now()).await {
+            match upload_block_as(bucket, fs, block, labels.clone(), source, self.env.clock.now()).await {
                 Ok(_) | Err(UploadError::Another(_)) => {}
                 Err(error) => return Err(error).context(format!("upload {}", block.display())),
             }
         }
         fs.remove_dir(&work)?;
+        for line in summary.lines() {
+            tracing::info!(%tenant, "{line}");
+        }
         Ok(blocks.len())
     }
 }
@@ -171,7 +227,7 @@ fn listing(fs: &dyn Fs, dir: &Path) -> Result<String> {
         .into_iter()
         .filter(|entry| entry.name.parse::<Ulid>().is_ok());
     let entries = blocks
-        .chain(fs.list(&dir.join("wal"))?)
+        .chain(fs.list(&dir.join("wal")).unwrap_or_default())
         .chain(fs.list(&dir.join("wbl")).unwrap_or_default());
     Ok(entries
         .map(|entry| format!("{} {}\n", entry.name, entry.size))

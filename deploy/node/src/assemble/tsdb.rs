@@ -5,14 +5,24 @@ use model::{env::Fs, label::Labels, select::Chunk, time::Timestamp};
 use proto::compression::{Decompressor, Encoding};
 use sha2::{Digest as _, Sha256};
 use std::{collections::BTreeMap, io, path::Path};
-use storage::prometheus::{Import, Imported, WalCompression};
+use storage::{
+    block::Block,
+    prometheus::{Import, Imported, Summary, WalCompression},
+};
 use ulid::Ulid;
 
 /// A record of Prometheus's log has at most so many bytes when decompressed.
 const RECORD_BYTES_MAX: usize = 256 << 20;
 
-/// Writes the samples of the head as blocks and, unless `head_only` is set, copies of the existing blocks.
-pub(crate) fn convert(job: &Import<'_>, head_only: bool) -> anyhow::Result<Imported> {
+/// The reason to skip a block whose tombstones are newer than its copy in the bucket.
+pub(crate) const DELETED_AFTER_UPLOAD: &str =
+    "it was uploaded before samples were deleted from it; repeat the deletion in Narthex";
+
+/// Writes the samples of the head as blocks, and copies of the blocks that `select` asks for.
+pub(crate) fn convert(
+    job: &Import<'_>,
+    mut select: impl FnMut(&Block) -> Result<bool, String>,
+) -> anyhow::Result<(Imported, Summary)> {
     let mut decompressor = Decompressor::default();
     let mut decompress = |compression, bytes: &[u8]| {
         let encoding = match compression {
@@ -23,10 +33,7 @@ pub(crate) fn convert(job: &Import<'_>, head_only: bool) -> anyhow::Result<Impor
         unpacked.ok().map(<[u8]>::to_vec)
     };
     let new_id = |window, series: &[_]| block_id(&job.labels, window, series);
-    Ok(match head_only {
-        true => job.run_head(&new_id, &mut decompress)?,
-        false => job.run(&new_id, &mut decompress)?,
-    })
+    Ok(job.run_selected(&mut select, &new_id, &mut decompress)?)
 }
 
 /// Sees to it that the samples are not still being written: a Prometheus that runs holds a lock on its folder. None begins on it either

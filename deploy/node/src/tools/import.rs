@@ -1,20 +1,22 @@
 //! `narthex tools import`: what a Prometheus has in its data folder goes into the bucket, the last hours included.
 
 use crate::{
-    assemble::tsdb::{convert, keep_stopped},
+    assemble::tsdb::{DELETED_AFTER_UPLOAD, convert, keep_stopped},
     env,
     ops::banner::say,
     settings::{Settings, bucket},
 };
 use anyhow::{Context, ensure};
 use clap::Args;
-use model::tenant::Tenant;
+use futures::{StreamExt as _, TryStreamExt as _};
+use model::{external::TENANT_LABEL, tenant::Tenant};
 use std::{collections::BTreeMap, path::PathBuf, process::ExitCode, sync::Arc};
 use storage::{
-    block::BlockMeta,
-    bucket::{UploadError, Uploaded, upload_block},
-    prometheus::{Import as Job, Imported},
+    block::{Block, BlockMeta, META_FILE},
+    bucket::{BucketError, ObjectStore, UploadError, Uploaded, list_blocks, read_meta, upload_block_as},
+    prometheus::{Import as Job, Imported, Summary},
 };
+use ulid::Ulid;
 
 /// Folder in the data folder for blocks on their way.
 const WORK_DIR: &str = "import";
@@ -84,25 +86,57 @@ impl Import {
         env.fs
             .create_dir(&folder)
             .with_context(|| format!("create {}", folder.display()))?;
+        let is_data = ["wal", "chunks_head"]
+            .iter()
+            .any(|name| env.fs.list(&self.prometheus_data.join(name)).is_ok());
+        let entries = env.fs.list(&self.prometheus_data).unwrap_or_default();
+        let local = entries.iter().filter(|entry| entry.name.parse::<Ulid>().is_ok());
+        let local = local.filter_map(|entry| {
+            env.fs
+                .read(&self.prometheus_data.join(&entry.name).join(META_FILE))
+                .ok()
+        });
+        let local: Vec<_> = local.filter_map(|json| BlockMeta::from_json(&json).ok()).collect();
+        let present = match local.is_empty() {
+            false => Present::read(&*bucket.store)
+                .await
+                .context("read the blocks of the bucket")?,
+            true => Present::default(),
+        };
+        let (default_tenant, mut conflicts) = (self.settings.tenancy.default_tenant()?, Vec::new());
+        // The new blocks continue a sidecar's stream. With other labels, each series would be cut in two.
+        let copies = local.iter().rev().filter_map(|meta| present.copy_of(meta));
+        let sidecar = { copies }.find(|copy| copy.is_of_sidecar && copy.fits(&labels, default_tenant.as_str()));
+        let (source, own_labels) = match sidecar {
+            Some(copy) => {
+                say(format_args!(
+                    "tenant {tenant}: using the labels of this Prometheus's sidecar, {:?}",
+                    copy.labels
+                ));
+                ("sidecar", copy.labels.clone())
+            }
+            None => ("import", labels.clone()),
+        };
         let job = Job {
             fs: Arc::clone(&env.fs),
             data: &self.prometheus_data,
             folder: &folder,
-            labels: labels.clone(),
+            labels: own_labels.clone(),
         };
-        let is_data = ["wal", "chunks_head"]
-            .iter()
-            .any(|name| env.fs.list(&self.prometheus_data.join(name)).is_ok());
-        let mut imported = convert(&job, false)?;
+        let (mut imported, summary) = convert(&job, |block| {
+            present.select(block, &labels, default_tenant.as_str(), &mut conflicts)
+        })?;
+        imported.unreadable.append(&mut conflicts);
         ensure!(
-            is_data || !imported.blocks.is_empty(),
+            is_data || summary.blocks_read > 0 || !imported.unreadable.is_empty(),
             "{} is not a Prometheus data directory: it has neither blocks nor a write-ahead log",
             self.prometheus_data.display()
         );
         for meta in std::mem::take(&mut imported.blocks) {
             let dir = folder.join(meta.ulid.to_string());
-            let uploaded = upload_block(&*bucket.store, &*env.fs, &dir, env.clock.now()).await;
-            match check(&meta, &labels, uploaded)? {
+            let (store, now) = (&*bucket.store, env.clock.now());
+            let uploaded = upload_block_as(store, &*env.fs, &dir, own_labels.clone(), source, now).await;
+            match check(&meta, &own_labels, uploaded)? {
                 None => imported.blocks.push(meta),
                 Some(reason) => imported.unreadable.push(reason),
             }
@@ -110,7 +144,111 @@ impl Import {
         env.fs
             .remove_dir(&folder)
             .with_context(|| format!("remove {}", folder.display()))?;
-        Ok(tell(&imported, &bucket.shown))
+        Ok(tell(&tenant, &imported, &summary, &bucket.shown))
+    }
+}
+
+/// A block of the bucket.
+struct Stored {
+    id: Ulid,
+    samples: u64,
+    labels: BTreeMap<String, String>,
+    is_of_sidecar: bool,
+}
+
+impl Stored {
+    /// Whether it belongs to the import's tenant, and has the labels that the user asks for.
+    fn fits(&self, labels: &BTreeMap<String, String>, default_tenant: &str) -> bool {
+        labels.iter().all(|(name, value)| match &**name {
+            TENANT_LABEL => self.labels.get(name).map_or(default_tenant, String::as_str) == value,
+            "replica" => true,
+            _ => self.labels.get(name) == Some(value),
+        })
+    }
+}
+
+/// For each original block whose samples are in the bucket, the block that has them. It leaves out the blocks of
+/// earlier imports, which an upload recognises by itself.
+#[derive(Default)]
+struct Present(BTreeMap<Ulid, Arc<Stored>>);
+
+impl Present {
+    async fn read(store: &dyn ObjectStore) -> anyhow::Result<Self> {
+        let listed = list_blocks(store).await?.into_values();
+        let live = listed.filter(|block| block.is_complete() && !block.is_marked_for_deletion());
+        // A block that cannot be read is not served either.
+        let read = async |id| match read_meta(store, id).await {
+            Err(BucketError::Invalid { .. }) => Ok(None),
+            meta => meta.map(Some),
+        };
+        let mut metas = futures::stream::iter(live).map(|block| read(block.ulid)).buffered(16);
+        let mut present = Self::default();
+        while let Some(meta) = metas.try_next().await? {
+            let Some(BlockMeta {
+                ulid,
+                compaction,
+                stats,
+                thanos: Some(thanos),
+                ..
+            }) = meta
+            else {
+                continue;
+            };
+            if thanos.source != "import" {
+                let stored = Arc::new(Stored {
+                    id: ulid,
+                    samples: stats.num_samples,
+                    // Compaction replaces the source, but only receivers and imports add a tenant by themselves.
+                    is_of_sidecar: thanos.source == "sidecar" || !thanos.labels.contains_key(TENANT_LABEL),
+                    labels: thanos.labels,
+                });
+                let ids = compaction.sources.into_iter().chain([ulid]);
+                present.0.extend(ids.map(|id| (id, stored.clone())));
+            }
+        }
+        Ok(present)
+    }
+
+    /// The block that has the samples of a local one, even if either was compacted since the upload.
+    fn copy_of(&self, meta: &BlockMeta) -> Option<&Stored> {
+        let sources: Option<Vec<_>> = meta.compaction.sources.iter().map(|id| self.0.get(id)).collect();
+        let found = self.0.get(&meta.ulid).or_else(|| sources?.first().copied());
+        found.map(|stored| &**stored)
+    }
+
+    /// Skips a block that a sidecar has uploaded. Adds to `conflicts` if the bucket's copy is not what the import would
+    /// write.
+    fn select(
+        &self,
+        block: &Block,
+        labels: &BTreeMap<String, String>,
+        default_tenant: &str,
+        conflicts: &mut Vec<String>,
+    ) -> Result<bool, String> {
+        let (meta, has_tombstones) = (block.meta(), !block.tombstones().is_empty());
+        let (id, same) = (meta.ulid, self.copy_of(meta));
+        // Removing tombstones makes a new block, whose only parent is the old one.
+        let cleaned = match &meta.compaction.parents[..] {
+            [parent] => self.0.get(&parent.ulid).map(|stored| &**stored),
+            _ => None,
+        };
+        let Some(found) = same.or(cleaned) else {
+            return Ok(true);
+        };
+        // An earlier import has applied them.
+        if has_tombstones && found.id == id && found.samples < meta.stats.num_samples {
+            return Ok(true);
+        }
+        let there = &found.labels;
+        if !found.fits(labels, default_tenant) {
+            conflicts.push(format!(
+                "block {id} is already in the bucket with other labels: {there:?} instead of {labels:?}; import with \
+                 those labels, or delete it there first"
+            ));
+        } else if same.is_none() || has_tombstones {
+            conflicts.push(format!("block {id}: {DELETED_AFTER_UPLOAD}"));
+        }
+        Err(format!("the bucket has its samples, with the labels {there:?}"))
     }
 }
 
@@ -146,19 +284,16 @@ fn check(
     Ok(None)
 }
 
-fn tell(imported: &Imported, bucket: &str) -> ExitCode {
+fn tell(tenant: &Tenant, imported: &Imported, summary: &Summary, bucket: &str) -> ExitCode {
+    for line in summary.lines() {
+        say(format_args!("tenant {tenant}: {line}"));
+    }
     say(format_args!("{} blocks are in {bucket}", imported.blocks.len()));
     let losses = imported.unreadable.iter().chain(&imported.head.damage);
     let mut code = ExitCode::SUCCESS;
     for loss in losses {
         eprintln!("not read: {loss}");
         code = ExitCode::FAILURE;
-    }
-    if imported.head.samples_of_unknown_series > 0 {
-        eprintln!(
-            "{} WAL samples refer to unknown series",
-            imported.head.samples_of_unknown_series
-        );
     }
     code
 }

@@ -1,4 +1,4 @@
-//! `narthex check rules` and `narthex tools rules test`.
+//! `narthex check rules`, `narthex tools rules-check` and `narthex tools rules test`.
 
 use crate::{env, ops::banner::say};
 use clap::{Args, Subcommand};
@@ -15,6 +15,14 @@ pub(crate) struct Files {
     /// PromQL features to enable, as for the server (repeatable or comma-separated)
     #[arg(long = "enable-feature", value_name = "NAME", value_delimiter = ',', value_parser = FEATURES)]
     features: Vec<String>,
+}
+
+/// The flags of `thanos tools rules-check`.
+#[derive(Debug, Args)]
+pub(crate) struct Patterns {
+    /// Rule files, or a glob that matches at least one (repeatable)
+    #[arg(long, required = true, value_name = "GLOB")]
+    rules: Vec<PathBuf>,
 }
 
 const FEATURES: [&str; 4] = [
@@ -79,6 +87,26 @@ impl Files {
             Ok(format!("ok, {count} rules in {} groups", groups.len()))
         };
         self.each(check).await
+    }
+}
+
+impl Patterns {
+    /// Validates the files that match. A pattern without a match fails too.
+    pub(crate) async fn check(self) -> ExitCode {
+        let (mut files, mut is_complete) = (Vec::new(), true);
+        for pattern in &self.rules {
+            match rules::files::expand(&storage::disk::Disk, pattern) {
+                Ok(found) if !found.is_empty() => files.extend(found),
+                found => {
+                    let reason = found.map_or_else(|error| format!("{error:#}"), |_| "no file matches".to_owned());
+                    eprintln!("{}: {reason}", pattern.display());
+                    is_complete = false;
+                }
+            }
+        }
+        let features = Vec::new();
+        let code = Files { files, features }.check().await;
+        if is_complete { code } else { ExitCode::FAILURE }
     }
 }
 

@@ -1,0 +1,82 @@
+//! Lets a tool that runs as root create its files as the owner of the data, so that the service can use them.
+
+use clap::ArgMatches;
+use config::Node;
+use std::{
+    ffi::c_int,
+    io,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
+
+/// Call it before threads start: they inherit the file system user. It returns a warning if that cannot be set.
+pub(crate) fn adopt(command: &clap::Command, matches: &ArgMatches) -> Option<String> {
+    if !rustix::process::geteuid().is_root() {
+        return None;
+    }
+    let (dir, user, group) = directories(command, matches).into_iter().find_map(|dir| {
+        let dir = std::path::absolute(dir).ok()?;
+        let found = dir.ancestors().find_map(|dir| dir.metadata().ok())?;
+        (found.uid() != 0).then(|| (dir, found.uid(), found.gid()))
+    })?;
+    let error = create_files_as(user, group).err()?;
+    Some(format!(
+        "cannot create files as user {user}, the owner of {dir}: {error}; run `chown -R {user}:{group} {dir}` afterwards",
+        dir = dir.display()
+    ))
+}
+
+/// The local directories that the tool may write to, the destination of a copy first.
+fn directories(mut command: &clap::Command, mut matches: &ArgMatches) -> Vec<PathBuf> {
+    while let Some((name, inner)) = matches.subcommand()
+        && let Some(subcommand) = command.find_subcommand(name)
+    {
+        (command, matches) = (subcommand, inner);
+    }
+    let value = |flag: &str| {
+        let arg = command.get_arguments().find(|arg| arg.get_long() == Some(flag))?;
+        matches.try_get_raw(arg.get_id().as_str()).ok()??.next_back()
+    };
+    let bucket = |flag: &str| {
+        let text = match value(flag) {
+            Some(text) => text.to_str()?.to_owned(),
+            None => {
+                // A pipe can be read only once.
+                let path = Some(Path::new(value(&format!("{flag}-file"))?)).filter(|path| path.is_file())?;
+                config::read_stream(path).ok()?
+            }
+        };
+        let directory = Node::parse(&text).ok()?.get("config").get("directory");
+        directory.text().ok().filter(|text| !text.is_empty()).map(PathBuf::from)
+    };
+    let data = value("data.dir").map(PathBuf::from);
+    let embedded = data.as_ref().map(|dir| dir.join("bucket"));
+    let all = [bucket("objstore-to.config"), bucket("objstore.config"), data, embedded];
+    all.into_iter().flatten().collect()
+}
+
+/// Changes only the user and group of file operations. The capabilities stay, so root's files remain readable.
+#[expect(unsafe_code, reason = "these system calls have only C interfaces")]
+fn create_files_as(user: u32, group: u32) -> io::Result<()> {
+    /// Version 3 of the interface, for the calling thread.
+    const HEADER: [u32; 2] = [0x2008_0522, 0];
+    // SAFETY: these are the declarations in setfsuid(2) and capget(2), with arrays for the structures of 32-bit words.
+    unsafe extern "C" {
+        safe fn setfsuid(user: u32) -> c_int;
+        safe fn setfsgid(group: u32) -> c_int;
+        safe fn capget(header: &mut [u32; 2], sets: &mut [u32; 6]) -> c_int;
+        safe fn capset(header: &mut [u32; 2], sets: &[u32; 6]) -> c_int;
+    }
+    let (mut header, mut sets) = (HEADER, [0; 6]);
+    if capget(&mut header, &mut sets) != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // Each call returns the previous value, and no error.
+    let (old_user, old_group) = (setfsuid(user) as u32, setfsgid(group) as u32);
+    if (setfsuid(user) as u32, setfsgid(group) as u32) == (user, group) && capset(&mut header, &sets) == 0 {
+        return Ok(());
+    }
+    setfsuid(old_user);
+    setfsgid(old_group);
+    Err(io::ErrorKind::PermissionDenied.into())
+}

@@ -1,0 +1,209 @@
+//! One series of Prometheus's head during the replay. In-order samples are kept compressed.
+
+use super::summary::{Skip, Summary};
+use crate::chunk::{CHUNK_SAMPLES, ChunkError, ENCODING_XOR, HistogramChunk, XorAppender, decode, sample_count};
+use model::{
+    histogram::Histogram,
+    label::Labels,
+    sample::{HistogramSample, SampleBuffer},
+    select::Chunk,
+    time::{TimeRange, Timestamp},
+};
+use std::sync::Arc;
+
+pub(super) enum Value {
+    Float(f64),
+    Histogram(Arc<Histogram>),
+}
+
+/// The head chunks of one series reference.
+#[derive(Clone, Default)]
+pub(super) struct Mapped {
+    pub(super) in_order: Vec<Chunk>,
+    pub(super) out_of_order: Vec<Chunk>,
+}
+
+impl Mapped {
+    pub(super) fn samples(&self) -> u64 {
+        self.in_order.iter().chain(&self.out_of_order).map(samples_in).sum()
+    }
+}
+
+pub(super) fn samples_in(chunk: &Chunk) -> u64 {
+    sample_count(chunk.encoding, &chunk.data).map_or(0, u64::from)
+}
+
+/// The chunk that samples are appended to.
+#[derive(Default)]
+enum Open {
+    #[default]
+    None,
+    Floats {
+        appender: XorAppender,
+        data: Vec<u8>,
+        min_time: Timestamp,
+        count: usize,
+    },
+    Histograms(Box<HistogramChunk>),
+}
+
+pub(super) struct HeadSeries {
+    pub(super) labels: Labels,
+    /// The reference of its latest series record.
+    pub(super) reference: u64,
+    /// They also cover samples that arrive later.
+    pub(super) tombstones: Vec<TimeRange>,
+    /// Whether it has left the head for good.
+    pub(super) is_evicted: bool,
+    chunks: Mapped,
+    open: Open,
+    /// The end of the head chunks.
+    mapped_until: Option<Timestamp>,
+    newest: Option<Timestamp>,
+    late: Vec<(Timestamp, Value)>,
+}
+
+impl HeadSeries {
+    pub(super) fn new(labels: Labels, reference: u64) -> Self {
+        Self {
+            labels,
+            reference,
+            tombstones: Vec::new(),
+            is_evicted: false,
+            chunks: Mapped::default(),
+            open: Open::None,
+            mapped_until: None,
+            newest: None,
+            late: Vec::new(),
+        }
+    }
+
+    /// Replaces all samples by these head chunks. Returns how many it had.
+    pub(super) fn reset(&mut self, chunks: Mapped) -> u64 {
+        self.close();
+        let dropped = self.chunks.samples() + std::mem::take(&mut self.late).len() as u64;
+        self.mapped_until = chunks.in_order.last().map(|chunk| chunk.max_time);
+        (self.newest, self.chunks) = (self.mapped_until, chunks);
+        dropped
+    }
+
+    /// Adds a sample of the WAL. Prometheus logs a sample before its last order check, so the WAL has rejected ones too.
+    pub(super) fn append(&mut self, at: Timestamp, value: &Value) -> Result<(), Skip> {
+        if Some(at) <= self.mapped_until {
+            return Err(Skip::Copy);
+        }
+        if Some(at) <= self.newest {
+            return Err(Skip::OutOfOrder);
+        }
+        // A chunk stores differences of timestamps, which must not overflow.
+        if self
+            .newest
+            .is_some_and(|newest| at.abs_diff(newest) > u64::from(u32::MAX))
+        {
+            self.close();
+        }
+        match value {
+            Value::Float(value) => self.append_float(at, *value),
+            Value::Histogram(histogram) => self.append_histogram(at, histogram),
+        }
+        self.newest = Some(at);
+        Ok(())
+    }
+
+    fn append_float(&mut self, at: Timestamp, value: f64) {
+        if !matches!(self.open, Open::Floats { count, .. } if count < CHUNK_SAMPLES) {
+            self.close();
+            self.open = Open::Floats {
+                appender: XorAppender::new(),
+                data: Vec::new(),
+                min_time: at,
+                count: 0,
+            };
+        }
+        if let Open::Floats {
+            appender, data, count, ..
+        } = &mut self.open
+        {
+            appender.append(data, at, value);
+            *count += 1;
+        }
+    }
+
+    fn append_histogram(&mut self, at: Timestamp, histogram: &Histogram) {
+        let previous = match &mut self.open {
+            Open::Histograms(chunk) => {
+                if !chunk.is_full() && chunk.append(at, histogram) {
+                    return;
+                }
+                Some(&**chunk)
+            }
+            _ => None,
+        };
+        let next = HistogramChunk::begin(at, histogram, previous);
+        self.close();
+        self.open = Open::Histograms(Box::new(next));
+    }
+
+    fn close(&mut self) {
+        self.chunks.in_order.push(match std::mem::take(&mut self.open) {
+            Open::None => return,
+            Open::Histograms(chunk) => chunk.finish(),
+            Open::Floats { data, min_time, .. } => Chunk {
+                min_time,
+                max_time: self.newest.unwrap_or(min_time),
+                encoding: ENCODING_XOR,
+                data: data.into_boxed_slice().into(),
+            },
+        });
+    }
+
+    /// Adds a sample of the out-of-order log.
+    pub(super) fn insert(&mut self, at: Timestamp, value: Value) {
+        self.late.push((at, value));
+    }
+
+    /// The samples that a query would return. Of two with one timestamp, the one that was stored first stays.
+    /// As in Prometheus, a head chunk that ends after the blocks counts as a whole.
+    pub(super) fn finish(mut self, summary: &mut Summary) -> (Labels, SampleBuffer, Option<ChunkError>) {
+        self.close();
+        let (mut all, mut buffer, mut error) = (Vec::new(), SampleBuffer::default(), None);
+        for chunk in self.chunks.in_order.iter().chain(&self.chunks.out_of_order) {
+            buffer.clear();
+            error = error.or(decode(chunk.encoding, &chunk.data, TimeRange::ALL, &mut buffer).err());
+            let floats = buffer.timestamps.iter().zip(&buffer.values);
+            all.extend(floats.map(|(&at, &value)| (at, Value::Float(value))));
+            let histograms = buffer.histograms.drain(..);
+            all.extend(histograms.map(|sample| (sample.at, Value::Histogram(sample.histogram))));
+        }
+        all.append(&mut self.late);
+        let mut all: Vec<_> = all.into_iter().enumerate().collect();
+        all.sort_by_key(|(_, (at, _))| *at);
+        let read = all.len();
+        all.dedup_by_key(|(_, (at, _))| *at);
+        let distinct = all.len();
+        all.retain(|(_, (at, _))| !self.tombstones.iter().any(|range| range.contains(*at)));
+        summary.skip(Skip::Copy, (read - distinct) as u64);
+        summary.skip(Skip::Deleted, (distinct - all.len()) as u64);
+        buffer.clear();
+        let mut expected = 0;
+        for (index, (at, value)) in all {
+            match value {
+                Value::Float(value) => buffer.push_float(at, value),
+                Value::Histogram(histogram) => {
+                    let mut sample = HistogramSample {
+                        at,
+                        start: 0,
+                        histogram,
+                    };
+                    // The hint is about the sample that preceded it in its chunk.
+                    if index != expected {
+                        sample.forget_reset();
+                    }
+                    buffer.histograms.push(sample);
+                }
+            }
+            expected = index + 1;
+        }
+        (self.labels, buffer, error)
+    }
+}
