@@ -22,7 +22,7 @@ pub use client::{ClientTls, EndpointInfo, SeriesStream, SessionStream, StoreClie
 pub use convert::selectors_to_query;
 pub use reflect::add_reflection;
 pub use series::{SeriesError, WireSeries};
-pub use server::{Description, EncodeChunks, ParseSelectors, StoreService, routes};
+pub use server::{Description, EncodeChunks, ParseSelectors, QueueTimer, StoreService, routes};
 
 /// The metadata key under which the tenant travels, as Thanos writes it.
 const TENANT_KEY: &str = "thanos-tenant";

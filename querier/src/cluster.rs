@@ -6,6 +6,8 @@
 pub mod topics;
 pub mod all_tenants;
 pub(crate) mod cardinality;
+mod metrics;
+mod partial;
 
 use crate::endpoint::{Endpoint, EndpointSet, EndpointStatus};
 use bytes::Bytes;

@@ -55,8 +55,8 @@ pub(crate) struct Metrics {
     pub(crate) limited: Family<LimitLabel, Counter>,
 }
 
-/// From a quarter of a millisecond to some seconds.
-const SECONDS_BUCKETS: [f64; 9] = [0.000_25, 0.001, 0.0025, 0.01, 0.025, 0.1, 0.5, 2.5, 10.0];
+/// A quantile never exceeds the last bound, so that lies above the thresholds of alerts.
+const SECONDS_BUCKETS: [f64; 10] = [0.000_25, 0.001, 0.0025, 0.01, 0.025, 0.1, 0.5, 2.5, 10.0, 30.0];
 
 impl Metrics {
     pub(crate) fn new(registry: &mut Registry) -> Self {
@@ -166,6 +166,7 @@ impl Metrics {
 /// Handles of the replicator's metrics.
 pub(crate) struct ReplicationMetrics {
     pub(crate) pushes: Counter,
+    pub(crate) successes: Counter,
     pub(crate) failures: Counter,
     pub(crate) hedges: Counter,
     pub(crate) substitutes: Counter,
@@ -177,6 +178,7 @@ impl ReplicationMetrics {
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self {
             pushes: Counter::default(),
+            successes: Counter::default(),
             failures: Counter::default(),
             hedges: Counter::default(),
             substitutes: Counter::default(),
@@ -188,6 +190,11 @@ impl ReplicationMetrics {
             "pushes",
             "Sub-batches sent to an owner, this node included",
             metrics.pushes.clone(),
+        );
+        registry.register(
+            "push_successes",
+            "Sub-batches that an owner processed",
+            metrics.successes.clone(),
         );
         registry.register(
             "push_failures",

@@ -52,6 +52,22 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: critical}
             exp_annotations: {summary: bad fails more than 5% of writes, runbook: "docs/runbook.md#narthexwritesfailing"}
+  - name: NarthexWritesSlow
+    interval: 1m
+    input_series:
+      - {series: 'narthex_receiver_write_request_seconds_bucket{job="narthex", instance="bad", le="2.5"}', values: 0+8x90}
+      - {series: 'narthex_receiver_write_request_seconds_bucket{job="narthex", instance="good", le="2.5"}', values: 0+10x90}
+      - {series: 'narthex_receiver_write_request_seconds_bucket{job="narthex", instance="bad", le="10.0"}', values: 0+10x90}
+      - {series: 'narthex_receiver_write_request_seconds_bucket{job="narthex", instance="good", le="10.0"}', values: 0+10x90}
+      - {series: 'narthex_receiver_write_request_seconds_bucket{job="narthex", instance="bad", le="+Inf"}', values: 0+10x90}
+      - {series: 'narthex_receiver_write_request_seconds_bucket{job="narthex", instance="good", le="+Inf"}', values: 0+10x90}
+    alert_rule_test:
+      - {alertname: NarthexWritesSlow, eval_time: 9m}
+      - alertname: NarthexWritesSlow
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad takes more than 2.5 s for 1% of writes", runbook: "docs/runbook.md#narthexwritesslow"}
   - name: NarthexSamplesRejected
     interval: 1m
     input_series:
@@ -89,6 +105,20 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, demand: new_series, severity: critical}
             exp_annotations: {summary: bad keeps refusing work for lack of memory, runbook: "docs/runbook.md#narthexmemoryexhausted"}
+  - name: NarthexMemoryPressure
+    interval: 1m
+    input_series:
+      - {series: 'narthex_memory_used_bytes{job="narthex", instance="bad"}', values: 85x90}
+      - {series: 'narthex_memory_used_bytes{job="narthex", instance="good"}', values: 75x90}
+      - {series: 'narthex_memory_limit_bytes{job="narthex", instance="bad"}', values: 100x90}
+      - {series: 'narthex_memory_limit_bytes{job="narthex", instance="good"}', values: 100x90}
+    alert_rule_test:
+      - {alertname: NarthexMemoryPressure, eval_time: 14m}
+      - alertname: NarthexMemoryPressure
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad uses more than 80% of its memory limit", runbook: "docs/runbook.md#narthexmemorypressure"}
   - name: NarthexNoWriteQuorum
     interval: 1m
     input_series:
@@ -185,6 +215,18 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: warning}
             exp_annotations: {summary: bad knows no consensus leader, runbook: "docs/runbook.md#narthexringhasnoleader"}
+  - name: NarthexConsensusStopped
+    interval: 1m
+    input_series:
+      - {series: 'narthex_cluster_stopped{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_cluster_stopped{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexConsensusStopped, eval_time: 4m}
+      - alertname: NarthexConsensusStopped
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad cannot write its consensus state", runbook: "docs/runbook.md#narthexconsensusstopped"}
   - name: NarthexBlocksNotUploaded
     interval: 1m
     input_series:
@@ -221,6 +263,60 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: warning}
             exp_annotations: {summary: bad cannot list the bucket, runbook: "docs/runbook.md#narthexbucketsyncfailing"}
+  - name: NarthexBucketFailing
+    interval: 1m
+    input_series:
+      - {series: 'narthex_bucket_operation_failures_total{job="narthex", instance="bad"}', values: 0+10x90}
+      - {series: 'narthex_bucket_operation_failures_total{job="narthex", instance="good"}', values: 0+1x90}
+      - {series: 'narthex_bucket_operations_total{job="narthex", instance="bad"}', values: 0+100x90}
+      - {series: 'narthex_bucket_operations_total{job="narthex", instance="good"}', values: 0+100x90}
+    alert_rule_test:
+      - {alertname: NarthexBucketFailing, eval_time: 14m}
+      - alertname: NarthexBucketFailing
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad fails more than 5% of bucket operations", runbook: "docs/runbook.md#narthexbucketfailing"}
+  - name: NarthexBucketSlow
+    interval: 1m
+    input_series:
+      - {series: 'narthex_bucket_operation_duration_seconds_bucket{job="narthex", instance="bad", operation="get", le="2.0"}', values: 0+8x90}
+      - {series: 'narthex_bucket_operation_duration_seconds_bucket{job="narthex", instance="good", operation="get", le="2.0"}', values: 0+10x90}
+      - {series: 'narthex_bucket_operation_duration_seconds_bucket{job="narthex", instance="bad", operation="get", le="3.0"}', values: 0+10x90}
+      - {series: 'narthex_bucket_operation_duration_seconds_bucket{job="narthex", instance="good", operation="get", le="3.0"}', values: 0+10x90}
+      - {series: 'narthex_bucket_operation_duration_seconds_bucket{job="narthex", instance="bad", operation="get", le="+Inf"}', values: 0+10x90}
+      - {series: 'narthex_bucket_operation_duration_seconds_bucket{job="narthex", instance="good", operation="get", le="+Inf"}', values: 0+10x90}
+    alert_rule_test:
+      - {alertname: NarthexBucketSlow, eval_time: 14m}
+      - alertname: NarthexBucketSlow
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad waits more than 2 s for 10% of bucket reads", runbook: "docs/runbook.md#narthexbucketslow"}
+  - name: NarthexBlocksUnreadable
+    interval: 1m
+    input_series:
+      - {series: 'narthex_storage_gateway_blocks_aside{job="narthex", instance="bad", reason="index"}', values: 1x90}
+      - {series: 'narthex_storage_gateway_blocks_aside{job="narthex", instance="good", reason="index"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexBlocksUnreadable, eval_time: 14m}
+      - alertname: NarthexBlocksUnreadable
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad cannot read some blocks in the bucket", runbook: "docs/runbook.md#narthexblocksunreadable"}
+  - name: NarthexHeaderCacheOverflowing
+    interval: 1m
+    input_series:
+      - {series: 'narthex_storage_gateway_header_overflows_total{job="narthex", instance="bad", reason="limit"}', values: 0+1x90}
+      - {series: 'narthex_storage_gateway_header_overflows_total{job="narthex", instance="good", reason="limit"}', values: 0 1x89}
+    alert_rule_test:
+      - {alertname: NarthexHeaderCacheOverflowing, eval_time: 44m}
+      - alertname: NarthexHeaderCacheOverflowing
+        eval_time: 47m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, reason: limit, severity: warning}
+            exp_annotations: {summary: "bad cannot cache index headers (reason: limit)", runbook: "docs/runbook.md#narthexheadercacheoverflowing"}
   - name: NarthexCompactionFailing
     interval: 1m
     input_series:
@@ -233,6 +329,30 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: warning}
             exp_annotations: {summary: bad keeps failing to compact the bucket, runbook: "docs/runbook.md#narthexcompactionfailing"}
+  - name: NarthexCompactorStalled
+    interval: 1m
+    input_series:
+      - {series: 'narthex_compact_last_progress_timestamp_seconds{job="narthex", instance="bad"}', values: 0x400}
+      - {series: 'narthex_compact_last_progress_timestamp_seconds{job="narthex", instance="good"}', values: 0+60x400}
+    alert_rule_test:
+      - {alertname: NarthexCompactorStalled, eval_time: 374m}
+      - alertname: NarthexCompactorStalled
+        eval_time: 377m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad has finished no compaction job or pass for 6 hours", runbook: "docs/runbook.md#narthexcompactorstalled"}
+  - name: NarthexNoCompactor
+    interval: 1m
+    input_series:
+      - {series: 'narthex_storage_gateway_blocks{job="narthex", instance="store"}', values: 9x200}
+      - {series: 'narthex_compact_standing_down{job="narthex", instance="stopped"}', values: 0x29 stale}
+    alert_rule_test:
+      - {alertname: NarthexNoCompactor, eval_time: 149m}
+      - alertname: NarthexNoCompactor
+        eval_time: 151m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: "The bucket has blocks, but no compactor runs", runbook: "docs/runbook.md#narthexnocompactor"}
   - name: NarthexCompactionBlocked
     interval: 1m
     input_series:
@@ -245,6 +365,18 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: warning}
             exp_annotations: {summary: "bad cannot merge, downsample or expire some blocks", runbook: "docs/runbook.md#narthexcompactionblocked"}
+  - name: NarthexBlocksQuarantined
+    interval: 1m
+    input_series:
+      - {series: 'narthex_compact_blocks_quarantined{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_compact_blocks_quarantined{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexBlocksQuarantined, eval_time: 4m}
+      - alertname: NarthexBlocksQuarantined
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad has quarantined damaged blocks", runbook: "docs/runbook.md#narthexblocksquarantined"}
   - name: NarthexCompactedBlockLost
     interval: 1m
     input_series:
@@ -283,6 +415,77 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: warning}
             exp_annotations: {summary: bad fails more than 5% of queries, runbook: "docs/runbook.md#narthexqueriesfailing"}
+  - name: NarthexQueriesSlow
+    interval: 1m
+    input_series:
+      - {series: 'narthex_querier_request_duration_seconds_bucket{job="narthex", instance="bad", handler="/api/v1/query_range", le="10.0"}', values: 0+8x90}
+      - {series: 'narthex_querier_request_duration_seconds_bucket{job="narthex", instance="good", handler="/api/v1/query_range", le="10.0"}', values: 0+10x90}
+      - {series: 'narthex_querier_request_duration_seconds_bucket{job="narthex", instance="bad", handler="/api/v1/query_range", le="30.0"}', values: 0+10x90}
+      - {series: 'narthex_querier_request_duration_seconds_bucket{job="narthex", instance="good", handler="/api/v1/query_range", le="30.0"}', values: 0+10x90}
+      - {series: 'narthex_querier_request_duration_seconds_bucket{job="narthex", instance="bad", handler="/api/v1/query_range", le="+Inf"}', values: 0+10x90}
+      - {series: 'narthex_querier_request_duration_seconds_bucket{job="narthex", instance="good", handler="/api/v1/query_range", le="+Inf"}', values: 0+10x90}
+    alert_rule_test:
+      - {alertname: NarthexQueriesSlow, eval_time: 14m}
+      - alertname: NarthexQueriesSlow
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad takes more than 10 s for 10% of queries", runbook: "docs/runbook.md#narthexqueriesslow"}
+  - name: NarthexEndpointDown
+    interval: 1m
+    input_series:
+      - {series: 'narthex_querier_endpoint_up{job="narthex", instance="bad", endpoint="a:1"}', values: 0x90}
+      - {series: 'narthex_querier_endpoint_up{job="narthex", instance="good", endpoint="a:1"}', values: 0x90}
+      - {series: 'narthex_receiver_peer_up{job="narthex", instance="good", peer="a:1"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexEndpointDown, eval_time: 4m}
+      - alertname: NarthexEndpointDown
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, endpoint: "a:1", severity: warning}
+            exp_annotations: {summary: "bad cannot read from the endpoint a:1", runbook: "docs/runbook.md#narthexendpointdown"}
+  - name: NarthexDnsFailing
+    interval: 1m
+    input_series:
+      - {series: 'narthex_dns_lookups_total{job="narthex", instance="bad", target="endpoints", result="empty"}', values: 0+2x90}
+      - {series: 'narthex_dns_lookups_total{job="narthex", instance="good", target="endpoints", result="empty"}', values: 0 1x89}
+    alert_rule_test:
+      - {alertname: NarthexDnsFailing, eval_time: 14m}
+      - alertname: NarthexDnsFailing
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, target: endpoints, severity: warning}
+            exp_annotations: {summary: "bad cannot resolve a DNS name of its endpoints", runbook: "docs/runbook.md#narthexdnsfailing"}
+  - name: NarthexStoreApiFailing
+    interval: 1m
+    input_series:
+      - {series: 'narthex_grpc_requests_total{job="narthex", instance="bad", method="Series", code="Unavailable"}', values: 0+10x90}
+      - {series: 'narthex_grpc_requests_total{job="narthex", instance="good", method="Series", code="Unavailable"}', values: 0+1x90}
+      - {series: 'narthex_grpc_requests_total{job="narthex", instance="bad", method="Series", code="OK"}', values: 0+90x90}
+      - {series: 'narthex_grpc_requests_total{job="narthex", instance="good", method="Series", code="OK"}', values: 0+99x90}
+    alert_rule_test:
+      - {alertname: NarthexStoreApiFailing, eval_time: 9m}
+      - alertname: NarthexStoreApiFailing
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad fails more than 5% of StoreAPI reads", runbook: "docs/runbook.md#narthexstoreapifailing"}
+  - name: NarthexStoreApiSlow
+    interval: 1m
+    input_series:
+      - {series: 'narthex_grpc_request_duration_seconds_bucket{job="narthex", instance="bad", method="Series", le="5.0"}', values: 0+8x90}
+      - {series: 'narthex_grpc_request_duration_seconds_bucket{job="narthex", instance="good", method="Series", le="5.0"}', values: 0+10x90}
+      - {series: 'narthex_grpc_request_duration_seconds_bucket{job="narthex", instance="bad", method="Series", le="10.0"}', values: 0+10x90}
+      - {series: 'narthex_grpc_request_duration_seconds_bucket{job="narthex", instance="good", method="Series", le="10.0"}', values: 0+10x90}
+      - {series: 'narthex_grpc_request_duration_seconds_bucket{job="narthex", instance="bad", method="Series", le="+Inf"}', values: 0+10x90}
+      - {series: 'narthex_grpc_request_duration_seconds_bucket{job="narthex", instance="good", method="Series", le="+Inf"}', values: 0+10x90}
+    alert_rule_test:
+      - {alertname: NarthexStoreApiSlow, eval_time: 14m}
+      - alertname: NarthexStoreApiSlow
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad takes more than 5 s to begin 10% of StoreAPI responses", runbook: "docs/runbook.md#narthexstoreapislow"}
   - name: NarthexRulesFailing
     interval: 1m
     input_series:
@@ -295,6 +498,18 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: critical}
             exp_annotations: {summary: bad fails to evaluate rules, runbook: "docs/runbook.md#narthexrulesfailing"}
+  - name: NarthexRuleEvaluationsMissed
+    interval: 1m
+    input_series:
+      - {series: 'narthex_rule_group_iterations_missed_total{job="narthex", instance="bad"}', values: 0+1x90}
+      - {series: 'narthex_rule_group_iterations_missed_total{job="narthex", instance="good"}', values: 0 1x89}
+    alert_rule_test:
+      - {alertname: NarthexRuleEvaluationsMissed, eval_time: 14m}
+      - alertname: NarthexRuleEvaluationsMissed
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad keeps missing rule evaluations", runbook: "docs/runbook.md#narthexruleevaluationsmissed"}
   - name: NarthexRulesDelayed
     interval: 1m
     input_series:
@@ -372,6 +587,18 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: critical}
             exp_annotations: {summary: bad cannot reach an Alertmanager, runbook: "docs/runbook.md#narthexalertsnotdelivered"}
+  - name: NarthexAlertsDropped
+    interval: 1m
+    input_series:
+      - {series: 'narthex_notifier_alerts_dropped_total{job="narthex", instance="bad"}', values: 0x9 1x80}
+      - {series: 'narthex_notifier_alerts_dropped_total{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexAlertsDropped, eval_time: 8m}
+      - alertname: NarthexAlertsDropped
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: critical}
+            exp_annotations: {summary: "bad has dropped alerts", runbook: "docs/runbook.md#narthexalertsdropped"}
   - name: NarthexReloadFailed
     interval: 1m
     input_series:

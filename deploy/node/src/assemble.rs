@@ -30,7 +30,7 @@ use crate::{
     ops::{
         admin::{self, Admin},
         blocks,
-        metrics::{self, Shown},
+        metrics::{self, Component, Shown, grpc::GrpcMetrics},
         traces::trace_requests,
         ui::{self, Serves},
     },
@@ -198,6 +198,8 @@ pub async fn assemble_on_bucket(
         }
     }
     let service = service.with_inventory(build.served_inventory(&local, &reading, ruler.as_ref()));
+    reading.cluster.register_metrics(&mut build.registry);
+    (build.metrics).add_thanos_names(settings, Component::new(role, settings, ruler.as_ref()));
     let writes = membership.clone().zip(receiver.clone());
     let ready = background::follow_writes(ready, writes, &build.env, build.stop.clone());
     let mut assembly = build.finish(router, service, local, membership.clone(), receiver, ready)?;
@@ -256,6 +258,10 @@ impl Build<'_> {
         );
         let write_front = self.write_front(receiver.as_ref(), &web)?;
         web.register_metrics(&mut self.registry);
+        membership
+            .iter()
+            .for_each(|ring| metrics::register_ring(&mut self.registry, ring));
+        let grpc_metrics = GrpcMetrics::register(&mut self.registry, &self.env);
         self.metrics.complete(self.registry);
         let admin = Arc::new(Admin {
             role: self.role,
@@ -293,7 +299,7 @@ impl Build<'_> {
             writes: receiver.filter(|_| has_data_api && tenancy::is_open(tenancy) && !tracing.is_on()),
         };
         let services = trace_requests(services_of(service, thanos, self.env)?.into_axum_router(), tracing);
-        let services = receive::with_otlp(services.into(), &front);
+        let services = grpc_metrics.measure(receive::with_otlp(services.into(), &front));
         Ok(Assembly {
             front,
             web,

@@ -1,6 +1,7 @@
 //! What operators see of a running process: health, metrics, status pages and the start-up banner.
 
 pub mod metrics;
+mod health;
 mod openapi;
 pub mod status;
 pub(crate) mod traces;

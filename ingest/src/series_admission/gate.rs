@@ -392,6 +392,7 @@ impl<'a> Gate<'a> {
     fn refuse(&mut self, limit: Limit, offender: Option<usize>, describe: impl FnOnce(&Self) -> String) -> Decision {
         self.admission.refusals.count(limit, 1);
         if !mem::replace(&mut self.has_refused, true) {
+            self.admission.refusals.count_batch(limit, self.batch.tenant);
             let note = match offender {
                 Some(position) => format!("{}: {}", describe(self), self.own.offenders[position].pattern),
                 None => describe(self),

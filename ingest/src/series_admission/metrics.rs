@@ -2,7 +2,10 @@
 
 use super::{Limit, ledger::Ledger};
 use crate::lock::Mutex;
-use model::env::{Clock, Env};
+use model::{
+    env::{Clock, Env},
+    tenant::Tenant,
+};
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric},
@@ -14,12 +17,23 @@ use std::{cmp::Reverse, collections::BTreeMap, fmt, sync::Arc};
 /// The explosions that the metric shows: those with the most refusals.
 const SHOWN_MAX: usize = 20;
 
-/// A counter for each [`Limit`].
-pub(super) struct Refusals([Counter; 4]);
+pub(super) struct Refusals {
+    /// A counter for each [`Limit`].
+    series: [Counter; 4],
+    /// Only tenants of the head get here, and their number is bounded.
+    batches: Family<[(&'static str, String); 1], Counter>,
+}
 
 impl Refusals {
     pub(super) fn count(&self, limit: Limit, series: u64) {
-        self.0[limit as usize].inc_by(series);
+        self.series[limit as usize].inc_by(series);
+    }
+
+    /// Counts a batch whose first refused series met `limit`, if that is one of its tenant.
+    pub(super) fn count_batch(&self, limit: Limit, tenant: &Tenant) {
+        if matches!(limit, Limit::Selector | Limit::Tenant) {
+            self.batches.get_or_create(&[("tenant", tenant.to_string())]).inc();
+        }
     }
 }
 
@@ -28,7 +42,12 @@ pub(super) fn register(registry: &mut Registry, ledger: &Arc<Mutex<Ledger>>, env
     let help = "Refusals of new series, by limit";
     registry.register("narthex_ingest_series_refused", help, family.clone());
     registry.register_collector(Box::new(Explosions(Arc::clone(ledger), Arc::clone(&env.clock))));
-    Refusals(["selector", "tenant", "process", "memory"].map(|limit| family.get_or_create_owned(&[("limit", limit)])))
+    let batches = Family::default();
+    let help = "Batches in which a series limit of the tenant refused new series";
+    registry.register("narthex_tenant_series_limited_batches", help, batches.clone());
+    let series =
+        ["selector", "tenant", "process", "memory"].map(|limit| family.get_or_create_owned(&[("limit", limit)]));
+    Refusals { series, batches }
 }
 
 struct Explosions(Arc<Mutex<Ledger>>, Arc<dyn Clock>);

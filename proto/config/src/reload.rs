@@ -6,7 +6,7 @@ use crate::file;
 use anyhow::Context;
 use model::env::Env;
 use prometheus_client::{
-    metrics::{family::Family, gauge::Gauge},
+    metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::Registry,
 };
 use std::{path::Path, time::Duration};
@@ -30,6 +30,7 @@ pub struct SettingsFiles {
     pub env: Env,
     stop: CancellationToken,
     usable: Family<Vec<(&'static str, &'static str)>, Gauge>,
+    checks: Family<[(&'static str, &'static str); 2], Counter>,
 }
 
 impl SettingsFiles {
@@ -42,7 +43,15 @@ impl SettingsFiles {
              in use",
             usable.clone(),
         );
-        Self { env, stop, usable }
+        let checks = Family::default();
+        let help = "Checks of a configuration file for changes, by whether its last reload had succeeded";
+        registry.register("narthex_config_checks", help, checks.clone());
+        Self {
+            env,
+            stop,
+            usable,
+            checks,
+        }
     }
 
     /// Hands what `read` gives to `apply`, now and whenever it changes. `what` names it in messages.
@@ -56,12 +65,15 @@ impl SettingsFiles {
         apply(&text).with_context(|| what.to_owned())?;
         let usable = self.usable.get_or_create_owned(&vec![("file", what)]);
         usable.set(1);
+        let checks =
+            ["failure", "success"].map(|result| self.checks.get_or_create_owned(&[("file", what), ("result", result)]));
         let (world, stop) = (self.env.clone(), self.stop.clone());
         let watch = async move {
             let read = || read(&world).map_err(|error| format!("{error:#}"));
             let (mut known, mut in_use) = (Ok(text.clone()), text);
             loop {
                 tokio::select! { () = world.clock.sleep(LOOK_EVERY) => {}, () = stop.cancelled() => return }
+                checks[usize::from(usable.get() == 1)].inc();
                 let found = read();
                 if found == known {
                     continue;

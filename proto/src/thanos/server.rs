@@ -7,10 +7,12 @@ mod caller;
 mod frames;
 mod inventory;
 mod memory;
+mod metrics;
 mod places;
 mod portable;
 mod session;
 
+pub use metrics::QueueTimer;
 pub use portable::EncodeChunks;
 
 use super::{MESSAGE_BYTES_MAX, PLACEHOLDER_LABEL, convert, message as wire};
@@ -360,6 +362,7 @@ async fn answer_series(
     let preferred = Resolution::at_most(request.get_ref().max_resolution_window.max(0));
     let resolution = preferred.with_fallback(request.get_ref().fallback_resolution_window);
     let (caller, select) = service.resolve_at(&request, resolution)?;
+    let timer = request.extensions().get::<QueueTimer>().cloned();
     let request = request.into_inner();
     if request.matchers.is_empty() {
         return Err(Status::invalid_argument(
@@ -368,7 +371,7 @@ async fn answer_series(
     }
     let matchers = caller.series_matchers(service.compile(&request.matchers).await?);
     let (blocks, wants_stats) = block_hints(request.hints.as_ref())?.unzip();
-    let place = service.places.enter(&caller.tenant).await?;
+    let place = QueueTimer::measure(timer.as_ref(), service.places.enter(&caller.tenant)).await?;
     let shard = Shard::new(request.shard_info.as_ref())?;
     let own_limit = shard.is_none() && request.without_replica_labels.is_empty();
     let mut hints = hints(request.query_hints.as_ref());

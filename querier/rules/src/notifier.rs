@@ -26,7 +26,10 @@ use prometheus_client::{
 use serde_json::{Value, json};
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 use tokio_util::sync::CancellationToken;
 
@@ -72,6 +75,7 @@ struct Metrics {
     sent: Counter,
     dropped: Counter,
     errors: Counter,
+    undelivered: Counter,
     queued: Gauge,
     discovered: Gauge,
 }
@@ -82,6 +86,8 @@ struct Target {
     /// Each has a sender, which removes it once it is empty.
     queues: Mutex<HashMap<Tenant, Queue>>,
     slots: Gate,
+    /// Whether its last request failed.
+    is_failing: AtomicBool,
     stop: CancellationToken,
 }
 
@@ -199,6 +205,11 @@ impl Notifier {
         );
         registry.register("errors", "Failed requests to an Alertmanager", metrics.errors.clone());
         registry.register(
+            "alerts_undelivered",
+            "Alerts in failed requests while no other Alertmanager accepted any; they are retried",
+            metrics.undelivered.clone(),
+        );
+        registry.register(
             "queue_length",
             "Alerts queued for the Alertmanager that has the most",
             metrics.queued.clone(),
@@ -235,6 +246,7 @@ impl Notifier {
                     client,
                     queues: Mutex::default(),
                     slots: Gate::new("alert", REQUESTS, |_, _| {}),
+                    is_failing: AtomicBool::new(false),
                     stop: stop.child_token(),
                 })
             });
@@ -320,6 +332,10 @@ impl Notifier {
                 .post(&target.url, &target.client, &tenant, &batch, failures == 0)
                 .await;
             drop(slot);
+            target.is_failing.store(!is_finished, Relaxed);
+            if !is_finished && self.targets.lock().values().all(|other| other.is_failing.load(Relaxed)) {
+                self.metrics.undelivered.inc_by(batch.len() as u64);
+            }
             if is_finished {
                 (target.queues.lock().get_mut(&tenant).into_iter()).for_each(|queue| queue.confirm(&batch));
                 failures = 0;

@@ -21,6 +21,7 @@ use model::{
     time::Timestamp,
 };
 use parking_lot::RwLock;
+use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use promql::{
     engine::QueryError,
     value::{MatrixSeries, Point, Value, VectorSample},
@@ -48,6 +49,7 @@ const DECODED_BYTES_PER_OBJECT: usize = 384;
 pub struct RemoteQuery {
     servers: RwLock<Vec<(String, Arc<Client>)>>,
     preferred: AtomicUsize,
+    partial_results: Counter,
     default_tenant: Tenant,
     quota: Arc<Quota>,
 }
@@ -117,6 +119,7 @@ impl RemoteQuery {
         let source = Arc::new(Self {
             servers,
             preferred: AtomicUsize::new(env.rng.next_u64() as u16 as usize),
+            partial_results: Counter::default(),
             default_tenant,
             quota: Quota::new(env.memory(), Consumer::Reads, 0),
         });
@@ -207,7 +210,15 @@ impl RemoteQuery {
                 (Attempt::Unavailable(error), _) => Err(Failure::Temporary(error)),
             };
         }
-        best
+        best.inspect(|_| _ = self.partial_results.inc())
+    }
+
+    /// Registers its metrics.
+    #[must_use]
+    pub fn with_metrics(self: Arc<Self>, registry: &mut Registry) -> Arc<Self> {
+        let help = "Queries to --query whose result a rule used although it may be incomplete";
+        registry.register("narthex_rule_partial_results", help, self.partial_results.clone());
+        self
     }
 }
 

@@ -5,6 +5,7 @@
 //! left out in silence: it fails at once, and the fan-out says what that means for the answer.
 
 mod health;
+mod metrics;
 mod scope;
 mod remote;
 mod set;

@@ -8,6 +8,7 @@ mod versions;
 use super::{
     EndpointSettings,
     health::{EndpointStatus, Health},
+    metrics::Calls,
     scope::{Scope, scope},
 };
 use crate::merge::union::UnionSamples;
@@ -54,6 +55,7 @@ struct Shared {
     /// The part of a bucket that it served when it was last asked.
     view: RwLock<Option<BucketView>>,
     origin: Arc<str>,
+    calls: Calls,
 }
 
 impl Endpoint {
@@ -85,6 +87,7 @@ impl Endpoint {
                 settings,
                 health: RwLock::default(),
                 view: RwLock::default(),
+                calls: Calls::default(),
                 origin: format!("endpoint {address}").into(),
             }),
         })
@@ -93,6 +96,10 @@ impl Endpoint {
     /// Its address.
     pub fn address(&self) -> &str {
         &self.shared.address
+    }
+
+    pub(crate) fn calls(&self) -> &Calls {
+        &self.shared.calls
     }
 
     /// Asks what it holds. Call it from time to time; questions rely on the last answer, and fail at once while there is none.
@@ -157,6 +164,7 @@ impl SelectTenants for Endpoint {
 impl Shared {
     async fn probe(&self) -> Result<Arc<EndpointInfo>, SelectError> {
         let answer = self.within(self.watch_if(false, self.client.info())).await;
+        self.calls.count(answer.as_ref().err());
         self.told_of_itself(answer)
     }
 
@@ -249,6 +257,7 @@ impl Shared {
     /// Waits for a call whose success says little yet, such as one that opens a stream; remembers only if it failed.
     async fn begin<T>(&self, call: impl Future<Output = Result<T, SelectError>> + Send) -> Result<T, SelectError> {
         let in_time = self.within(async { Ok(call.await) }).await;
+        self.calls.count(in_time.as_ref().and_then(Result::as_ref).err());
         let answer = in_time.inspect_err(|timeout| {
             let mut health = self.health.write();
             health.failed(timeout, self.env.clock.monotonic());

@@ -27,6 +27,14 @@ export interface Senders {
   senders: Sender[];
 }
 
+export interface NodeProblem {
+  text: string;
+  fix: string;
+  /** Nodes of earlier releases send neither of these. */
+  alert?: string;
+  severity?: "critical" | "warning";
+}
+
 export interface NodeStatus {
   node: string;
   error?: string;
@@ -34,7 +42,7 @@ export interface NodeStatus {
   version?: string;
   series?: number | null;
   lastUploadAt?: number | null;
-  problems?: { text: string; fix: string }[];
+  problems?: NodeProblem[];
 }
 
 export interface Ring {

@@ -330,6 +330,7 @@ impl<'a> Round<'a> {
         };
         match outcome {
             Some(outcome) => {
+                self.shared.metrics.successes.inc();
                 if outcome.has_refused_series() {
                     self.note_refusal(node);
                 }

@@ -50,7 +50,7 @@ impl MeteredBucket {
 impl Metrics {
     fn new(clock: Arc<dyn Clock>, registry: &mut Registry) -> Self {
         let buckets: fn() -> Histogram =
-            || Histogram::new([0.001, 0.005, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0, 3.0, 10.0, 60.0]);
+            || Histogram::new([0.001, 0.005, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0, 2.0, 3.0, 10.0, 60.0]);
         let metrics = Self {
             clock,
             operations: Family::default(),

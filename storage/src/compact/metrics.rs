@@ -1,5 +1,6 @@
 //! Metrics of the compactor.
 
+use model::time::Timestamp;
 use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::Registry,
@@ -19,12 +20,18 @@ pub(super) struct CompactorMetrics {
     pub(super) quarantined: Gauge,
     pub(super) failures: Counter,
     pub(super) last_success: Gauge,
+    pub(super) last_progress: Gauge,
     pub(super) standing_down: Gauge,
 }
 
 impl CompactorMetrics {
-    pub(super) fn new(registry: &mut Registry) -> Self {
+    pub(super) fn new(registry: &mut Registry, now: Timestamp) -> Self {
         let m = Self::default();
+        m.last_progress.set(now / 1000);
+        // `increase` does not see the first value of a series.
+        for reason in ["successor", "retention"] {
+            m.restored.get_or_create(&[("reason", reason)]).inc_by(0);
+        }
         let registry = registry.sub_registry_with_prefix("narthex_compact");
         registry.register("jobs", "Finished jobs, by kind and result", m.jobs.clone());
         registry.register("pending_jobs", "Jobs left to do", m.pending_jobs.clone());
@@ -59,6 +66,11 @@ impl CompactorMetrics {
             "last_success_timestamp_seconds",
             "End of the last pass without a failure or a blocked block",
             m.last_success.clone(),
+        );
+        registry.register(
+            "last_progress_timestamp_seconds",
+            "End of the last successful job or of the last pass without a failure; at first, the start of the compactor",
+            m.last_progress.clone(),
         );
         registry.register(
             "standing_down",

@@ -72,10 +72,10 @@ impl Compactor {
     /// Creates a compactor. Nothing is read or written yet.
     pub fn new(env: Env, store: Arc<dyn ObjectStore>, settings: CompactorSettings, registry: &mut Registry) -> Self {
         Self {
+            metrics: CompactorMetrics::new(registry, env.clock.now()),
             env,
             store,
             settings,
-            metrics: CompactorMetrics::new(registry),
             catalog: Catalog::default(),
             leases: None,
             told: Vec::new(),
@@ -94,6 +94,9 @@ impl Compactor {
                 metrics.quarantined.set(report.quarantined as i64);
                 metrics.standing_down.set(report.stood_down.is_some().into());
                 metrics.blocked.set(report.blocked as i64);
+                if report.failed == 0 {
+                    metrics.last_progress.set(self.env.clock.now() / 1000);
+                }
                 if report.is_success() {
                     metrics.last_success.set(self.env.clock.now() / 1000);
                 }

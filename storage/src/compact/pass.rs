@@ -461,6 +461,7 @@ impl Pass<'_> {
 
     fn count(&mut self, job: &Job, outcome: &Outcome) {
         self.metrics.pending_jobs.dec();
+        self.metrics.last_progress.set(self.env.clock.now() / 1000);
         match job.kind {
             Kind::Merge => self.report.compacted += 1,
             Kind::Downsample(_) if *outcome == Outcome::Unaffected => self.report.rewritten += 1,

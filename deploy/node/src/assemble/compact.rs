@@ -6,6 +6,7 @@ use crate::{
         blocks,
         metrics::{self, Shown, classic},
         ui::{self, Serves},
+        views::nodes::Nodes,
     },
     server::{Front, auth::Web, tenancy},
     settings::{CompactSettings, ServerSettings, is_compactor_flag},
@@ -99,7 +100,10 @@ pub fn assemble_compactor(
     CompactSettings::warn_if_minutes(&compactor.retention);
     let compactor = Compactor::new(env.clone(), Arc::clone(&store), compactor, &mut registry);
     let about = "Narthex compacts a bucket.\n\nSee: /metrics, /api/v1/blocks\n";
-    let router = blocks::routes(Some(store), settings.compactor(env)?, env).merge(process_routes(about, registry));
+    let shown = Shown::of(registry, settings);
+    let router = blocks::routes(Some(store), settings.compactor(env)?, env)
+        .merge(Nodes::alone("compact", address, &shown, env, stop).http_routes())
+        .merge(process_routes(about, shown));
     let serves = Serves {
         bucket: true,
         ..Serves::default()
@@ -120,9 +124,7 @@ pub fn assemble_compactor(
 }
 
 /// The first page, the probes and the metrics of a process that is ready as soon as it listens.
-pub(super) fn process_routes(about: &'static str, registry: Registry) -> Router {
-    let shown = Shown::default();
-    shown.complete(registry);
+pub(super) fn process_routes(about: &'static str, shown: Shown) -> Router {
     let metrics = async move || {
         let text = shown.text().map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
         Ok::<_, StatusCode>([("content-type", "text/plain; version=0.0.4; charset=utf-8")])

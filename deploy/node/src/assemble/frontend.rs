@@ -57,7 +57,7 @@ pub(crate) fn assemble_frontend(
         ..Serves::default()
     };
     let router = ui::attach(
-        api.merge(process_routes(about, registry)),
+        api.merge(process_routes(about, metrics::Shown::of(registry, settings))),
         serves,
         settings.tenancy.default_tenant()?,
     );

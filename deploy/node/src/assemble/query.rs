@@ -2,7 +2,7 @@
 
 use super::{Build, background, labels, local::Local, query_runtime, translate};
 use crate::{
-    ops::status::Status,
+    ops::{metrics::dns, status::Status},
     settings::{
         Settings,
         endpoints::{self, Discovery, SystemDns},
@@ -99,7 +99,7 @@ impl Build<'_> {
         let (settings, env, interval) = (&self.settings.base, &self.env, self.settings.endpoint_interval);
         let mut needed = Vec::new();
         if self.role.queries() && !(settings.endpoints.is_empty() && settings.endpoint_files.is_empty()) {
-            let discovery = Discovery::new(settings, env.fs.clone(), Arc::new(SystemDns::new()?))?;
+            let discovery = Discovery::new(settings, env.fs.clone(), dns::counted("endpoints", SystemDns::new()?))?;
             let endpoints = reading.endpoints.clone();
             needed.push(endpoints::follow(
                 discovery,

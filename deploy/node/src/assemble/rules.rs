@@ -1,6 +1,7 @@
 //! Wiring of the ruler: its rules, where it reads and writes, its Alertmanagers and its peers.
 
 use super::{Build, labels, local::Local, translate};
+use crate::ops::metrics::dns;
 use crate::settings::{ServerSettings, endpoints::SystemDns, relabel::relabel_rules, rules::CONCURRENCY_DEFAULT};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
@@ -47,10 +48,17 @@ fn load(settings: &ServerSettings, env: &Env) -> anyhow::Result<Loaded> {
         builder.list(&root.get("alertmanagers"))
     };
     let (urls, file) = (&flags.alertmanagers_urls, &flags.alertmanagers_config_file);
-    let alertmanagers =
-        endpoints(urls, file, flags.alertmanagers_send_timeout, env, alertmanagers).context("Alertmanagers")?;
+    let alertmanagers = endpoints(
+        "alertmanagers",
+        urls,
+        file,
+        flags.alertmanagers_send_timeout,
+        env,
+        alertmanagers,
+    )
+    .context("Alertmanagers")?;
     let (urls, file) = (&flags.rule_query_urls, &flags.rule_query_config_file);
-    let queriers = endpoints(urls, file, settings.query_timeout, env, |builder, root| {
+    let queriers = endpoints("queriers", urls, file, settings.query_timeout, env, |builder, root| {
         builder.list(&root)
     })
     .context("--query")?;
@@ -101,6 +109,7 @@ fn load(settings: &ServerSettings, env: &Env) -> anyhow::Result<Loaded> {
 }
 
 fn endpoints(
+    target: &'static str,
     urls: &[Secret],
     file: &Option<PathBuf>,
     timeout: Duration,
@@ -112,7 +121,7 @@ fn endpoints(
     }
     let builder = EndpointsBuilder {
         timeout,
-        dns: Arc::new(SystemDns::new()?),
+        dns: dns::counted(target, SystemDns::new()?),
         env: env.clone(),
     };
     let mut all = urls
@@ -181,7 +190,9 @@ impl Build<'_> {
         let notifier = Notifier::start(notifier, alertmanagers, env, registry, stop.clone()).await;
         let source: Arc<dyn Source> = match queriers.is_empty() {
             true => querier,
-            false => RemoteQuery::start(queriers, tenant.clone(), env, stop.clone()).await,
+            false => RemoteQuery::start(queriers, tenant.clone(), env, stop.clone())
+                .await
+                .with_metrics(registry),
         };
         let sink: Arc<dyn Sink> = match destinations {
             None => Arc::new(ReceiverSink(receiver)),

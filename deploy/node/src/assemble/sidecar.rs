@@ -2,7 +2,10 @@
 
 use super::{Addresses, Assembly, store::services_of, translate, warn_if_exposed};
 use crate::{
-    ops::metrics::{self, Shown, classic},
+    ops::{
+        metrics::{self, Shown, classic, grpc::GrpcMetrics},
+        views::nodes::Nodes,
+    },
     server::{Front, grpc_tls, tenancy},
     settings::{ServerSettings, bucket},
 };
@@ -119,13 +122,16 @@ pub(crate) fn assemble_sidecar(
     .with_default_tenant(settings.tenancy.default_tenant()?)
     .with_concurrency(settings.store.store_concurrency)
     .with_chunk_encoder(storage::chunk::encode_samples);
-    let router = routes(registry, sidecar.readiness());
+    let services = GrpcMetrics::register(&mut registry, env).measure(services_of(service, None, env.clone())?);
+    let shown = Shown::of(registry, settings);
+    let nodes = Nodes::alone("sidecar", addresses.grpc, &shown, env, stop);
+    let router = routes(shown, sidecar.readiness()).merge(nodes.http_routes());
     let assembly = Assembly {
         front: Front {
             router: tenancy::guard(router, &settings.tenancy, &web, env)?,
             writes: None,
         },
-        services: services_of(service, None, env.clone())?,
+        services: services.into_axum_router().merge(nodes.grpc_routes()).into(),
         web,
         bucket_shown,
         security,
@@ -147,9 +153,7 @@ fn connect(settings: &ServerSettings, env: &Env) -> anyhow::Result<Prometheus> {
     Prometheus::new(flags.prometheus_url.expose(), http, settings.query_timeout, env).context("--prometheus.url")
 }
 
-fn routes(registry: Registry, ready: watch::Receiver<bool>) -> Router {
-    let shown = Shown::default();
-    shown.complete(registry);
+fn routes(shown: Shown, ready: watch::Receiver<bool>) -> Router {
     let metrics = async move || match shown.text() {
         Ok(text) => Ok((
             [("content-type", "text/plain; version=0.0.4; charset=utf-8")],

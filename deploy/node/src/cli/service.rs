@@ -2,6 +2,7 @@
 
 use super::{listen, stop_on_signal, thanos::Service};
 use crate::{
+    ops::metrics::tool_runs::ToolRuns,
     server::{self, Front, auth::Web},
     tools::maintenance::Maintenance,
 };
@@ -15,13 +16,19 @@ use tokio_util::sync::CancellationToken;
 pub(super) async fn run(matches: &ArgMatches, service: &Service, env: &Env) -> anyhow::Result<ExitCode> {
     let (listener, stop) = (listen(service.address, "--http-address")?, CancellationToken::new());
     stop_on_signal(stop.clone(), None)?;
+    let commands = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
+    let runs = ToolRuns::new(commands.last().map_or("", |(name, _)| name), env);
     let router = Router::new()
+        .route("/metrics", runs.route())
         .route("/-/healthy", get("Narthex is healthy.\n"))
         .route("/-/ready", get("Narthex is ready.\n"));
     let repeat = async {
         let mut is_first = true;
         while let Some(tool) = Maintenance::chosen(matches) {
-            match tool?.run(env).await {
+            let started = env.clock.monotonic();
+            let outcome = tool?.run(env).await;
+            runs.count(&outcome, env.clock.monotonic().saturating_sub(started));
+            match outcome {
                 Err(error) if is_first => return Err(error),
                 Err(error) => tracing::error!("{error:#}; retrying in {:?}", service.interval),
                 Ok(_) => is_first = false,

@@ -1,6 +1,16 @@
 //! Metrics of the process itself, under the names that every Prometheus client library uses.
 
-use crate::{budget::BudgetMetrics, server::connections::ConnectionMetrics};
+pub(crate) mod exposition;
+pub(crate) mod dns;
+pub(crate) mod grpc;
+mod ring;
+pub(crate) mod tool_runs;
+mod thanos;
+
+pub(crate) use ring::register_ring;
+pub(crate) use thanos::Component;
+
+use crate::{budget::BudgetMetrics, server::connections::ConnectionMetrics, settings::ServerSettings};
 use model::env::Env;
 use prometheus_client::{
     collector::Collector,
@@ -21,9 +31,26 @@ use std::{
 #[derive(Clone, Default)]
 pub struct Shown {
     registry: Arc<OnceLock<Registry>>,
+    /// Set if Thanos's names are exported too.
+    thanos: Arc<OnceLock<Component>>,
 }
 
 impl Shown {
+    /// The complete metrics of a process without a receiver, a querier or a ruler.
+    pub(crate) fn of(registry: Registry, settings: &ServerSettings) -> Self {
+        let shown = Self::default();
+        shown.add_thanos_names(settings, Component::default());
+        shown.complete(registry);
+        shown
+    }
+
+    /// Also exports the metrics of Thanos's `component`, on a Thanos command line.
+    pub(crate) fn add_thanos_names(&self, settings: &ServerSettings, component: Component) {
+        if settings.is_thanos() {
+            let _ = self.thanos.set(component);
+        }
+    }
+
     /// All parts have registered their metrics. Only the first call counts.
     pub fn complete(&self, registry: Registry) {
         let _ = self.registry.set(registry);
@@ -31,6 +58,15 @@ impl Shown {
 
     /// The metrics as OpenMetrics text.
     pub fn text(&self) -> Result<String, fmt::Error> {
+        let native = self.native_text()?;
+        Ok(match (self.thanos.get(), native.strip_suffix("# EOF\n")) {
+            (Some(component), Some(open)) => format!("{open}{}# EOF\n", thanos::translate(open, component)),
+            _ => native,
+        })
+    }
+
+    /// [`Self::text`] without Thanos's names.
+    pub(crate) fn native_text(&self) -> Result<String, fmt::Error> {
         let mut text = String::new();
         if let Some(registry) = self.registry.get() {
             prometheus_client::encoding::text::encode(&mut text, registry)?;
@@ -80,6 +116,7 @@ pub fn register(registry: &mut Registry, started_at_seconds: f64) {
 /// [`register`], and the metrics of the memory budget and the connections.
 pub(crate) fn register_process(registry: &mut Registry, env: &Env) {
     register(registry, env.clock.now() as f64 / 1000.0);
+    dns::register(registry);
     registry.register_collector(Box::new(BudgetMetrics(env.memory().clone())));
     registry.register_collector(Box::new(ConnectionMetrics(env.memory().clone())));
 }

@@ -5,7 +5,7 @@
 
 mod senders;
 mod tenants;
-mod nodes;
+pub(crate) mod nodes;
 mod locate;
 pub(crate) mod flush;
 
@@ -49,26 +49,26 @@ pub(crate) struct Views {
 }
 
 impl Views {
-    /// Starts replying to other nodes, and returns the routes of a process that serves queries.
+    /// Starts replying to other nodes, and returns the routes. A store gateway has only that of its health.
     pub(crate) fn serve(self, stop: &CancellationToken) -> Router {
         senders::serve(&self);
         tenants::serve(&self, stop);
-        nodes::serve(&self);
+        let nodes = nodes::Nodes::of_server(&self, stop).http_routes();
         locate::serve(&self);
         flush::serve(&self);
         if !self.role.queries() {
-            return Router::new();
+            return nodes;
         }
         Router::new()
             .route("/api/v1/senders", get(senders::of_tenant))
             .route("/api/v1/cluster/senders", get(senders::of_all))
             .route("/api/v1/status/usage", get(tenants::of_tenant))
             .route("/api/v1/cluster/tenants", get(tenants::of_all))
-            .route("/api/v1/cluster/nodes", get(nodes::list))
             .route("/api/v1/status/locate", get(locate::find))
             .route("/api/v1/admin/flush", post(flush::flush))
             .layer(CompressionLayer::new())
             .with_state(Arc::new(self))
+            .merge(nodes)
     }
 }
 

@@ -49,16 +49,20 @@ fn respond(service: &StoreService, request: Request<Streaming<SessionFrame>>) ->
     let open = open.ok_or_else(|| Status::unimplemented("this process serves no read sessions"))?;
     let tenant = Caller::of(request.metadata(), &service.default_tenant)?.tenant;
     let session = open(service.select.clone(), tenant.clone());
-    let state = (request.into_inner(), session, service.places.clone(), tenant);
-    let responses = stream::try_unfold(state, |(mut requests, mut session, places, tenant)| async move {
+    let queue = (
+        service.places.clone(),
+        request.extensions().get::<super::QueueTimer>().cloned(),
+    );
+    let state = (request.into_inner(), session, queue, tenant);
+    let responses = stream::try_unfold(state, |(mut requests, mut session, queue, tenant)| async move {
         let Some(request) = requests.message().await? else {
             return Ok(None);
         };
         // Held for one request only: sessions that wait for each other across processes must not deadlock.
-        let _place = places.enter(&tenant).await?;
+        let _place = super::QueueTimer::measure(queue.1.as_ref(), queue.0.enter(&tenant)).await?;
         let response = AssertUnwindSafe(session.exchange(request.payload)).catch_unwind().await;
         let payload = (response.map_err(|_| panicked())?).map_err(|error| convert::status_of(&error))?;
-        Ok(Some((SessionFrame { payload }, (requests, session, places, tenant))))
+        Ok(Some((SessionFrame { payload }, (requests, session, queue, tenant))))
     });
     Ok(responses.boxed())
 }

@@ -1,5 +1,7 @@
 //! The metrics of the ruler.
 
+use super::Ruler;
+use model::{rules::GroupStatus, tenant::Tenant};
 use prometheus_client::{
     metrics::{counter::Counter, gauge::Gauge},
     registry::Registry,
@@ -82,6 +84,15 @@ impl Metrics {
                 "Whether the rules in the bucket could be read at the last attempt",
                 1,
             ),
+        }
+    }
+}
+
+impl Ruler {
+    /// Calls `visit` with the state of each group that this process evaluates, without copying its alerts.
+    pub fn visit_groups(&self, mut visit: impl FnMut(&Tenant, &GroupStatus)) {
+        for running in self.state.lock().running.values() {
+            visit(&running.tenant, &running.status.lock());
         }
     }
 }

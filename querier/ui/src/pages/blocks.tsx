@@ -1,5 +1,5 @@
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
-import { type Labels, useApi } from "../api";
+import { type Labels, type Session, useApi } from "../api";
 import {
   Async,
   Badge,
@@ -15,6 +15,8 @@ import {
   useSurface,
 } from "../components";
 import { bytes, count, duration, selector, short, time } from "../format";
+import { NodeNotices } from "../health";
+import type { NodeStatus } from "../types";
 import { drawTimeAxis, type Span, useDrag } from "../timeaxis";
 
 interface Block {
@@ -270,15 +272,20 @@ function Inventory({ timeline }: { timeline: Timeline }) {
   );
 }
 
-export function Blocks() {
+export function Blocks({ session }: { session: Session }) {
+  // A compactor and a store gateway have no other page for their problems.
+  const nodes = useApi<NodeStatus[]>(!session.pages.includes("overview") && "cluster/nodes", 5).data ?? [];
   return (
-    <Async of={useApi<Timeline>("blocks/timeline", 60)}>
-      {(timeline) => (
-        <>
-          {timeline.error && <Notice tone="warn">Part of the bucket cannot be read: {timeline.error}</Notice>}
-          <Inventory timeline={timeline} />
-        </>
-      )}
-    </Async>
+    <>
+      <NodeNotices nodes={nodes} />
+      <Async of={useApi<Timeline>("blocks/timeline", 60)}>
+        {(timeline) => (
+          <>
+            {timeline.error && <Notice tone="warn">Part of the bucket cannot be read: {timeline.error}</Notice>}
+            <Inventory timeline={timeline} />
+          </>
+        )}
+      </Async>
+    </>
   );
 }

@@ -2,6 +2,7 @@ import { useState } from "preact/hooks";
 import { call, type Labels, type Session, useApi } from "../api";
 import { Async, Badge, Bar, Card, Chips, type Column, Empty, Field, Notice, Table, useFilter } from "../components";
 import { ago, count, duration, plural, selector, time } from "../format";
+import { NodeNotices } from "../health";
 import { currentRoute, link, setParams } from "../route";
 import type { NodeStatus, Ring } from "../types";
 
@@ -263,13 +264,7 @@ export function Cluster({ session }: { session: Session }) {
   const nodes = useApi<NodeStatus[]>(session.mayReadCluster && "cluster/nodes", 5).data ?? [];
   return (
     <>
-      {nodes.flatMap(({ node, problems = [] }) =>
-        problems.map(({ text, fix }) => (
-          <Notice key={node + text} tone="warn">
-            Node {node}: {text} {fix}
-          </Notice>
-        )),
-      )}
+      <NodeNotices nodes={nodes} />
       {session.hasRing && (
         <Card title="Ring">
           <Async of={ring}>{(data) => <Members ring={data} nodes={nodes} />}</Async>

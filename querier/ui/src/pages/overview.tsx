@@ -2,6 +2,7 @@ import { useState } from "preact/hooks";
 import { chosenTenant, type Session, useApi } from "../api";
 import { Async, Badge, Card, Notice, Stat, Table, Tabs } from "../components";
 import { agentName, ago, count, plural, rate } from "../format";
+import { nodeProblems } from "../health";
 import { link } from "../route";
 import type { NodeStatus, Ring, Sender, Senders, TenantUsage } from "../types";
 import { recentRejections } from "./senders";
@@ -27,14 +28,21 @@ function problemsOf(senders: Senders, nodes: NodeStatus[], tenants: TenantUsage[
   for (const node of down) {
     add("cluster", `Node ${node} does not respond.`, "Restart it, or check the network to its gRPC port.");
   }
-  for (const { node, problems } of nodes) {
-    for (const problem of problems ?? []) add("cluster", `Node ${node}: ${problem.text}`, problem.fix);
-  }
   const byReason = new Map<string, { fix: string; senders: Sender[] }>();
   for (const sender of senders.senders) {
     for (const { reason, fix } of recentRejections(sender, senders.now)) {
       byReason.set(reason, { fix, senders: [...(byReason.get(reason)?.senders ?? []), sender] });
     }
+  }
+  // The ring and the senders tell more about these than a node does.
+  const isCovered: Record<string, boolean> = {
+    NarthexUnderReplicated: Boolean(ring?.incomplete || ring?.under_replicated.length),
+    NarthexPeerUnreachable: down.size > 0,
+    NarthexEndpointDown: down.size > 0,
+    NarthexSamplesRejected: byReason.size > 0,
+  };
+  for (const { alert = "", text, fix } of nodeProblems(nodes)) {
+    if (!isCovered[alert]) add("cluster", text, fix);
   }
   for (const [reason, { fix, senders }] of byReason) {
     const who = (senders.length === 1 && senders[0]?.agent) || plural(senders.length, "sender");

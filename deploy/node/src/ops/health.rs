@@ -1,0 +1,137 @@
+//! The health of a process. One list of [`conditions`] gives the shipped alerts, the runbook and the problems on the
+//! Overview page, for which the process evaluates the alerts' expressions on a short [`history`] of its own metrics.
+
+mod condition;
+pub(super) mod conditions;
+mod history;
+#[cfg(test)]
+pub(super) mod reference;
+#[cfg(test)]
+mod tests;
+
+use super::metrics::{Shown, exposition};
+use condition::{Condition, Overview, Problem};
+use conditions::CONDITIONS;
+use history::History;
+use model::{env::Env, time::Timestamp};
+use std::{sync::Arc, time::Duration};
+use tokio::sync::Mutex;
+use tokio_util::sync::CancellationToken;
+
+/// The time between two samples of the history.
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// A status is reused for this long, which bounds what requests can cost.
+const REUSE: Duration = Duration::from_millis(200);
+
+/// The conditions of a cluster are evaluated only once its processes have run for this long.
+const WARM_UP: Duration = Duration::from_secs(180);
+
+/// What a process knows of its own health.
+pub(super) struct Status {
+    pub(super) problems: Vec<Problem>,
+    /// Series in its head, if it has one.
+    pub(super) series: Option<u64>,
+    /// The samples that [`cluster_problems`] needs, as an exposition; `None` while the process is new.
+    pub(super) shared: Option<String>,
+}
+
+/// Follows the metrics of this process.
+pub(super) struct Monitor {
+    metrics: Shown,
+    env: Env,
+    /// By the monotonic clock.
+    started: Duration,
+    history: Mutex<History>,
+    last: Mutex<Option<(Duration, Arc<Status>)>>,
+}
+
+impl Monitor {
+    /// Samples `metrics` until `stop` is cancelled.
+    pub(super) fn start(metrics: Shown, env: &Env, stop: &CancellationToken) -> Arc<Self> {
+        let monitor = Arc::new(Self {
+            metrics,
+            env: env.clone(),
+            started: env.clock.monotonic(),
+            history: History::new(env.clock.now()).into(),
+            last: Mutex::default(),
+        });
+        let (this, stop) = (monitor.clone(), stop.clone());
+        let sample = async move {
+            while stop.run_until_cancelled(this.env.clock.sleep(INTERVAL)).await.is_some() {
+                if let Ok(text) = this.metrics.native_text() {
+                    this.history.lock().await.record(this.env.clock.now(), &text);
+                }
+            }
+        };
+        env.spawn.task("health", Box::pin(sample));
+        monitor
+    }
+
+    pub(super) async fn status(&self) -> Result<Arc<Status>, String> {
+        let (mut last, clock) = (self.last.lock().await, &self.env.clock);
+        if let Some((_, status)) = last.as_ref().filter(|(at, _)| clock.monotonic() < *at + REUSE) {
+            return Ok(status.clone());
+        }
+        let text = self.metrics.native_text().map_err(|_| "cannot encode the metrics")?;
+        let history = self.history.lock().await.clone();
+        let is_shared = |name: &str| of_cluster().any(|condition| condition.metrics().any(|metric| metric == name));
+        let shared = exposition::parse(&text, is_shared);
+        let shared = shared
+            .iter()
+            .map(|(labels, value)| exposition::line(labels.metric_name(), labels, *value));
+        let series = exposition::parse(&text, |name| name == "narthex_ingest_series");
+        let status = Arc::new(Status {
+            problems: problems(history, clock.now(), &text).await?,
+            series: series.first().map(|(_, count)| *count as u64),
+            shared: (clock.monotonic() >= self.started + WARM_UP).then(|| shared.collect()),
+        });
+        *last = Some((clock.monotonic(), status.clone()));
+        Ok(status)
+    }
+}
+
+fn of_cluster() -> impl Iterator<Item = &'static Condition> {
+    CONDITIONS
+        .iter()
+        .filter(|condition| condition.overview == Overview::Cluster)
+}
+
+/// The problems of a process that has the exposition `text` at `now`, critical ones first.
+async fn problems(mut history: History, now: Timestamp, text: &str) -> Result<Vec<Problem>, String> {
+    let earlier = history.last_time_before(now - INTERVAL.as_millis() as i64);
+    history.record(now, text);
+    let (series, mut problems) = (history.into_series()?, Vec::new());
+    for condition in CONDITIONS {
+        let applies = match (condition.overview, earlier) {
+            (Overview::AtOnce, _) => true,
+            (Overview::Lasting, Some(earlier)) => !condition.evaluate(&series, earlier).await?.is_empty(),
+            _ => false,
+        };
+        if applies {
+            problems.extend(condition.evaluate(&series, now).await?);
+        }
+    }
+    problems.sort_by_key(|problem| problem.severity);
+    Ok(problems)
+}
+
+/// The problems that only the [shared samples](Status::shared) of all processes show.
+pub(super) async fn cluster_problems(shared: &[String], now: Timestamp) -> Result<Vec<Problem>, String> {
+    let (mut history, mut problems) = (History::new(now), Vec::new());
+    let of_process = |(number, text): (usize, &String)| {
+        let samples = exposition::parse(text, |_| true).into_iter();
+        samples.map(move |(labels, value)| {
+            (
+                labels.with("instance", &number.to_string()).with("job", "this cluster"),
+                value,
+            )
+        })
+    };
+    history.add(now, shared.iter().enumerate().flat_map(of_process));
+    let series = history.into_series()?;
+    for condition in of_cluster() {
+        problems.extend(condition.evaluate(&series, now).await?);
+    }
+    Ok(problems)
+}

@@ -1,0 +1,115 @@
+//! A health condition, and the problems that it finds.
+
+use model::{label::Labels, time::Timestamp};
+use promql::{
+    engine::{Cancel, Engine, Query, QueryError, Times},
+    script::Memory,
+    value::Value,
+};
+use serde::Serialize;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Severity {
+    Critical,
+    Warning,
+}
+
+/// When the Overview page lists a condition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Overview {
+    /// As soon as it holds for a process.
+    AtOnce,
+    /// If it also held a minute or two ago, because it is normal for a moment.
+    Lasting,
+    /// If it holds for the current metrics of all processes together.
+    Cluster,
+    /// Never: it needs the view of the Prometheus that scrapes all processes.
+    Never,
+}
+
+/// Something that an operator has to act on.
+pub(crate) struct Condition {
+    /// The name of the alert.
+    pub(crate) name: &'static str,
+    /// PromQL with a result while the condition holds.
+    pub(super) expr: &'static str,
+    /// The alert's `for`; empty if it fires at once.
+    #[cfg_attr(not(test), expect(dead_code, reason = "only the generated files have it"))]
+    pub(super) hold: &'static str,
+    pub(super) severity: Severity,
+    pub(super) overview: Overview,
+    /// A template whose only actions are `{{ $labels.NAME }}`.
+    pub(super) summary: &'static str,
+    /// Markdown, with links relative to `docs/`. The Overview page shows the first paragraph.
+    pub(super) runbook: &'static str,
+}
+
+/// A condition that holds, as the API shows it.
+#[derive(Debug, Serialize)]
+pub(crate) struct Problem {
+    pub(super) alert: &'static str,
+    pub(super) severity: Severity,
+    pub(super) text: String,
+    pub(super) fix: String,
+}
+
+impl Condition {
+    /// The names of the native metrics that it reads.
+    pub(super) fn metrics(&self) -> impl Iterator<Item = &'static str> {
+        let words = self.expr.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        words.filter(|word| word.starts_with("narthex_") || word.starts_with("process_"))
+    }
+
+    /// Its longest range, in milliseconds.
+    pub(super) fn range_ms(&self) -> i64 {
+        let ranges = self.expr.split('[').skip(1).filter_map(|rest| rest.split_once(']'));
+        let ranges = ranges.filter_map(|(range, _)| crate::settings::duration(range).ok());
+        ranges.max().unwrap_or_default().as_millis() as i64
+    }
+
+    /// A problem for each result at `at`, which must be a time at which `series` were sampled.
+    pub(super) async fn evaluate(&self, series: &Memory, at: Timestamp) -> Result<Vec<Problem>, String> {
+        let query = Query {
+            text: self.expr.to_owned(),
+            times: Times::Instant(at),
+            // A series that was not in that sample has ended.
+            lookback_ms: Some(1),
+            samples_max: None,
+            stats_by_step: false,
+        };
+        let failed = |error: QueryError| format!("cannot evaluate {}: {error}", self.name);
+        let prepared = Engine::default().prepare(&query).map_err(failed)?;
+        let loaded = prepared.load(series).await.map_err(failed)?;
+        match loaded.evaluate(&Cancel::never()).map_err(failed)?.value {
+            Value::Vector(results) => Ok(results.iter().map(|result| self.problem(&result.labels)).collect()),
+            _ => Err(format!("{} does not give a vector", self.name)),
+        }
+    }
+
+    fn problem(&self, labels: &Labels) -> Problem {
+        let mut parts = self.summary.split("{{ $labels.");
+        let mut text = parts.next().unwrap_or_default().to_owned();
+        for (name, rest) in parts.filter_map(|part| part.split_once(" }}")) {
+            text += if name == "instance" {
+                "it"
+            } else {
+                labels.get(name).unwrap_or_default()
+            };
+            text += rest;
+        }
+        Problem {
+            alert: self.name,
+            severity: self.severity,
+            text: text + ".",
+            fix: without_links(self.runbook.split("\n\n").next().unwrap_or_default()).replace('\n', " "),
+        }
+    }
+}
+
+fn without_links(markdown: &str) -> String {
+    let mut parts = markdown.split("](");
+    let first = parts.next().unwrap_or_default();
+    let others = parts.map(|part| part.split_once(')').map_or(part, |(_, rest)| rest));
+    String::from_iter([first].into_iter().chain(others)).replace('[', "")
+}

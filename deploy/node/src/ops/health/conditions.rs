@@ -1,0 +1,558 @@
+//! The list of health conditions. After a change, run `make docs`, and add a test to `alerts.test.yml` and a fault to
+//! `make alerts`.
+
+use super::condition::{
+    Condition,
+    Overview::{AtOnce, Cluster, Lasting, Never},
+    Severity::{Critical, Warning},
+};
+
+pub(crate) const CONDITIONS: &[Condition] = &[
+    Condition {
+        name: "NarthexDown",
+        expr: "up{job=\"narthex\"} == 0\n\
+            or (up == 0 and on (job, instance) last_over_time(narthex_build_info[1d]))",
+        hold: "2m",
+        severity: Critical,
+        overview: Never,
+        summary: "{{ $labels.instance }} cannot be scraped",
+        runbook: "The process is stopped or unreachable. Read its log and restart it on the same data directory.\n\
+            Senders retry meanwhile; a ring with three copies tolerates one missing node. Under another job name\n\
+            than `narthex`, a target counts for a day after its last successful scrape.",
+    },
+    Condition {
+        name: "NarthexWalUnwritable",
+        expr: "narthex_ingest_wal_healthy == 0",
+        hold: "1m",
+        severity: Critical,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} cannot write its WAL and refuses writes",
+        runbook: "The disk is full or failing, and the node answers writes with 503. Free space or grow the volume,\n\
+            but do not delete WAL files. For a broken disk, see [Replace a disk](cluster.md#replace-a-disk).",
+    },
+    Condition {
+        name: "NarthexDiskHanging",
+        expr: "narthex_ring_disk_hanging == 1",
+        hold: "1m",
+        severity: Critical,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} waits for its disk and takes no writes",
+        runbook: "A write of the WAL has not returned for 5 s or more. The other members stand in, and this one\n\
+            recovers when its disk does. Check the volume and the kernel log, or [replace the\n\
+            disk](cluster.md#replace-a-disk).",
+    },
+    Condition {
+        name: "NarthexWritesFailing",
+        expr: "sum by (job, instance) (rate(narthex_receiver_write_requests_total{code=~\"5..\"}[5m]))\n\
+            / sum by (job, instance) (rate(narthex_receiver_write_requests_total[5m])) > 0.05\n\
+            or sum by (job, instance) (rate(narthex_grpc_requests_total{method=\"RemoteWrite\", \
+            code=~\"Unknown|Internal|Unavailable|DataLoss|DeadlineExceeded\"}[5m]))\n\
+            / sum by (job, instance) (rate(narthex_grpc_requests_total{method=\"RemoteWrite\"}[5m])) > 0.05",
+        hold: "10m",
+        severity: Critical,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} fails more than 5% of writes",
+        runbook: "The sender's log has the response body, which names the cause: no quorum, overload, a full disk or a\n\
+            [rate limit](tenants.md#limits). Prometheus retries for about two hours and then loses samples.",
+    },
+    Condition {
+        name: "NarthexWritesSlow",
+        expr: "histogram_quantile(0.99, sum by (job, instance, le)\n\
+            (rate(narthex_receiver_write_request_seconds_bucket[5m]))) > 2.5",
+        hold: "10m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} takes more than 2.5 s for 1% of writes",
+        runbook: "Senders fall behind. If `narthex_ingest_wal_step_seconds` is high, the disk is slow. Otherwise check\n\
+            the CPU of this node, and the other members and the network to them.",
+    },
+    Condition {
+        name: "NarthexSamplesRejected",
+        expr: "sum by (job, instance) (increase(narthex_receiver_samples_rejected_total[5m])) > 0",
+        hold: "15m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} keeps rejecting samples",
+        runbook: "These samples are not retried. Query `narthex_receiver_samples_rejected_total` by `reason`, and look\n\
+            the reason up under [Writes](troubleshooting.md#writes).",
+    },
+    Condition {
+        name: "NarthexSeriesExplosion",
+        expr: "max by (job, tenant, metric, label) (narthex_ingest_series_explosion_refusals) > 0",
+        hold: "5m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "New series of {{ $labels.metric }} in tenant {{ $labels.tenant }} are refused because of the label \
+            {{ $labels.label }}",
+        runbook: "A label has a new value in almost every series, such as a user or request id, and the tenant or the\n\
+            node is near its limit. New series of that metric are [refused](tenants.md#series-explosions); other\n\
+            metrics and existing series go on. `/api/v1/senders` shows who sends it. Remove the label at the\n\
+            source, or drop the metric by [relabelling](tenants.md#relabelling). If the growth is intended,\n\
+            raise the limit.",
+    },
+    Condition {
+        name: "NarthexMemoryExhausted",
+        expr: "sum by (job, instance, demand) \
+            (increase(narthex_memory_refusals_total{demand=~\"new_series|small_read|write\"}[5m])) > 0",
+        hold: "10m",
+        severity: Critical,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} keeps refusing work for lack of memory",
+        runbook: "The process refuses ordinary work: new series, small reads such as rules, or writes, as the label\n\
+            `demand` says. `narthex_memory_charged_bytes` shows what holds the memory. Raise the [memory\n\
+            limit](sizing.md), add nodes, or [limit](tenants.md#limits) the largest tenant.",
+    },
+    Condition {
+        name: "NarthexMemoryPressure",
+        expr: "narthex_memory_used_bytes / narthex_memory_limit_bytes > 0.8",
+        hold: "15m",
+        severity: Warning,
+        overview: Lasting,
+        summary: "{{ $labels.instance }} uses more than 80% of its memory limit",
+        runbook: "Large queries are refused first, and new series from 84%. `narthex_memory_charged_bytes` shows what\n\
+            holds the memory. Raise the [memory limit](sizing.md) or add nodes.",
+    },
+    Condition {
+        name: "NarthexNoWriteQuorum",
+        expr: "narthex_ring_write_quorum_reachable == 0",
+        hold: "2m",
+        severity: Critical,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} cannot reach a write quorum",
+        runbook: "The node is [not ready](cluster.md#readiness) and refuses writes. If the alert fires for one node or\n\
+            zone, check its network. If it fires for all, start the missing members; senders retry meanwhile.",
+    },
+    Condition {
+        name: "NarthexPeerUnreachable",
+        expr: "min by (job, instance) (narthex_receiver_peer_up) == 0",
+        hold: "5m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} cannot replicate to a ring member",
+        runbook: "New samples may have fewer copies, and one more failure can stop writes. `narthex tools ring show`\n\
+            lists the members. Restart the missing one, or check the network and certificates between the two.",
+    },
+    Condition {
+        name: "NarthexWrongNodeAtAddress",
+        expr: "sum by (job, instance) (increase(narthex_ring_identity_mismatches_total[5m])) > 0",
+        hold: "10m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} finds another process at the address of a ring member",
+        runbook: "That member counts as down. `/api/v1/stores` shows what responds in its place. Start the member on\n\
+            its data directory, at [any address](cluster.md#change-addresses), or remove it if its disk is lost.",
+    },
+    Condition {
+        name: "NarthexDuplicateMember",
+        expr: "narthex_ring_duplicate_member == 1",
+        hold: "1m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} runs on a copy of a data directory and serves nothing",
+        runbook: "The process was [refused](cluster.md#copied-data-directories). Its log says whether it still has\n\
+            samples to upload. Stop it afterwards, and start new nodes on empty directories.",
+    },
+    Condition {
+        name: "NarthexBucketNotShared",
+        expr: "narthex_ring_members_with_other_bucket > 0",
+        hold: "10m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} has another bucket than other members",
+        runbook: "Repair and draining need [one bucket](cluster.md#bucket-checks). `narthex tools ring show` names the\n\
+            members. Give all the same `--objstore.config`, and copy the blocks of the other buckets there.",
+    },
+    Condition {
+        name: "NarthexForeignWriter",
+        expr: "narthex_ring_foreign_writers > 0",
+        hold: "10m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} shares its bucket and labels with another ring",
+        runbook: "Series of the two rings are merged in the bucket. Give each ring its own external labels, bucket or\n\
+            prefix.",
+    },
+    Condition {
+        name: "NarthexUnderReplicated",
+        expr: "narthex_ring_under_replicated == 1",
+        hold: "45m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} knows of samples with too few copies",
+        runbook: "A member missed writes or lost its disk, and the [repair](guarantees.md#repair) has not finished. Do\n\
+            not take another node out. `narthex tools ring show` names the members that have not uploaded: start\n\
+            them, or fix their access to the bucket. `narthex tools ring wait` then repairs at once.",
+    },
+    Condition {
+        name: "NarthexRingHasNoLeader",
+        expr: "narthex_cluster_has_leader == 0",
+        hold: "5m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} knows no consensus leader",
+        runbook: "The ring cannot be changed until a majority of its voters is back. Restart them, or free space if\n\
+            their disks are full; consensus then resumes by itself. If their disks are gone,\n\
+            [recover](cluster.md#recover-from-a-lost-quorum).",
+    },
+    Condition {
+        name: "NarthexConsensusStopped",
+        expr: "narthex_cluster_stopped == 1",
+        hold: "5m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} cannot write its consensus state",
+        runbook: "This member does not vote and does not learn of changes to the ring. Free space on its data disk; it\n\
+            then resumes by itself. For a broken disk, see [Replace a disk](cluster.md#replace-a-disk).",
+    },
+    Condition {
+        name: "NarthexBlocksNotUploaded",
+        expr: "narthex_ingest_blocks_unshipped > 0 or narthex_sidecar_blocks_pending > 0",
+        hold: "30m",
+        severity: Critical,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} has blocks that are not in the bucket",
+        runbook: "The log has the bucket's error; check credentials, quota and reachability. Uploads are retried. A\n\
+            receiver keeps its blocks until then, so watch its disk. Behind a sidecar, Prometheus deletes them\n\
+            when its retention ends.",
+    },
+    Condition {
+        name: "NarthexBlockCutFailing",
+        expr: "sum by (job, instance) (increase(narthex_ingest_cut_failures_total[30m])) > 0",
+        hold: "15m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} cannot write blocks",
+        runbook: "The samples stay in memory and in the WAL, and both grow. The log has the cause, usually a full\n\
+            disk.",
+    },
+    Condition {
+        name: "NarthexBucketSyncFailing",
+        expr: "sum by (job, instance) (increase(narthex_storage_gateway_sync_failures_total[10m])) > 0",
+        hold: "15m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} cannot list the bucket",
+        runbook: "Queries miss new blocks and carry a warning. The log has the bucket's error; check credentials and\n\
+            reachability.",
+    },
+    Condition {
+        name: "NarthexBucketFailing",
+        expr: "sum by (job, instance) (rate(narthex_bucket_operation_failures_total[5m]))\n\
+            / sum by (job, instance) (rate(narthex_bucket_operations_total[5m])) > 0.05",
+        hold: "15m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} fails more than 5% of bucket operations",
+        runbook: "The label `operation` of `narthex_bucket_operation_failures_total` says which, and the log has the\n\
+            error. Check credentials, permissions, quota and rate limits.",
+    },
+    Condition {
+        name: "NarthexBucketSlow",
+        expr: "histogram_quantile(0.9, sum by (job, instance, le)\n\
+            (rate(narthex_bucket_operation_duration_seconds_bucket{operation=~\"get.*|head\"}[5m]))) > 2",
+        hold: "15m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} waits more than 2 s for 10% of bucket reads",
+        runbook: "Queries over older data are slow. Check the load and rate limits of the object store, and the\n\
+            network to it. A larger `--store.cache-disk-bytes` saves reads.",
+    },
+    Condition {
+        name: "NarthexBlocksUnreadable",
+        expr: "sum by (job, instance) (narthex_storage_gateway_blocks_aside) > 0",
+        hold: "15m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} cannot read some blocks in the bucket",
+        runbook: "Queries over their time range carry a warning. The log names the blocks, and the label `reason` of\n\
+            `narthex_storage_gateway_blocks_aside` the damaged part. Run `narthex tools bucket verify`.",
+    },
+    Condition {
+        name: "NarthexHeaderCacheOverflowing",
+        expr: "sum by (job, instance, reason) (increase(narthex_storage_gateway_header_overflows_total[30m])) > 0",
+        hold: "45m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} cannot cache index headers (reason: {{ $labels.reason }})",
+        runbook: "Queries download the same index headers again and slow down. For the reason `limit`, raise\n\
+            `--store.header-disk-bytes`. For `disk`, free space in the data directory or replace its disk.",
+    },
+    Condition {
+        name: "NarthexCompactionFailing",
+        expr: "sum by (job, instance) (increase(narthex_compact_failures_total[30m])) > 0",
+        hold: "45m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} keeps failing to compact the bucket",
+        runbook: "No data is lost, but queries slow down and retention may lag. The log names the blocks and the\n\
+            cause. Check the free space in the data directory, then run `narthex tools bucket verify`. See\n\
+            [Compaction](compaction.md).",
+    },
+    Condition {
+        name: "NarthexCompactorStalled",
+        expr: "time() - narthex_compact_last_progress_timestamp_seconds > 21600",
+        hold: "15m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} has finished no compaction job or pass for 6 hours",
+        runbook: "Queries slow down and retention is not applied. The log says whether passes fail, or wait for\n\
+            another compactor on the same data directory. If it is silent, check the disk and the bucket, and\n\
+            restart the process.",
+    },
+    Condition {
+        name: "NarthexNoCompactor",
+        expr: "count(narthex_storage_gateway_blocks > 0)\n\
+            unless count(narthex_compact_standing_down == 0 or thanos_compact_halted)",
+        hold: "2h",
+        severity: Warning,
+        overview: Never,
+        summary: "The bucket has blocks, but no compactor runs",
+        runbook: "Queries slow down and retention is not applied. Run `narthex compact --wait`, or give one receiver\n\
+            `--compact.enable`; see [Compaction](compaction.md). Thanos's compactor counts too if the same\n\
+            Prometheus scrapes it. Remove this alert if the compactor runs as a periodic job.",
+    },
+    Condition {
+        name: "NarthexCompactionBlocked",
+        expr: "narthex_compact_blocks_blocked > 0",
+        hold: "1h",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} cannot merge, downsample or expire some blocks",
+        runbook: "No data is lost, but the bucket grows. `obstacles` in `/api/v1/blocks` names each block and [the\n\
+            reason](compaction.md#work-that-does-not-start): repair a quarantined block, or give the compactor\n\
+            more disk space.",
+    },
+    Condition {
+        name: "NarthexBlocksQuarantined",
+        expr: "narthex_compact_blocks_quarantined > 0",
+        hold: "5m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} has quarantined damaged blocks",
+        runbook: "These blocks are not compacted, and some of their samples may be unreadable. The Blocks page has the\n\
+            reasons. Run `narthex tools bucket verify --repair`, or restore them from a [backup](backup.md).",
+    },
+    Condition {
+        name: "NarthexCompactedBlockLost",
+        expr: "sum by (job, instance) (increase(narthex_compact_blocks_restored_total{reason=\"successor\"}[1h])) > \
+            0\n\
+            or sum by (job, instance) (narthex_compact_blocks_restored_total{reason=\"successor\"} > 0\n\
+            unless last_over_time(narthex_compact_blocks_restored_total{reason=\"successor\"}[5m] offset 1h))",
+        hold: "",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} found a compacted block missing or damaged",
+        runbook: "The compactor has restored that block's inputs and repeats the work. Find what removed or damaged\n\
+            it, such as a lifecycle rule of the bucket, and run `narthex tools bucket verify`. Older blocks have\n\
+            no inputs left and need a [backup](backup.md).",
+    },
+    Condition {
+        name: "NarthexDeletionFailing",
+        expr: "narthex_deletions_failing > 0",
+        hold: "10m",
+        severity: Critical,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} cannot apply a deletion that it missed",
+        runbook: "The member refuses that tenant's reads in the deleted range, so that deleted samples do not return.\n\
+            Its log has the cause, which is usually a full disk.",
+    },
+    Condition {
+        name: "NarthexQueriesFailing",
+        expr: "sum by (job, instance) (rate(narthex_querier_requests_total{code=~\"5..\"}[5m]))\n\
+            / sum by (job, instance) (rate(narthex_querier_requests_total[5m])) > 0.05",
+        hold: "10m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} fails more than 5% of queries",
+        runbook: "If `narthex_querier_refused_total` rises, the queue is full: add queriers or raise the\n\
+            [limits](querying.md#limits). If `narthex_querier_source_failures_total` rises, its label `source`\n\
+            names the failing process.",
+    },
+    Condition {
+        name: "NarthexQueriesSlow",
+        expr: "histogram_quantile(0.9, sum by (job, instance, le)\n\
+            (rate(narthex_querier_request_duration_seconds_bucket{handler=~\"/api/v1/query(_range)?\"}[5m]))) > \
+            10",
+        hold: "15m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} takes more than 10 s for 10% of queries",
+        runbook: "`/api/v1/status/queries` lists the [slow queries](cluster-views.md#running-and-slow-queries), and\n\
+            the Query page shows the time per source. If `narthex_querier_waiting` is above 0, add queriers or\n\
+            raise `--query.concurrency`.",
+    },
+    Condition {
+        name: "NarthexEndpointDown",
+        expr: "narthex_querier_endpoint_up == 0\n\
+            unless on (job, instance, endpoint) label_replace(narthex_receiver_peer_up == 0, \"endpoint\", \
+            \"$1\", \"peer\", \"(.*)\")",
+        hold: "5m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} cannot read from the endpoint {{ $labels.endpoint }}",
+        runbook: "Results carry a warning unless another source has the same data. `/api/v1/stores` has the error.\n\
+            Start that process, check the network and certificates, or remove it from the endpoints.",
+    },
+    Condition {
+        name: "NarthexDnsFailing",
+        expr: "sum by (job, instance, target) (increase(narthex_dns_lookups_total{result!=\"found\"}[5m])) > 0",
+        hold: "15m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} cannot resolve a DNS name of its {{ $labels.target }}",
+        runbook: "The process misses new addresses, or has none. The log has the name and the error. Check the name,\n\
+            the service behind it and the name servers.",
+    },
+    Condition {
+        name: "NarthexStoreApiFailing",
+        expr: "sum by (job, instance) \
+            (rate(narthex_grpc_requests_total{method=~\"Series|LabelNames|LabelValues|Session\", \
+            code=~\"Unknown|Internal|Unavailable|DataLoss|DeadlineExceeded\"}[5m]))\n\
+            / sum by (job, instance) \
+            (rate(narthex_grpc_requests_total{method=~\"Series|LabelNames|LabelValues|Session\"}[5m])) > 0.05",
+        hold: "10m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} fails more than 5% of StoreAPI reads",
+        runbook: "The queriers' errors and warnings have the cause. The label `code` of `narthex_grpc_requests_total`\n\
+            is `Unavailable` if the bucket or a sidecar's Prometheus fails, `DataLoss` for a damaged block, and\n\
+            `DeadlineExceeded` if the querier gave up.",
+    },
+    Condition {
+        name: "NarthexStoreApiSlow",
+        expr: "histogram_quantile(0.9, sum by (job, instance, le)\n\
+            (rate(narthex_grpc_request_duration_seconds_bucket{method=~\"Series|LabelNames|LabelValues|Session\"}[5m]))) \
+            > 5",
+        hold: "15m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} takes more than 5 s to begin 10% of StoreAPI responses",
+        runbook: "If `narthex_grpc_queue_duration_seconds` is high, raise `--store.concurrency` or add store gateways.\n\
+            Otherwise check the CPU, and the latency of the bucket or of a sidecar's Prometheus.",
+    },
+    Condition {
+        name: "NarthexRulesFailing",
+        expr: "sum by (job, instance) (increase(narthex_rule_evaluation_failures_total[5m])) > 0",
+        hold: "10m",
+        severity: Critical,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} fails to evaluate rules",
+        runbook: "A failing rule raises no new alerts. `/api/v1/rules` shows `lastError` for each rule. If a source is\n\
+            missing, restore it; recordings are then [caught up](rules.md#missing-data-and-outages).",
+    },
+    Condition {
+        name: "NarthexRuleEvaluationsMissed",
+        expr: "sum by (job, instance) (increase(narthex_rule_group_iterations_missed_total[5m])) > 0\n\
+            or sum by (job, instance) (increase(narthex_rule_recordings_missed_total[5m])) > 0",
+        hold: "15m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} keeps missing rule evaluations",
+        runbook: "Alerts come late, and recorded series can have gaps. A group takes longer than its interval, or its\n\
+            recordings could not be [caught up](rules.md#missing-data-and-outages). `evaluationTime` in\n\
+            `/api/v1/rules` shows the slow groups; make them cheaper or less frequent.",
+    },
+    Condition {
+        name: "NarthexRulesDelayed",
+        expr: "narthex_rule_groups_waiting > 0",
+        hold: "15m",
+        severity: Warning,
+        overview: Lasting,
+        summary: "{{ $labels.instance }} has rule groups that wait for an evaluation slot",
+        runbook: "`evaluationTime` in `/api/v1/rules` shows the slow groups. Make them cheaper or less frequent, or\n\
+            raise `--rule.concurrency`.",
+    },
+    Condition {
+        name: "NarthexRuleGroupInvalid",
+        expr: "narthex_rule_groups_invalid > 0",
+        hold: "5m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} skips stored rule groups that are invalid",
+        runbook: "The log names the group and its error. Replace or delete it through the [rules\n\
+            API](rules.md#tenants-and-the-rules-api).",
+    },
+    Condition {
+        name: "NarthexTemplatesFailing",
+        expr: "sum by (job, instance) (increase(narthex_rule_template_failures_total[5m])) > 0",
+        hold: "10m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} sends alerts with an error in place of a label or annotation",
+        runbook: "The log names the rule. Its [template](templates.md) is wrong for the data, or exceeds a limit.",
+    },
+    Condition {
+        name: "NarthexRuleOutputNotSent",
+        expr: "sum by (job, instance) (increase(narthex_rule_remote_write_errors_total[5m])) > 0",
+        hold: "10m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} cannot send the output of its rules",
+        runbook: "The log names the destination and its error. Output waits in a [queue on\n\
+            disk](rules.md#remote-write); `narthex_rule_remote_write_dropped_total` counts what did not fit.",
+    },
+    Condition {
+        name: "NarthexRulerSilent",
+        expr: "time() - max by (job) (narthex_rule_watchdog_last_firing_timestamp_seconds) > 180\n\
+            and max by (job) (narthex_rule_watchdogs_loaded) > 0",
+        hold: "3m",
+        severity: Critical,
+        overview: Cluster,
+        summary: "No ruler of {{ $labels.job }} can evaluate rules on fresh data",
+        runbook: "The watchdog rule has stopped firing: the ruler cannot store its heartbeat, cannot read it back\n\
+            completely, or does not run. Other alerts are then probably not raised either. `/api/v1/rules` shows\n\
+            the error of the groups `watchdog` and `watchdog-heartbeat`; [Outages](guarantees.md#outages) says\n\
+            what each failure stops.\n\
+            \n\
+            This alert needs those two groups from [rules.yml](../deploy/compose/config/rules.yml) in Narthex's\n\
+            own rule files. To notice the loss of the Prometheus or the Alertmanager too, route\n\
+            `NarthexWatchdog` to a dead man's switch, a service that pages when notifications stop:\n\
+            \n\
+            ```yaml\n\
+            route:\n\
+            \x20 routes: [{matchers: ['watchdog=\"true\"'], receiver: switch, group_interval: 1m, \
+            repeat_interval: 1m}]\n\
+            ```",
+    },
+    Condition {
+        name: "NarthexAlertsNotDelivered",
+        expr: "sum by (job, instance) (increase(narthex_notifier_errors_total[5m])) > 0",
+        hold: "10m",
+        severity: Critical,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} cannot reach an Alertmanager",
+        runbook: "Alerts wait in memory and are retried. The log names the Alertmanager and its error. Check its\n\
+            address, certificate and credentials.",
+    },
+    Condition {
+        name: "NarthexAlertsDropped",
+        expr: "sum by (job, instance) (increase(narthex_notifier_alerts_dropped_total[5m])) > 0",
+        hold: "",
+        severity: Critical,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} has dropped alerts",
+        runbook: "An Alertmanager rejected them as invalid, or their queue was full. The log has the response. Correct\n\
+            the labels of the rule, restore the Alertmanager, or raise the [memory limit](sizing.md).",
+    },
+    Condition {
+        name: "NarthexReloadFailed",
+        expr: "min by (job, instance) (narthex_config_last_reload_successful == 0\n\
+            or narthex_rule_last_reload_successful == 0 or narthex_sidecar_last_reload_successful == 0)",
+        hold: "5m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} runs on an outdated configuration",
+        runbook: "A changed file is invalid and the previous version stays in use, but the next start would fail. The\n\
+            log names the file and line. Validate the fix with `narthex check config` or `narthex check rules`.",
+    },
+    Condition {
+        name: "NarthexSidecarLostPrometheus",
+        expr: "narthex_sidecar_prometheus_up == 0",
+        hold: "5m",
+        severity: Critical,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} cannot use its Prometheus",
+        runbook: "Queries lack this server's recent samples and carry a warning. The sidecar's log says whether\n\
+            Prometheus is unreachable or has an [unsafe set-up](sidecar.md#requirements).",
+    },
+];

@@ -1,0 +1,21 @@
+//! Lets the server around the StoreAPI service measure its queue.
+
+use std::sync::Arc;
+
+/// A request extension. Its function is called when a call begins to wait for a slot, and the result of that is dropped
+/// when the wait ends.
+#[derive(Clone)]
+pub struct QueueTimer(Arc<dyn Fn() -> Box<dyn Send> + Send + Sync>);
+
+impl QueueTimer {
+    /// A timer that calls `start` for each wait.
+    pub fn new<G: Send + 'static>(start: impl Fn() -> G + Send + Sync + 'static) -> Self {
+        Self(Arc::new(move || Box::new(start())))
+    }
+
+    /// Measures `wait` if the request had a timer.
+    pub(super) async fn measure<T>(timer: Option<&Self>, wait: impl Future<Output = T>) -> T {
+        let _guard = timer.map(|timer| timer.0());
+        wait.await
+    }
+}

@@ -1,0 +1,24 @@
+//! The gRPC route of a process that has data, but serves only some topics.
+
+use super::{Cluster, Envelope, Outcome, text};
+use bytes::Bytes;
+use proto::grpc::inspect;
+use std::sync::Arc;
+
+impl Cluster {
+    /// Like [`Self::routes`] without relaying. For a topic without a handler the process counts as
+    /// [foreign](Outcome::Foreign), since [`Outcome::NotServed`] would claim that it has no data to report on.
+    pub fn partial_routes(self: Arc<Self>) -> axum::Router {
+        inspect::routes(Arc::new(move |payload| {
+            let cluster = Arc::clone(&self);
+            Box::pin(async move {
+                let envelope: Envelope = serde_json::from_slice(&payload).map_err(text)?;
+                let mut report = cluster.here(&envelope).await;
+                if matches!(report.outcome, Outcome::NotServed) {
+                    (report.outcome, report.process) = (Outcome::Foreign, None);
+                }
+                serde_json::to_vec(&[report]).map(Bytes::from).map_err(text)
+            })
+        }))
+    }
+}
