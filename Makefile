@@ -15,7 +15,7 @@ RELEASED := 35140cd
 # Tests compile in a quarter of the time so. Cargo keeps our crates apart from those of other verbs, which compile them once more.
 QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 
-.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak overload scale repair sim outages rules-differential planted
+.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak overload scale repair sim outages alerts rules-differential planted
 
 help: ## list the verbs
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
@@ -135,6 +135,10 @@ endif
 
 outages: build ## six members lose the bucket for ten minutes and then a zone, while alerts must arrive (a quarter of an hour)
 	$(CARGO) test --release -p loadtest --test suite cluster::outages:: -- --ignored --nocapture
+
+alerts: build ## causes the fault of each shipped alert and sees it fire; with THANOS_ALERTS=FILE, the Thanos mixin's too (needs strace, libfaketime, namespaces; ten minutes)
+	$(CARGO) test --release -p loadtest --test suite --no-run
+	./loadtest/isolated $(CARGO) test --offline --release -p loadtest --test suite alerts:: -- --include-ignored --nocapture --test-threads 5
 
 rules-differential: ## ten seeds of generated rule groups on Narthex and Prometheus (eight minutes)
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-10} $(CARGO) test --release -p loadtest --test suite rules_differential::

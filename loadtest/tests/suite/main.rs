@@ -1,5 +1,6 @@
 //! End-to-end tests: real Narthex processes beside real peers.
 
+mod alerts;
 mod bad_input;
 mod clients;
 mod cluster;
