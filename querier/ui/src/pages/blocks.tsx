@@ -16,8 +16,8 @@ import {
 } from "../components";
 import { bytes, count, duration, selector, short, time } from "../format";
 import { NodeNotices } from "../health";
-import type { NodeStatus } from "../types";
 import { drawTimeAxis, type Span, useDrag } from "../timeaxis";
+import type { NodeStatus } from "../types";
 
 interface Block {
   id: string;
