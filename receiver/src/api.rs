@@ -4,3 +4,4 @@ pub mod thanos;
 pub mod http;
 pub mod text;
 pub mod otlp;
+pub mod capnproto;

@@ -220,4 +220,4 @@ impl Push for Replicator {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

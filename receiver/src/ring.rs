@@ -90,7 +90,10 @@ impl Placement {
             Placement::File(rings) => {
                 let view = rings
                     .tenant(tenant.as_str())
-                    .ok_or_else(|| PlaceError::NoRing(tenant.clone()))?;
+                    .ok_or_else(|| match rings.is_empty_for(tenant.as_str()) {
+                        true => PlaceError::NoMembers,
+                        false => PlaceError::NoRing(tenant.clone()),
+                    })?;
                 Ok(TenantPlacement::File(view))
             }
         }

@@ -19,6 +19,7 @@ mod thanos_data;
 mod inventory;
 mod sidecar;
 mod check;
+mod capnproto;
 
 pub(crate) use check::check;
 pub use compact::assemble_compactor;

@@ -6,6 +6,7 @@ mod docs_tests;
 mod sidecar;
 mod thanos;
 mod service;
+mod stateless;
 
 use crate::{
     assemble, budget, env, memory,
@@ -126,7 +127,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
         };
     }
     let parsed = CommandLine::from_arg_matches(&arguments.matches).unwrap_or_else(|error| error.exit());
-    let (role, settings) = match parsed.command {
+    let (role, mut settings) = match parsed.command {
         None => (Role::All, parsed.settings),
         Some(Command::Receive(settings)) => (Role::Receive, *settings),
         Some(Command::Store(settings)) => (Role::Store, *settings),
@@ -172,6 +173,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
             return start_tool()?.block_on(async { check_config(role, &file) });
         }
     };
+    arguments.warnings.extend(settings.tracing.load()?);
     let traces = traces::Export::start(&settings.tracing)?;
     banner::start_logging_with(&settings, traces.as_ref())?;
     let settings = effective(role, settings, &arguments);
@@ -191,7 +193,7 @@ fn effective(role: Role, mut settings: ServerSettings, arguments: &Arguments) ->
     warn(&settings::unknown_variables(&CommandLine::command()));
     for flag in &arguments.given {
         let is_idle = !settings.rules.has_rules() && settings::rules::is_rule_flag(flag);
-        let is_untraced = flag.starts_with("tracing.") && !settings.tracing.is_on();
+        let is_untraced = flag == "tracing.sample-ratio" && !settings.tracing.is_on();
         if let Some(reason) = settings
             .why_unused(role, flag)
             .or(is_idle.then_some("no rules are configured"))
@@ -277,8 +279,13 @@ fn start_queries() -> anyhow::Result<Runtime> {
 }
 
 /// Serves until SIGTERM or SIGINT.
-async fn run_server(role: Role, settings: ServerSettings, env: Env) -> anyhow::Result<ExitCode> {
-    let (env, stop) = (budget::attach(env, &settings)?, CancellationToken::new());
+async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyhow::Result<ExitCode> {
+    let (mut env, stop) = (budget::attach(env, &settings)?, CancellationToken::new());
+    let bucket = stateless::adapt(role, &mut settings, &mut env);
+    // Only under Thanos's controllers is a short hashring a stage of a normal start.
+    if role.ingests() && !settings.is_thanos() {
+        membership::member::require_full_hashrings(&membership::ToRingSettings::to_ring_settings(&settings), &env)?;
+    }
     let listener = listen(settings.http_address, "--http.address")?;
     let rpc_listener = listen(settings.grpc_address, "--grpc.address")?;
     let address = listener.local_addr().context("read the listening address")?;
@@ -291,7 +298,11 @@ async fn run_server(role: Role, settings: ServerSettings, env: Env) -> anyhow::R
         Some(address) => Some(listen(address, "--remote-write.address")?),
         None => None,
     };
-    let assembly = assemble::assemble_server(role, &settings, addresses, env.clone(), stop.clone()).await?;
+    let capnproto_listener = listen_for_capnproto(role, &settings)?;
+    let assembly = assemble::assemble_on_bucket(role, &settings, addresses, env.clone(), bucket, stop.clone()).await?;
+    if let Some(listener) = capnproto_listener {
+        assembly.serve_capnproto(listener, &env, stop.clone())?;
+    }
     let welcome = banner::welcome(role, &settings, address, &assembly.web, &assembly.bucket_shown);
     let port = format!(":{}", address.port());
     let welcome = ["/", " "].iter().fold(welcome, |text, end| {
@@ -324,6 +335,23 @@ async fn run_server(role: Role, settings: ServerSettings, env: Env) -> anyhow::R
     assembly.shutdown().await;
     tracing::info!("stopped");
     Ok(ExitCode::SUCCESS)
+}
+
+/// A Thanos receiver always listens on port 19391, since its routers choose the protocol. That port has no TLS, so it is
+/// not opened unasked beside a gRPC listener that has.
+fn listen_for_capnproto(role: Role, settings: &ServerSettings) -> anyhow::Result<Option<TcpListener>> {
+    const FLAG: &str = "--cluster.capnproto-address";
+    let is_default = role == Role::Receive && settings.is_thanos() && settings.tenancy.grpc_config_file.is_none();
+    match settings.capnproto.cluster_capnproto_address {
+        Some(address) if role.ingests() => listen(address, FLAG).map(Some),
+        None if is_default => {
+            let listener = listen((settings.grpc_address.ip(), 19391).into(), FLAG);
+            Ok(listener
+                .inspect_err(|error| tracing::warn!("Cap'n Proto replication is not accepted: {error}"))
+                .ok())
+        }
+        _ => Ok(None),
+    }
 }
 
 /// Runs one pass, or with `--wait` keeps running until SIGTERM or SIGINT.

@@ -9,3 +9,4 @@ mod live;
 mod compaction;
 mod inventory;
 mod replacement;
+mod capnproto;

@@ -2,6 +2,7 @@
 
 mod alerts;
 mod bad_input;
+mod charts;
 mod clients;
 mod cluster;
 mod commands;

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture};
 use http::uri::PathAndQuery;
 use http_body_util::{BodyStream, StreamBody};
-use model::memory::{Budget, Charge, Consumer, Demand};
+use model::memory::{Budget, Charge, Consumer, Demand, Exhausted};
 use std::{
     collections::HashMap,
     convert::Infallible,
@@ -34,10 +34,10 @@ use tonic::{
 const PATH: &str = "/thanos.WriteableStore/RemoteWrite";
 
 /// Longest message that is taken, compressed or not. Thanos has no bound; a request of its senders has some megabytes at most.
-const MESSAGE_BYTES_MAX: usize = 64 << 20;
+pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Tenants of one message.
-const TENANTS_MAX: usize = 10_000;
+pub const TENANTS_MAX: usize = 10_000;
 
 /// Thanos closes connections that ping more often than every ten seconds, or while no call is open.
 const PING_INTERVAL: Duration = Duration::from_secs(15);
@@ -257,15 +257,17 @@ fn charged(body: Body, charge: Arc<Charge>) -> Body {
     Body::new(StreamBody::new(frames))
 }
 
-/// Large messages are refused before anything that a small one needs.
-fn reserve(charge: &Charge, bytes: usize) -> Result<(), Status> {
+/// Grows the charge of a message in progress. Large messages are refused before anything that a small one needs.
+pub fn charge_message(charge: &Charge, bytes: usize) -> Result<(), Exhausted> {
     let demand = match charge.bytes() + bytes <= 2 * charge.budget().small_bytes() {
         true => Demand::Write,
         false => Demand::Backfill,
     };
-    charge
-        .try_grow(demand, bytes)
-        .map_err(|error| Status::unavailable(error.to_string()))
+    charge.try_grow(demand, bytes)
+}
+
+fn reserve(charge: &Charge, bytes: usize) -> Result<(), Status> {
+    charge_message(charge, bytes).map_err(|error| Status::unavailable(error.to_string()))
 }
 
 /// Hands a message on; the answer is empty.

@@ -4,6 +4,10 @@
 //! never resolved, or repeatedly has no records (NXDOMAIN), stays in the list under its own name,
 //! so that the querier reports it as failed.
 
+mod tls;
+
+pub use tls::{EndpointTls, LoadTls};
+
 use super::EndpointSet;
 use anyhow::Context;
 use config::Node;
@@ -147,6 +151,9 @@ impl Spec {
 struct Listed {
     text: String,
     specs: Vec<Spec>,
+    /// The `client_config` of the endpoints that have one.
+    tls: BTreeMap<Spec, EndpointTls>,
+    default_tls: Option<EndpointTls>,
 }
 
 /// The configured sources of endpoints.
@@ -162,11 +169,20 @@ pub struct Targets {
 pub trait ToTargets {
     /// Copies the relevant settings.
     fn to_targets(&self) -> Targets;
+
+    /// The TLS flags, which complete the `client_config` of an endpoint.
+    fn to_endpoint_tls(&self) -> EndpointTls {
+        EndpointTls::default()
+    }
 }
 
 impl<P: std::ops::Deref<Target: ToTargets>> ToTargets for P {
     fn to_targets(&self) -> Targets {
         (**self).to_targets()
+    }
+
+    fn to_endpoint_tls(&self) -> EndpointTls {
+        (**self).to_endpoint_tls()
     }
 }
 
@@ -192,12 +208,16 @@ pub struct Discovery {
     failures: BTreeMap<Spec, u32>,
     /// Why the last round may have missed endpoints.
     gaps: Vec<String>,
+    flag_tls: EndpointTls,
+    /// The addresses of the last round whose TLS settings come from a file.
+    tls: BTreeMap<String, EndpointTls>,
+    keyring: tls::Keyring,
 }
 
 impl Discovery {
     /// For the endpoints of the settings; an address that cannot be one is an error here, in a file it is logged.
     pub fn new(targets: &impl ToTargets, fs: Arc<dyn Fs>, dns: Arc<dyn Resolve>) -> anyhow::Result<Self> {
-        let targets = targets.to_targets();
+        let (flag_tls, targets) = (targets.to_endpoint_tls(), targets.to_targets());
         let fixed = targets.endpoints.iter().map(|text| Spec::parse(text));
         let fixed = fixed.collect::<Result<Vec<Spec>, String>>().map_err(anyhow::Error::msg);
         Ok(Self {
@@ -209,18 +229,69 @@ impl Discovery {
             listed: BTreeMap::new(),
             failures: BTreeMap::new(),
             gaps: Vec::new(),
+            flag_tls,
+            tls: BTreeMap::new(),
+            keyring: tls::Keyring::default(),
         })
+    }
+
+    /// Lets endpoint files turn on TLS. Without it, such endpoints are left out with a warning.
+    #[must_use]
+    pub fn with_tls(mut self, load: LoadTls) -> Self {
+        self.keyring.load = Some(load);
+        self
+    }
+
+    /// What the files say about an endpoint's TLS. The defaults of its own file come first, then those of the others.
+    fn tls_of(&self, spec: &Spec) -> Option<EndpointTls> {
+        let own = self.listed.values().find(|listed| listed.specs.contains(spec));
+        let in_order = self.files.iter().filter_map(|path| self.listed.get(path));
+        let mut files = own.into_iter().chain(in_order).chain(self.listed.values());
+        let default = files.find_map(|listed| listed.default_tls.clone());
+        let default = default.map(|tls| tls.or(&EndpointTls::default()));
+        match self.listed.values().find_map(|listed| listed.tls.get(spec)) {
+            Some(tls) => Some(tls.clone().or(default.as_ref().unwrap_or(&self.flag_tls))),
+            None => default,
+        }
+    }
+
+    /// Runs one round, and makes `set` hold its endpoints.
+    async fn update(&mut self, set: &EndpointSet) {
+        let before = std::mem::take(&mut self.tls);
+        let mut addresses = self.addresses().await;
+        self.keyring.reload(&self.tls.values().collect());
+        for (address, _) in self.tls.iter().filter(|(_, tls)| self.keyring.get(tls).is_none()) {
+            addresses.remove(address);
+            self.gaps
+                .push(format!("the tls_config of endpoint {address:?} cannot be loaded"));
+        }
+        let update = |addresses| {
+            set.update_with(addresses, |address, settings| {
+                let security = self.tls.get(address).and_then(|tls| self.keyring.get(tls));
+                settings.between_nodes = security.cloned().or(settings.between_nodes.take());
+            });
+        };
+        let mut unchanged = addresses.clone();
+        unchanged.retain(|address| before.get(address) == self.tls.get(address) || set.endpoint(address).is_none());
+        if unchanged.len() < addresses.len() {
+            set.set_discovery_gaps(vec!["endpoints are reconnecting with new TLS settings".to_owned()]);
+            update(&unchanged);
+        }
+        update(&addresses);
+        set.set_discovery_gaps(self.gaps.clone());
     }
 
     /// The addresses as they are now.
     pub async fn addresses(&mut self) -> BTreeSet<String> {
         self.gaps.clear();
+        self.tls.clear();
         self.read_files();
         let listed = self.listed.values().flat_map(|listed| &listed.specs);
         let specs: BTreeSet<Spec> = self.fixed.iter().chain(listed).cloned().collect();
         self.names.retain(|spec, _| specs.contains(spec));
         self.failures.retain(|spec, _| specs.contains(spec));
         let mut addresses = BTreeSet::new();
+        let has_tls = (self.listed.values()).any(|listed| listed.default_tls.is_some() || !listed.tls.is_empty());
         for spec in specs {
             match self.look_up(&spec).await {
                 Ok(found) if !found.is_empty() => {
@@ -236,10 +307,16 @@ impl Discovery {
                 }
                 Err(error) => self.lookup_failed(&spec, &format!("{error:#}")),
             }
-            match self.names.get(&spec) {
-                Some(found) => addresses.extend(found.iter().cloned()),
-                None => drop(addresses.insert(unresolved(&spec))),
+            let found = self
+                .names
+                .get(&spec)
+                .cloned()
+                .unwrap_or_else(|| vec![unresolved(&spec)]);
+            if let Some(tls) = has_tls.then(|| self.tls_of(&spec)).flatten() {
+                self.tls
+                    .extend(found.iter().map(|address| (address.clone(), tls.clone())));
             }
+            addresses.extend(found);
         }
         addresses
     }
@@ -346,8 +423,20 @@ impl Listed {
         let spec = |node: &Node| Spec::parse(node.text()?).map_err(|message| node.error(message));
         let mut specs = Vec::new();
         let root = Node::parse(&text)?;
+        let (mut tls, mut default_tls) = (BTreeMap::new(), None);
         let items = match root.entries().is_ok() {
-            true => &thanos_addresses(&root)?,
+            // Thanos's format. Every endpoint is strict here, and a group is one endpoint.
+            true => {
+                root.check_keys(&["endpoints", "default_client_config"])?;
+                default_tls = EndpointTls::parse(&root.get("default_client_config"))?;
+                for entry in root.get("endpoints").items()? {
+                    entry.check_keys(&["address", "strict", "group", "service_config", "client_config"])?;
+                    let address = spec(&entry.get("address"))?;
+                    tls.extend(EndpointTls::parse(&entry.get("client_config"))?.map(|own| (address.clone(), own)));
+                    specs.push(address);
+                }
+                &[]
+            }
             false => root.items()?,
         };
         for item in items {
@@ -368,32 +457,14 @@ impl Listed {
                 specs.push(spec(target)?);
             }
         }
-        *self = Self { text, specs };
+        *self = Self {
+            text,
+            specs,
+            tls,
+            default_tls,
+        };
         Ok(())
     }
-}
-
-/// The addresses in Thanos's endpoint configuration. Every endpoint is strict here, and a group is one endpoint.
-fn thanos_addresses(root: &Node) -> anyhow::Result<Vec<Node>> {
-    let check_client = |client: Node| {
-        client.check_keys(&["tls_config", "server_name", "compression"])?;
-        let is_plain = client.get("tls_config").entries()?.is_empty() && client.get("server_name").text()?.is_empty();
-        anyhow::ensure!(
-            is_plain,
-            client.error("TLS is the same for all endpoints; set it with --endpoint.tls")
-        );
-        Ok(())
-    };
-    root.check_keys(&["endpoints", "default_client_config"])?;
-    check_client(root.get("default_client_config"))?;
-    let address = |entry: &Node| {
-        entry.check_keys(&["address", "strict", "group", "service_config", "client_config"])?;
-        check_client(entry.get("client_config"))?;
-        let address = entry.get("address");
-        address.text()?;
-        Ok(address)
-    };
-    root.get("endpoints").items()?.iter().map(address).collect()
 }
 
 /// Validates endpoints and endpoint files without resolving names. A missing file may appear later, so it is a warning.
@@ -430,8 +501,7 @@ pub fn follow(
     let follow = async move {
         loop {
             let round = async {
-                set.update(&discovery.addresses().await);
-                set.set_discovery_gaps(discovery.gaps.clone());
+                discovery.update(&set).await;
                 set.probe_all().await;
             };
             tokio::select! { () = round => {}, () = stop.cancelled() => return }

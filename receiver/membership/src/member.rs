@@ -32,7 +32,7 @@ pub mod http;
 mod lifecycle;
 mod usage;
 
-pub use file::tenant_labels;
+pub use file::{STATELESS_ADDRESS, require_full_hashrings, tenant_labels};
 pub(crate) use gossip::{Fetched, fetch_history};
 pub use identity::follower_verifier;
 
@@ -118,6 +118,8 @@ pub struct Membership {
     pub address: String,
     /// Whether a file says who is in the ring.
     pub from_file: bool,
+    /// For the listener that takes copies from Thanos receivers.
+    pub capnproto_metrics: receiver::api::capnproto::Metrics,
     ingester: Arc<Ingester>,
     /// Where this node's blocks go, as far as others are concerned.
     bucket: OwnBucket,
@@ -319,6 +321,7 @@ impl Membership {
             is_displaced: AtomicBool::new(false),
             verifier,
             readiness: readiness::Readiness::new(registry),
+            capnproto_metrics: receiver::api::capnproto::Metrics::new(registry),
             sharing: sharing::Sharing::new(registry),
             peers,
             security: security.clone(),

@@ -150,6 +150,14 @@ fn spare_of_file(members: usize, factor: usize, thin_until: Timestamp) -> Spare 
     }
 }
 
+/// Says so if a write quorum could lie entirely among nodes that the ring file does not list yet.
+fn short_ring(membership: &Membership) -> Option<&'static str> {
+    let placement = membership.replicator.placement().filter(|_| membership.from_file)?;
+    let factor = placement.replication_factor();
+    let is_short = placement.nodes().len() + (factor / 2 + 1) <= factor;
+    is_short.then_some("the ring file lists too few endpoints, so samples on other nodes may be missing")
+}
+
 impl Ring {
     /// Makes the fan-out query the current members, and returns their number.
     fn update(&self, set: &EndpointSet, fanout: &Fanout, fetched: &Fetched) -> usize {
@@ -196,7 +204,10 @@ impl Ring {
     /// Why a response over `range` may be incomplete even if every known member responds.
     fn gaps(&self, range: TimeRange) -> Vec<String> {
         let (stale, lost) = match self {
-            Ring::Own(membership) => (membership.hindrance(), membership.gap(range)),
+            Ring::Own(membership) => (
+                membership.hindrance().or_else(|| short_ring(membership)),
+                membership.gap(range),
+            ),
             // Members report lost disks in their own responses.
             Ring::Other(follower) => (follower.is_stale().then_some(STALE_RING), None),
         };

@@ -185,7 +185,12 @@ fn placement(nodes: usize, copies: usize) -> Arc<Placement> {
     Arc::new(Placement::Document(Ring::new(document)))
 }
 
-fn cluster(nodes: usize, copies: usize) -> Cluster {
+/// An environment on the test's runtime.
+pub(crate) fn env() -> Env {
+    world().1
+}
+
+fn world() -> (Arc<World>, Env) {
     let world = Arc::new(World {
         runtime: tokio::runtime::Handle::current(),
         random: AtomicU64::new(1),
@@ -198,6 +203,11 @@ fn cluster(nodes: usize, copies: usize) -> Cluster {
         fs: Arc::new(MemoryFs::new()),
         spawn: world.clone(),
     };
+    (world, env)
+}
+
+fn cluster(nodes: usize, copies: usize) -> Cluster {
+    let (world, env) = world();
     let node = |number: usize| {
         Arc::new(Node {
             taker: MemoryTaker::new(),

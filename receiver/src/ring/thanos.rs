@@ -16,7 +16,7 @@ use super::{
     owners::{Node, NodeIndex, Owners},
     spread::{Zones, Zoning},
 };
-use file::{Endpoint, FileError};
+use file::{Endpoint, FileError, RingConfig};
 use ketama::Ketama;
 use model::glob::Glob;
 use parking_lot::Mutex;
@@ -168,6 +168,8 @@ struct OneRing {
     /// The list of tenants as it is written.
     named: Vec<String>,
     external_labels: BTreeMap<String, String>,
+    /// The replication factor, or the number of endpoints if that is lower.
+    copies: usize,
     endpoints: Vec<(NodeIndex, Endpoint)>,
     method: Method,
     shuffle: Option<Shuffle>,
@@ -212,7 +214,24 @@ struct Shuffle {
 impl Rings {
     /// Reads a ring file and builds its rings; `algorithm` is that of rings which name none.
     pub fn from_json(text: &str, algorithm: Algorithm, replication_factor: usize) -> Result<Self, RingsError> {
-        build::build(&file::parse(text)?, algorithm, replication_factor)
+        build::build(&file::parse(text)?, algorithm, replication_factor, false)
+    }
+
+    /// Builds rings of which some may lack endpoints, as when a controller lists only ready pods. Such a ring gets a
+    /// warning, and fewer owners for each series.
+    pub fn allowing_short(configs: &[RingConfig], algorithm: Algorithm, copies: usize) -> Result<Self, RingsError> {
+        build::build(configs, algorithm, copies, true)
+    }
+
+    /// Whether a ring has too few endpoints for its copies or shards.
+    pub fn is_short(config: &RingConfig, algorithm: Algorithm, copies: usize) -> bool {
+        build::is_short(config, algorithm, copies)
+    }
+
+    /// Whether the ring for `tenant` has no endpoints.
+    pub(super) fn is_empty_for(&self, tenant: &str) -> bool {
+        let ring = self.rings.iter().find(|ring| ring.tenants.contains(tenant));
+        ring.is_some_and(|ring| ring.copies == 0)
     }
 
     /// All nodes of all rings, each once.
@@ -227,13 +246,14 @@ impl Rings {
 
     /// Whether no series has two owners in one zone.
     pub(super) fn is_zoned(&self) -> bool {
-        self.rings.iter().all(|ring| {
-            let overrides = ring.shuffle.iter().flat_map(|shuffle| &shuffle.overrides);
-            let shardings = ring.shuffle.iter().map(|shuffle| shuffle.sharding);
-            let mut shardings = shardings.chain(overrides.map(|(_, sharding)| *sharding));
-            let zones = self.zones.count_among(ring.endpoints.iter().map(|(node, _)| *node));
-            zones >= self.replication_factor && shardings.all(|sharding| sharding.zone_aware)
-        })
+        !self.nodes.is_empty()
+            && self.rings.iter().all(|ring| {
+                let overrides = ring.shuffle.iter().flat_map(|shuffle| &shuffle.overrides);
+                let shardings = ring.shuffle.iter().map(|shuffle| shuffle.sharding);
+                let mut shardings = shardings.chain(overrides.map(|(_, sharding)| *sharding));
+                let zones = self.zones.count_among(ring.endpoints.iter().map(|(node, _)| *node));
+                ring.copies == 0 || (zones >= self.replication_factor && shardings.all(|sharding| sharding.zone_aware))
+            })
     }
 
     /// What stands in the file without effect, in words for an operator.
@@ -241,9 +261,10 @@ impl Rings {
         &self.warnings
     }
 
-    /// Placement for one tenant; `None` when no ring is for it.
+    /// Placement for one tenant; `None` when no ring with endpoints is for it.
     pub fn tenant(&self, tenant: &str) -> Option<TenantRing<'_>> {
-        let ring = self.rings.iter().find(|ring| ring.tenants.contains(tenant))?;
+        let ring = self.rings.iter().find(|ring| ring.tenants.contains(tenant));
+        let ring = ring.filter(|ring| ring.copies > 0)?;
         Some(TenantRing {
             rings: self,
             ring,
@@ -327,10 +348,10 @@ impl TenantRing<'_> {
             (None, Method::Ketama(ring)) => ring.owners(hash),
             (None, Method::Hashmod(nodes)) => {
                 let mut owners = [0; super::owners::OWNERS_MAX];
-                for (copy, owner) in owners[..self.rings.replication_factor].iter_mut().enumerate() {
+                for (copy, owner) in owners[..self.ring.copies].iter_mut().enumerate() {
                     *owner = nodes[(hash.wrapping_add(copy as u64) % nodes.len() as u64) as usize];
                 }
-                Owners::new(&owners[..self.rings.replication_factor])
+                Owners::new(&owners[..self.ring.copies])
             }
         }
     }

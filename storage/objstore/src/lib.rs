@@ -17,7 +17,7 @@ mod gcs;
 mod s3;
 
 use anyhow::{Context, bail};
-pub use tls::TlsConfig;
+pub use tls::{TlsConfig, accept_any_server};
 
 use config::Node;
 use model::env::Env;

@@ -5,7 +5,7 @@ use super::variables::non_empty;
 use anyhow::{Context, ensure};
 use model::env::Env;
 use rustls::{
-    ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme, SupportedProtocolVersion,
     client::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_cert_signed_by_trust_anchor, verify_server_name,
@@ -31,9 +31,48 @@ pub struct TlsConfig {
     insecure_skip_verify: bool,
 }
 
+/// A verifier for `insecure_skip_verify`.
+pub fn accept_any_server() -> Arc<dyn ServerCertVerifier> {
+    Arc::new(Verifier {
+        trusted: Vec::new(),
+        roots: RootCertStore::empty(),
+        name: None,
+        skip: true,
+        algorithms: crypto::ring::default_provider().signature_verification_algorithms,
+    })
+}
+
 impl TlsConfig {
     /// `for_store` is false for credential services, to which `server_name` does not apply.
     pub fn load(&self, skip_verify: bool, for_store: bool, env: &Env) -> anyhow::Result<ClientConfig> {
+        self.build(SYSTEM_ROOTS.clone(), rustls::ALL_VERSIONS, skip_verify, for_store, env)
+    }
+
+    /// For HTTP/2. As in Go, `ca_file` replaces the system's authorities.
+    pub fn load_for_grpc(&self, requires_tls13: bool, env: &Env) -> anyhow::Result<ClientConfig> {
+        let system = if self.ca_file.is_empty() {
+            SYSTEM_ROOTS.clone()
+        } else {
+            Vec::new()
+        };
+        let versions = if requires_tls13 {
+            &[&rustls::version::TLS13]
+        } else {
+            rustls::ALL_VERSIONS
+        };
+        let mut config = self.build(system, versions, false, true, env)?;
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        Ok(config)
+    }
+
+    fn build(
+        &self,
+        mut trusted: Vec<CertificateDer<'static>>,
+        versions: &[&'static SupportedProtocolVersion],
+        skip_verify: bool,
+        for_store: bool,
+        env: &Env,
+    ) -> anyhow::Result<ClientConfig> {
         let Self {
             ca_file,
             cert_file,
@@ -44,7 +83,6 @@ impl TlsConfig {
             cert_file.is_empty() == key_file.is_empty(),
             "cert_file and key_file go together"
         );
-        let mut trusted = SYSTEM_ROOTS.clone();
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
         if !ca_file.is_empty() {
@@ -65,7 +103,7 @@ impl TlsConfig {
             skip: skip_verify || self.insecure_skip_verify,
             algorithms: provider.signature_verification_algorithms,
         };
-        let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+        let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions)?;
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         if cert_file.is_empty() {
             return Ok(builder.with_no_client_auth());

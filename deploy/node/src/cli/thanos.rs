@@ -143,7 +143,7 @@ fn split_command(words: Vec<&str>) -> Option<(Vec<&str>, Vec<&str>)> {
         }
     }
     rest.extend(words);
-    (COMMANDS.contains(&path[0]) || path.len() == 3).then_some((path, rest))
+    (COMMANDS.contains(&path[0]) || path.len() == 3 || path == ["tools", "rules-check"]).then_some((path, rest))
 }
 
 /// Sorts the words into flags. Those that neither program knows go on to the native parser, which reports them.

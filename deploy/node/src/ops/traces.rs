@@ -1,4 +1,4 @@
-//! Exports the spans of writes and queries over OTLP/HTTP.
+//! Exports the spans of writes and queries over OTLP.
 //!
 //! Code opens such spans with `trace_span!(target: "spans", …)`. Logging never enables that target, so without
 //! `--tracing.endpoint` a span costs one comparison.
@@ -65,9 +65,33 @@ impl Export {
         if name.is_none_or(|name| name.as_str().starts_with("unknown_service")) {
             resource = resource.with_service_name("narthex");
         }
-        let client = reqwest::Client::builder()
-            .default_headers(headers()?)
-            .timeout(EXPORT_TIME_MAX);
+        let (options, mut headers) = (&settings.export, headers()?);
+        resource = resource.with_attributes(
+            options
+                .attributes
+                .clone()
+                .into_iter()
+                .map(|(key, value)| KeyValue::new(key, value)),
+        );
+        for (name, value) in &options.headers {
+            let header = HeaderName::try_from(name)
+                .ok()
+                .zip(HeaderValue::try_from(value.expose()).ok());
+            headers.extend([header.with_context(|| format!("invalid header {name:?} in the tracing configuration"))?]);
+        }
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let mut client = reqwest::Client::builder()
+            .default_headers(headers)
+            .timeout(options.timeout.unwrap_or(EXPORT_TIME_MAX));
+        if let Some(tls) = &options.tls {
+            let tls = tls.load_for_grpc(false, &crate::env::real(runtime.handle().clone()));
+            let mut tls = tls.context("tls_config of the tracing configuration")?;
+            tls.alpn_protocols.retain(|_| options.is_grpc);
+            client = client.tls_backend_preconfigured(tls);
+        }
+        if options.is_grpc {
+            client = client.http2_prior_knowledge();
+        }
         let exporter = Exporter {
             url,
             // The runtime only runs during an export, so it could not notice that an idle connection was closed.
@@ -75,14 +99,19 @@ impl Export {
                 .pool_max_idle_per_host(0)
                 .build()
                 .context("create the trace exporter")?,
-            runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()?,
+            runtime,
+            is_grpc: options.is_grpc,
             resource: ResourceAttributesWithSchema::default(),
             is_failing: AtomicBool::new(false),
         };
         let ratio = Sampler::TraceIdRatioBased(settings.tracing_sample_ratio);
         let provider = SdkTracerProvider::builder()
             .with_resource(resource.build())
-            .with_sampler(Sampler::ParentBased(Box::new(ratio)))
+            .with_sampler(if options.ignores_parent {
+                ratio
+            } else {
+                Sampler::ParentBased(Box::new(ratio))
+            })
             .with_batch_exporter(exporter);
         proto::grpc::trace_context::provide(|| {
             let mut headers = HashMap::new();
@@ -127,6 +156,7 @@ struct Exporter {
     url: reqwest::Url,
     client: reqwest::Client,
     runtime: tokio::runtime::Runtime,
+    is_grpc: bool,
     resource: ResourceAttributesWithSchema,
     is_failing: AtomicBool,
 }
@@ -138,20 +168,44 @@ impl fmt::Debug for Exporter {
     }
 }
 
+impl Exporter {
+    async fn send(&self, message: Vec<u8>) -> anyhow::Result<()> {
+        let request = self.client.post(self.url.clone());
+        if !self.is_grpc {
+            let request = request.header(header::CONTENT_TYPE, "application/x-protobuf");
+            request.body(message).send().await?.error_for_status()?;
+            return Ok(());
+        }
+        let body = [&[0][..], &u32::try_from(message.len())?.to_be_bytes(), &message].concat();
+        let request = request
+            .header(header::CONTENT_TYPE, "application/grpc")
+            .header(header::TE, "trailers");
+        let response = http::Response::from(request.body(body).send().await?.error_for_status()?);
+        let (mut fields, mut body) = (response.headers().clone(), response.into_body());
+        while let Some(frame) = body.frame().await {
+            fields.extend(frame?.into_trailers().unwrap_or_default());
+        }
+        let [status, text] =
+            ["grpc-status", "grpc-message"].map(|name| fields.get(name).and_then(|value| value.to_str().ok()));
+        anyhow::ensure!(
+            status == Some("0"),
+            "gRPC status {}: {}",
+            status.unwrap_or("missing"),
+            text.unwrap_or_default()
+        );
+        Ok(())
+    }
+}
+
 impl SpanExporter for Exporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let resource_spans = group_spans_by_resource_and_scope(batch, &self.resource);
         let body = ExportTraceServiceRequest { resource_spans }.encode_to_vec();
-        let request = self
-            .client
-            .post(self.url.clone())
-            .header(header::CONTENT_TYPE, "application/x-protobuf");
-        let result = self
-            .runtime
-            .block_on(async { request.body(body).send().await?.error_for_status() });
-        let result = result
-            .map(drop)
-            .map_err(|error| format!("{:#}", anyhow::Error::from(error.without_url())));
+        let result = self.runtime.block_on(self.send(body));
+        let result = result.map_err(|error| match error.downcast::<reqwest::Error>() {
+            Ok(error) => format!("{:#}", anyhow::Error::from(error.without_url())),
+            Err(error) => error.to_string(),
+        });
         match (&result, self.is_failing.swap(result.is_err(), Ordering::Relaxed)) {
             (Err(error), false) => {
                 tracing::warn!(error, "cannot export traces to --tracing.endpoint; spans are dropped")

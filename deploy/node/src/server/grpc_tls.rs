@@ -36,6 +36,8 @@ use std::{
 struct File {
     tls_server_config: Option<ServerTls>,
     tls_config: Option<ClientTls>,
+    /// Without `tls_config`, dial in plain text instead of with the listener's files.
+    plain_text_client: bool,
 }
 
 /// How nodes speak to each other, as the file says; in the clear without one.
@@ -94,7 +96,7 @@ fn keys(text: &str, path: &Path, env: &Env) -> anyhow::Result<(Keys, Protections
     let file: File = config::parse(text)?;
     let server = file.tls_server_config.and_then(ServerTls::if_configured);
     let client = match (file.tls_config, &server) {
-        (None, Some(server)) => Some(
+        (None, Some(server)) if !file.plain_text_client => Some(
             server
                 .as_client()
                 .context("tls_config is missing: its ca_file verifies other nodes")?,
@@ -132,7 +134,7 @@ mod tests {
         let env = crate::env::real(tokio::runtime::Runtime::new().unwrap().handle().clone());
         for (text, phrase) in [
             ("tls_server: {}", "tls_server"),
-            ("tls_config: {insecure_skip_verify: true}", "insecure_skip_verify"),
+            ("tls_config: {insecure_skip_verify: false}", "ca_file is missing"),
             ("tls_config: {ca_file: /nowhere}", "tls_config: ca_file"),
             (
                 "tls_server_config: {cert_file: /nowhere, key_file: /nowhere}",

@@ -82,8 +82,8 @@ pub struct ClientTls {
     min_version: Option<Version>,
     max_version: Option<Version>,
     /// Whether the system's authorities are trusted when none is given.
-    #[serde(skip)]
     system_roots: bool,
+    insecure_skip_verify: bool,
 }
 
 /// `text` after a comment line with a digest of the files that it names, so that a change of any is seen. The text
@@ -210,7 +210,7 @@ impl ClientTls {
             .authorities("ca", (&self.ca, &self.ca_file))?
             .unwrap_or_else(RootCertStore::empty);
         if roots.is_empty() {
-            ensure!(self.system_roots, "ca_file is missing");
+            ensure!(self.system_roots || self.insecure_skip_verify, "ca_file is missing");
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
         let versions = versions(self.min_version, self.max_version)?;
@@ -221,6 +221,12 @@ impl ClientTls {
                 .with_client_auth_cert(certificates, key)
                 .context("cert_file and key_file")?,
         };
+        if self.insecure_skip_verify {
+            tracing::warn!(file = %path.display(), "insecure_skip_verify is set: servers are not authenticated");
+            config
+                .dangerous()
+                .set_certificate_verifier(objstore::accept_any_server());
+        }
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(config)
     }

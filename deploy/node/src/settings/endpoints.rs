@@ -1,15 +1,17 @@
 //! Translates the `--endpoint` settings for the querier.
 
 use super::Settings;
-use model::env::Fs;
-use proto::thanos::ClientTls;
+use model::env::{Env, Fs};
+use proto::{grpc::security::ClientKeys, thanos::ClientTls};
 use querier::{
-    EndpointSettings,
-    endpoint::discovery::{Targets, ToTargets},
+    EndpointSet, EndpointSettings,
+    endpoint::discovery::{self, EndpointTls, Targets, ToTargets},
 };
-use std::path::PathBuf;
+use std::{path::PathBuf, sync::Arc, time::Duration};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
-pub use querier::endpoint::discovery::{Discovery, Resolve, SystemDns, follow};
+pub use querier::endpoint::discovery::{Discovery, Resolve, SystemDns};
 
 impl ToTargets for Settings {
     fn to_targets(&self) -> Targets {
@@ -18,6 +20,39 @@ impl ToTargets for Settings {
             files: self.endpoint_files.clone(),
         }
     }
+
+    fn to_endpoint_tls(&self) -> EndpointTls {
+        let name = |path: &Option<PathBuf>| path.as_ref().map(|path| path.to_string_lossy().into_owned());
+        let mut tls = EndpointTls::default();
+        tls.enabled = Some(self.endpoint_tls);
+        tls.ca_file = name(&self.endpoint_tls_ca);
+        (tls.cert_file, tls.key_file) = (name(&self.endpoint_tls_cert), name(&self.endpoint_tls_key));
+        tls
+    }
+}
+
+/// [`discovery::follow`], with the TLS settings of endpoint files.
+pub fn follow(
+    discovery: Discovery,
+    set: Arc<EndpointSet>,
+    interval: Duration,
+    env: &Env,
+    stop: CancellationToken,
+) -> watch::Receiver<bool> {
+    let files = env.clone();
+    let load = Arc::new(move |tls: &EndpointTls| load_tls(tls, &files));
+    discovery::follow(discovery.with_tls(load), set, interval, env, stop)
+}
+
+fn load_tls(tls: &EndpointTls, env: &Env) -> anyhow::Result<ClientKeys> {
+    let [ca, cert, key] = [&tls.ca_file, &tls.cert_file, &tls.key_file].map(|file| file.as_deref().unwrap_or_default());
+    let skips = tls.insecure_skip_verify == Some(true);
+    let section = serde_json::json!({"ca_file": ca, "cert_file": cert, "key_file": key, "insecure_skip_verify": skips});
+    let section: objstore::TlsConfig = serde_json::from_value(section)?;
+    Ok(ClientKeys {
+        config: Arc::new(section.load_for_grpc(tls.requires_tls13 == Some(true), env)?),
+        server_name: tls.server_name.clone(),
+    })
 }
 
 /// How the settings want endpoints to be spoken to.
@@ -43,7 +78,6 @@ mod tests {
     use super::*;
     use clap::{Args, Command, FromArgMatches};
     use membership::ToRingSettings;
-    use std::sync::Arc;
 
     #[test]
     fn settings_behind_a_pointer_are_accepted() {

@@ -2,8 +2,20 @@
 
 use super::Settings;
 use membership::{RingSettings, ToRingSettings};
+use std::net::SocketAddr;
 
 pub use membership::{Membership, deletion, member::http};
+
+/// Replication from Thanos receivers.
+#[derive(Debug, Clone, clap::Args)]
+#[command(next_help_heading = "Cluster")]
+#[non_exhaustive]
+pub struct CapnprotoSettings {
+    /// Accept Cap'n Proto replication from Thanos receivers on this address, without TLS or authentication; default: port
+    /// 19391 on a Thanos command line without gRPC TLS, otherwise off
+    #[arg(long = "cluster.capnproto-address", env = "NARTHEX_CLUSTER_CAPNPROTO_ADDRESS", value_name = "HOST:PORT", value_parser = super::listening)]
+    pub cluster_capnproto_address: Option<SocketAddr>,
+}
 
 impl ToRingSettings for Settings {
     fn to_ring_settings(&self) -> RingSettings {

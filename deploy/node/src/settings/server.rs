@@ -62,6 +62,10 @@ pub struct ServerSettings {
     #[command(flatten)]
     pub listeners: super::ListenerSettings,
 
+    /// Replication from Thanos receivers.
+    #[command(flatten)]
+    pub capnproto: super::ring::CapnprotoSettings,
+
     /// The export of traces.
     #[command(flatten)]
     pub tracing: super::TracingSettings,

@@ -226,13 +226,57 @@ fn thanos_endpoint_configuration_is_read_but_its_tls_is_never_ignored() {
     );
     for (text, cause) in [
         (
-            "endpoints: [{address: 'a:1', client_config: {tls_config: {enabled: true}}}]",
-            "--endpoint.tls",
+            "endpoints: [{address: 'a:1', client_config: {tls_config: {min_version: 2}}}]",
+            "expected 1.0",
         ),
-        ("default_client_config: {server_name: x}", "--endpoint.tls"),
+        ("default_client_config: {tls_config: {ca_fil: x}}", "did you mean"),
         ("endpoints: [{adress: 'a:1'}]", "did you mean"),
         ("endpoints: [{strict: true}]", "invalid endpoint"),
     ] {
         assert!(read(text).unwrap_err().contains(cause), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn the_tls_of_an_endpoint_is_completed_as_in_thanos() {
+    let endpoints = "endpoints:
+- {address: 'inherits:1'}
+- {address: 'plain:1', client_config: {tls_config: {enabled: false}}}
+- {address: 'alone:1', client_config: {tls_config: {enabled: true}}}
+- {address: 'merged:1', client_config: {tls_config: {insecure_skip_verify: true}}}
+";
+    let ca = |name: &str| Some((true, Some(name.to_owned())));
+    for (defaults, inherited, merged) in [
+        ("", None, ca("flag")),
+        (
+            "default_client_config: {tls_config: {ca_file: file}}",
+            ca("file"),
+            ca("file"),
+        ),
+    ] {
+        let fs = MemoryFs::new();
+        fs.create(Path::new("/e"))
+            .unwrap()
+            .append(format!("{endpoints}{defaults}").as_bytes())
+            .unwrap();
+        let targets = Targets {
+            endpoints: vec!["flag:1".to_owned()],
+            files: vec!["/e".into()],
+        };
+        let mut discovery = Discovery::new(&targets, Arc::new(fs), Arc::new(Book::default())).unwrap();
+        discovery.flag_tls.ca_file = Some("flag".to_owned());
+        discovery.addresses().await;
+        let found = ["flag:1", "inherits:1", "plain:1", "alone:1", "merged:1"]
+            .map(|address| (discovery.tls.get(address)).map(|tls| (tls.enabled == Some(true), tls.ca_file.clone())));
+        assert_eq!(
+            found,
+            [
+                inherited.clone(),
+                inherited,
+                Some((false, None)),
+                Some((true, None)),
+                merged
+            ]
+        );
     }
 }

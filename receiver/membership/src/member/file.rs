@@ -1,7 +1,8 @@
 //! Loads and reloads a static ring file in Thanos's schema.
 //!
-//! An invalid file stops start-up; on reload it is logged and the ring stays unchanged. The file has no history, so each
-//! node records when it last saw a change other than an addition, and treats older samples as under-replicated.
+//! An invalid file stops start-up; on reload it is logged and the ring stays unchanged. A hashring that lacks endpoints
+//! keeps those it had, if they sufficed. The file has no history, so each node records when it last saw a change other
+//! than an addition, and treats older samples as under-replicated.
 
 use super::Membership;
 use crate::settings::RingSettings;
@@ -13,9 +14,13 @@ use config::{
 };
 use ingest::TenantLabels;
 use model::{env::Env, time::Timestamp};
+use parking_lot::Mutex;
 use receiver::ring::{
     NodeIndex, Placement,
-    thanos::{Algorithm, Rings, file::config_hash},
+    thanos::{
+        Algorithm, Rings,
+        file::{self as schema, FileError, RingConfig, config_hash},
+    },
 };
 use std::{
     path::Path,
@@ -25,6 +30,9 @@ use storage::file;
 
 /// The file in the data folder that notes the last change.
 pub(super) const NOTE: &str = "ring-file-since";
+
+/// The address of a router without a disk. It never stores samples, even if the file lists an address that leads to it.
+pub const STATELESS_ADDRESS: &str = "stateless-router.invalid:10901";
 
 /// What rings need besides the file.
 #[derive(Clone, Copy)]
@@ -50,7 +58,8 @@ impl Defaults {
 pub fn tenant_labels(settings: &RingSettings, env: &Env) -> TenantLabels {
     let rings = settings.ring_file.as_ref().and_then(|path| {
         let defaults = Defaults::of(settings).ok()?;
-        Rings::from_json(&reload::read(env, path).ok()?, defaults.algorithm, defaults.copies).ok()
+        let configs = schema::parse(&reload::read(env, path).ok()?).ok()?;
+        Rings::allowing_short(&configs, defaults.algorithm, defaults.copies).ok()
     });
     rings.map(|rings| rings.labels_by_tenant()).unwrap_or_default()
 }
@@ -65,26 +74,74 @@ pub(super) fn follow(
     let (membership, path) = (Arc::clone(membership), path.to_owned());
     let defaults = Defaults::of(settings)?;
     let note = settings.data_dir.join(NOTE);
-    let apply = move |text: &str| place(&membership, text, defaults, &note);
+    let in_use = Mutex::new(Vec::new());
+    let apply = move |text: &str| {
+        let configs = next_configs(text, &in_use.lock(), defaults)?;
+        let rings = Rings::allowing_short(&configs, defaults.algorithm, defaults.copies)?;
+        warn(&rings, text);
+        place(&membership, rings, text, &note);
+        *in_use.lock() = configs;
+        Ok(())
+    };
     files.follow("ring file", move |env| reload::read(env, &path), apply)
 }
 
 pub(super) fn check(settings: &RingSettings, env: &Env) -> anyhow::Result<()> {
     if let Some(path) = &settings.ring_file {
-        parse(&reload::read(env, path)?, Defaults::of(settings)?)?;
+        let (text, defaults) = (reload::read(env, path)?, Defaults::of(settings)?);
+        warn(&Rings::from_json(&text, defaults.algorithm, defaults.copies)?, &text);
     }
     Ok(())
 }
 
-fn parse(text: &str, defaults: Defaults) -> anyhow::Result<Rings> {
-    let rings = Rings::from_json(text, defaults.algorithm, defaults.copies)?;
+/// Fails if the ring file is invalid or a hashring lacks endpoints. A member by itself starts with such a hashring.
+pub fn require_full_hashrings(settings: &RingSettings, env: &Env) -> anyhow::Result<()> {
+    if let Some(path) = &settings.ring_file {
+        let (text, defaults) = (reload::read(env, path).context("ring file")?, Defaults::of(settings)?);
+        Rings::from_json(&text, defaults.algorithm, defaults.copies).context("ring file")?;
+    }
+    Ok(())
+}
+
+/// The hashrings to use after the file has changed to `text`. The endpoints that a controller has taken out because
+/// they are not ready still hold samples, so a hashring that becomes too short stays as it was.
+fn next_configs(text: &str, in_use: &[RingConfig], defaults: Defaults) -> anyhow::Result<Vec<RingConfig>> {
+    let is_short = |config: &RingConfig| Rings::is_short(config, defaults.algorithm, defaults.copies);
+    let mut configs = match schema::parse(if text.trim().is_empty() { "[]" } else { text }) {
+        Err(FileError::NoRings) if in_use.is_empty() => vec![RingConfig::default()],
+        configs => configs?,
+    };
+    let mut kept = Vec::new();
+    for config in configs
+        .iter_mut()
+        .filter(|config| !in_use.contains(config) && is_short(config))
+    {
+        let is_same = |old: &&RingConfig| (&old.hashring, &old.tenants) == (&config.hashring, &config.tenants);
+        if let Some(old) = in_use.iter().find(is_same).filter(|old| !is_short(old)) {
+            config.clone_from(old);
+            kept.push(config.hashring.clone());
+        }
+    }
+    if !kept.is_empty() && configs == in_use {
+        // Nothing else has changed, so this is a failed reload, with the reason.
+        Rings::from_json(text, defaults.algorithm, defaults.copies)?;
+    }
+    for hashring in kept {
+        tracing::warn!(
+            hashring,
+            "the ring file lists too few endpoints; keeping the previous ones"
+        );
+    }
+    Ok(configs)
+}
+
+fn warn(rings: &Rings, text: &str) {
     for warning in rings.warnings() {
         tracing::warn!(warning, "in the ring file");
     }
     if let Ok(root) = Node::parse(text) {
         warn_of_unknown_keys("", &root);
     }
-    Ok(rings)
 }
 
 /// Unknown keys are not errors here: Thanos ignores them, and both may read the same file.
@@ -99,7 +156,7 @@ fn warn_of_unknown_keys(parent: &str, node: &Node) {
             "external_labels",
             "shuffle_sharding_config",
         ],
-        "endpoints" => &["address", "az"],
+        "endpoints" => &["address", "az", "capnproto_address"],
         "shuffle_sharding_config" => &["shard_size", "cache_size", "zone_awareness_disabled", "overrides"],
         "overrides" => &["shard_size", "tenants", "tenant_matcher_type"],
         _ => return,
@@ -116,8 +173,8 @@ fn warn_of_unknown_keys(parent: &str, node: &Node) {
     }
 }
 
-fn place(membership: &Membership, text: &str, defaults: Defaults, note: &Path) -> anyhow::Result<()> {
-    let rings = parse(text, defaults)?;
+fn place(membership: &Membership, rings: Rings, text: &str, note: &Path) {
+    let copies = rings.replication_factor();
     membership.ingester.set_tenant_labels(rings.labels_by_tenant());
     // 48 bits fit.
     membership.file_hash.set(config_hash(text) as i64);
@@ -128,11 +185,11 @@ fn place(membership: &Membership, text: &str, defaults: Defaults, note: &Path) -
             "the ring file does not list this node, so it only routes requests (check --cluster.advertise)"
         );
     }
-    let ring = format!("{} {}", config_hash(text), defaults.copies);
+    let ring = format!("{} {}", config_hash(text), copies);
     // Samples stay where they are when nodes are added, and the nodes that have them are still read.
     let only_adds = membership.replicator.placement().is_some_and(|before| {
         let is_kept = |old: &receiver::ring::Node| rings.nodes().iter().any(|node| node.address == old.address);
-        before.nodes().len() >= defaults.copies && before.nodes().iter().all(is_kept)
+        before.nodes().len() >= copies && before.nodes().iter().all(is_kept)
     });
     let unchanged = only_adds.then(|| membership.file_thin_until.load(Ordering::Relaxed));
     let thin_until = thin_until(&membership.env, note, &ring, unchanged);
@@ -148,7 +205,6 @@ fn place(membership: &Membership, text: &str, defaults: Defaults, note: &Path) -
         .replicator
         .follow(Arc::new(Placement::File(rings)), own.map(|own| own as NodeIndex));
     membership.tell_change();
-    Ok(())
 }
 
 /// The address under which the ring file lists this node.
@@ -166,7 +222,7 @@ fn listed_as(membership: &Membership, alias: Option<&String>) -> Option<String> 
 /// that turned out to lead here.
 pub(super) fn admit(membership: &Membership, found: Option<String>) {
     let mut alias = membership.alias.lock();
-    if found.is_some() {
+    if found.is_some() && membership.address != STATELESS_ADDRESS {
         *alias = found;
     }
     let shut = listed_as(membership, alias.as_ref()).is_none();
@@ -192,4 +248,39 @@ fn thin_until(env: &Env, note: &Path, ring: &str, unchanged: Option<Timestamp>) 
         tracing::warn!(%error, path = %note.display(), "cannot record the time of the ring change; the next start will treat the ring as changed");
     }
     until
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hashring_that_becomes_short_keeps_its_endpoints_and_holds_up_no_other() {
+        let defaults = Defaults {
+            algorithm: Algorithm::Ketama,
+            copies: 2,
+        };
+        let next = |in_use: &[RingConfig], sizes: [usize; 2]| {
+            let ring = |index: usize| {
+                let endpoints: Vec<_> = (0..sizes[index]).map(|port| format!("n{index}:{port}")).collect();
+                format!(r#"{{"tenants": ["t{index}"], "endpoints": {endpoints:?}}}"#)
+            };
+            next_configs(&format!("[{}, {}]", ring(0), ring(1)), in_use, defaults)
+        };
+        let mut in_use = next_configs("", &[], defaults).unwrap();
+        for (listed, used) in [([0, 1], [0, 1]), ([2, 0], [2, 0]), ([1, 3], [2, 3]), ([3, 2], [3, 2])] {
+            in_use = next(&in_use, listed).unwrap();
+            assert_eq!(Vec::from_iter(in_use.iter().map(|ring| ring.endpoints.len())), used);
+            let rings = Rings::allowing_short(&in_use, defaults.algorithm, 2).unwrap();
+            let owners = ["t0", "t1"].map(|tenant| rings.tenant(tenant).map_or(0, |ring| ring.owners(7).len()));
+            assert_eq!(owners, used.map(|endpoints| endpoints.min(2)));
+        }
+        assert!(
+            next(&in_use, [1, 2])
+                .unwrap_err()
+                .to_string()
+                .contains("1 endpoints cannot hold 2")
+        );
+        assert!(next_configs("[]", &in_use, defaults).is_err());
+    }
 }

@@ -24,11 +24,13 @@ const SHARDS_KEPT: usize = 100;
 /// Most shards that are kept in memory, whatever the file says: one of ten nodes takes 200 kB.
 const SHARDS_KEPT_MAX: usize = 1000;
 
-/// Builds the rings of a file; `algorithm` is that of rings which name none.
+/// Builds the rings of a file; `algorithm` is that of rings which name none. With `allows_short`, a ring that lacks
+/// endpoints makes do with those it has.
 pub(super) fn build(
     configs: &[RingConfig],
     algorithm: Algorithm,
     replication_factor: usize,
+    allows_short: bool,
 ) -> Result<Rings, RingsError> {
     if !(1..=OWNERS_MAX).contains(&replication_factor) {
         return Err(RingsError::ReplicationFactor(replication_factor));
@@ -44,7 +46,15 @@ pub(super) fn build(
                 "{name} is never used: the earlier {before} matches every tenant"
             ));
         }
-        let built = build_ring(config, algorithm, replication_factor, &mut nodes);
+        let built = match build_ring(config, algorithm, replication_factor, &mut nodes) {
+            Err(fault) if allows_short && is_shortage(&fault) => {
+                warnings.push(format!(
+                    "{name}: {fault}; writes go to the listed endpoints, and fail without a quorum"
+                ));
+                build_short(config, algorithm, replication_factor, &mut nodes)
+            }
+            built => built,
+        };
         rings.push(built.map_err(|fault| RingsError::Ring {
             name: name.clone(),
             fault,
@@ -59,6 +69,29 @@ pub(super) fn build(
         replication_factor,
         warnings,
     })
+}
+
+/// Whether more endpoints would mend it.
+fn is_shortage(fault: &Fault) -> bool {
+    matches!(
+        fault,
+        Fault::TooFewEndpoints { .. } | Fault::ShardAboveRing { .. } | Fault::ShardAboveZone { .. }
+    )
+}
+
+pub(super) fn is_short(config: &RingConfig, algorithm: Algorithm, copies: usize) -> bool {
+    build_ring(config, algorithm, copies, &mut Nodes::default()).is_err_and(|fault| is_shortage(&fault))
+}
+
+/// A ring without shards. With fewer endpoints than copies, each gets every series.
+fn build_short(config: &RingConfig, algorithm: Algorithm, copies: usize, nodes: &mut Nodes) -> Result<OneRing, Fault> {
+    let mut config = config.clone();
+    config.shuffle_sharding = ShuffleConfig::default();
+    if config.endpoints.len() < copies {
+        config.algorithm = "hashmod".to_owned();
+        config.endpoints.iter_mut().for_each(|endpoint| endpoint.zone.clear());
+    }
+    build_ring(&config, algorithm, copies.min(config.endpoints.len()), nodes)
 }
 
 fn describe(index: usize, config: &RingConfig) -> String {
@@ -131,6 +164,7 @@ fn build_ring(config: &RingConfig, algorithm: Algorithm, copies: usize, nodes: &
         tenants: Tenants::new(&config.tenants, &config.tenant_matcher_type, true)?,
         named: config.tenants.clone(),
         external_labels: config.external_labels.clone(),
+        copies,
         endpoints,
         method,
         shuffle,

@@ -37,6 +37,7 @@ const UNBOUNDED_TIME: &[&str] = &["0000-01-01T00:00:00Z", "9999-12-31T23:59:59Z"
 
 pub(super) const GRPC_TLS: &str = "grpc.config.file";
 pub(super) const WRITE_TLS: &str = "remote-write.web-config-file";
+pub(super) const CAPNPROTO: &str = "cluster.capnproto-address";
 pub(super) const SERVER: &str = "tls_server_config";
 pub(super) const CLIENT: &str = "tls_config";
 
@@ -49,7 +50,9 @@ pub(super) const ROWS: &[Row] = &[
     Row("*", "http-address", Rename("http.address")),
     Row("*", "http.config", Rename("web.config.file")),
     Row("*", "http-grace-period grpc-grace-period", Unnecessary("requests get 5 s to finish, and a stop loses nothing")),
-    Row("*", "tracing.config[-file]", Unnecessary("this format is not read, so no traces are sent; set --tracing.endpoint")),
+    Row("tools", "tracing.config[-file]", Unnecessary("tools send no traces")),
+    Row("*", "tracing.config-file", Rename("tracing.file")),
+    Row("*", "tracing.config", Inline("tracing.file")),
     Row("*", "request.logging-config[-file]", Unnecessary("requests are counted in /metrics, and refusals go to the audit log")),
     Row("*", "enable-auto-gomemlimit? auto-gomemlimit.ratio debug.name matcher-cache-size grpc-server-max-connection-age", TUNING),
     Row("*", "hash-func shipper.upload-concurrency", Unnecessary("uploads are verified by size, and blocks by their checksums")),
@@ -77,7 +80,7 @@ pub(super) const ROWS: &[Row] = &[
     Row("receive", "remote-write.client-tls-ca", Tls(GRPC_TLS, CLIENT, "ca_file")),
     Row("receive", "remote-write.client-server-name", Tls(GRPC_TLS, CLIENT, "server_name")),
     Row("receive", "remote-write.client-tls-min-version", Tls(GRPC_TLS, CLIENT, "min_version")),
-    Row("receive", "remote-write.client-tls-skip-verify?", Refuse(OFF, "certificates are always verified; give --remote-write.client-tls-ca")),
+    Row("receive", "remote-write.client-tls-skip-verify?", Custom("`tls_config.insecure_skip_verify` of `--grpc.config.file`", values::read_elsewhere)),
     Row("receive", "receive.hashrings-file", Rename("ring.file")),
     Row("receive", "receive.hashrings", Custom("`--ring.file`, inline; the file wins if both are given", values::hashrings)),
     Row("receive", "receive.hashrings-algorithm", Rename("ring.algorithm")),
@@ -89,7 +92,8 @@ pub(super) const ROWS: &[Row] = &[
     Row("receive", "receive.split-tenant-label-name", Rename("tenant.series-label")),
     Row("receive query", "receive.tenant-label-name query.tenant-label-name", Refuse(&["tenant_id"], "the label is always tenant_id; relabel the blocks with `tools bucket upload-blocks --label`")),
     Row("receive", "receive.replica-header", Refuse(&["THANOS-REPLICA"], "replicas are forwarded over gRPC, without a header; remove the flag")),
-    Row("receive", "receive.replication-protocol", Refuse(&["protobuf"], "set it to protobuf on all nodes first")),
+    Row("receive", "receive.replication-protocol", Refuse(&["protobuf", "capnproto"], "both are accepted from peers, and copies are sent by gRPC")),
+    Row("receive", "receive.capnproto-address", Rename(CAPNPROTO)),
     Row("receive", "receive.relabel-config-file", Rename("write.relabel-config-file")),
     Row("receive", "receive.relabel-config", Inline("write.relabel-config-file")),
     Row("receive", "receive.limits-config-file", Rename("limits.file")),
@@ -101,7 +105,7 @@ pub(super) const ROWS: &[Row] = &[
     Row("receive", "tsdb.max-retention-bytes", Refuse(ZERO, "local blocks are deleted once they are uploaded; limit the bucket with --retention")),
     Row("receive", "tsdb.max-exemplars", Unnecessary("recent exemplars are always kept, within a fixed bound")),
     Row("receive", "receive.hashrings-file-refresh-interval receive.limits-config-reload-timer", RELOADS),
-    Row("receive", "receive.capnproto-address receive.forward.async-workers receive.grpc-compression receive.grpc-service-config \
+    Row("receive", "receive.forward.async-workers receive.grpc-compression receive.grpc-service-config \
         receive-forward-timeout receive-forward-max-backoff receive.artificial-max-delay receive.lazy-retrieval-max-buffered-responses \
         tsdb.allow-overlapping-blocks? tsdb.out-of-order.cap-max tsdb.write-queue-size tsdb.memory-snapshot-on-shutdown? \
         tsdb.head.expanded-postings-cache-size tsdb.block.expanded-postings-cache-size", TUNING),
@@ -114,8 +118,8 @@ pub(super) const ROWS: &[Row] = &[
     Row("query", "grpc-client-tls-key", Rename("endpoint.tls-key")),
     Row("query", "grpc-client-tls-ca", Rename("endpoint.tls-ca")),
     Row("query", "grpc-client-server-name", Rename("endpoint.tls-server-name")),
-    Row("query", "grpc-client-tls-skip-verify?", Refuse(OFF, "certificates are always verified; give --grpc-client-tls-ca")),
-    Row("query", "grpc-client-tls-min-version", Refuse(&["1.0", "1.1", "1.2"], "the client offers TLS 1.2 and 1.3; require 1.3 on the endpoints")),
+    Row("query", "grpc-client-tls-skip-verify?", Custom("`insecure_skip_verify` in the defaults of an `--endpoint.file`", values::read_elsewhere)),
+    Row("query", "grpc-client-tls-min-version", Custom("`min_version` in the defaults of an `--endpoint.file`; the lowest is 1.2", values::read_elsewhere)),
     Row("query", "endpoint-strict endpoint-group endpoint-group-strict store store-strict", Rename("endpoint")),
     Row("query", "endpoint.sd-config-file store.sd-files", Rename("endpoint.file")),
     Row("query", "endpoint.sd-config", Inline("endpoint.file")),

@@ -118,20 +118,31 @@ fn client_certificates_cannot_be_bypassed() {
 }
 
 #[test]
+fn a_receiver_with_a_tls_listener_dials_as_securely_as_thanos() {
+    for (flags, is_plain, skips, has_capnproto) in [
+        ("", true, None, false),
+        ("--remote-write.client-tls-secure", false, Some(false), false),
+        ("--receive.replication-protocol=capnproto", false, Some(true), true),
+    ] {
+        let line = native(format!("receive --grpc-server-tls-cert=/c --receive.hashrings-file=h {flags}").trim());
+        let config = file(&line, "--grpc.config.file=");
+        assert_eq!(config["plain_text_client"], is_plain, "{flags}");
+        assert_eq!(config["tls_config"]["insecure_skip_verify"].as_bool(), skips, "{flags}");
+        assert_eq!(line.contains("capnproto-address"), has_capnproto, "{flags}");
+    }
+}
+
+#[test]
 fn what_would_change_data_or_security_is_refused_with_an_alternative() {
     for (line, alternative) in [
-        ("query --grpc-client-tls-skip-verify", "--grpc-client-tls-ca"),
+        ("query --grpc-client-tls-min-version=2", "1.2 or 1.3"),
         (
             "query --log.format=logfmt --selector.relabel-config=x",
             "wanted endpoints",
         ),
         ("receive --receive.tenant-label-name=org", "tenant_id"),
         (
-            "receive --remote-write.client-tls-secure",
-            "--remote-write.client-tls-ca",
-        ),
-        (
-            "receive --grpc-server-tls-cert=c --receive.hashrings-file=h",
+            "receive --remote-write.client-tls-ca=a",
             "--remote-write.client-tls-secure",
         ),
         ("receive --tsdb.retention=1d --config.file=f", "compactor"),

@@ -2,7 +2,7 @@
 
 use super::{
     line::Line,
-    table::{CLIENT, GRPC_TLS, SERVER, WRITE_TLS},
+    table::{CAPNPROTO, CLIENT, GRPC_TLS, SERVER, WRITE_TLS},
 };
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -38,26 +38,32 @@ impl Sections {
         let (grpc, write) = (self.server(GRPC_TLS), self.server(WRITE_TLS));
         let mut client = self.0.remove(&(GRPC_TLS, CLIENT)).map(with_min_version);
         let is_receiver = line.name == "receive";
+        let is_capnproto = line.value("receive.replication-protocol") == Some("capnproto");
         if line.value("remote-write.client-tls-secure") == Some("true") {
-            ensure!(
-                client.as_ref().is_some_and(|client| client["ca_file"].is_string()),
-                "--remote-write.client-tls-secure needs --remote-write.client-tls-ca, which may be the system's bundle"
-            );
+            let client = client.get_or_insert_with(|| with_min_version(json!({})));
+            client["system_roots"] = true.into();
+            client["insecure_skip_verify"] = (line.value("remote-write.client-tls-skip-verify") == Some("true")).into();
         } else {
             ensure!(
                 client.is_none(),
                 "the --remote-write.client-* flags need --remote-write.client-tls-secure"
             );
-            ensure!(
-                grpc.is_none() || !line.is_set("ring.file"),
-                "with TLS on the gRPC listener, forwarding needs --remote-write.client-tls-secure and --remote-write.client-tls-ca"
-            );
-            // A process without a ring calls no other node, but the file must name an authority.
-            client = grpc.as_ref().map(|server| json!({"ca_file": server["cert_file"]}));
+            // Cap'n Proto reaches peers whose gRPC port has TLS, without verifying them. Here gRPC takes its place.
+            client = grpc.as_ref().filter(|_| is_capnproto).map(|server| {
+                json!({"cert_file": server["cert_file"], "key_file": server["key_file"], "insecure_skip_verify": true})
+            });
         }
-        if client.is_some() {
+        if client.is_some() || grpc.is_some() {
             ensure!(!line.is_set(GRPC_TLS), "give either --{GRPC_TLS} or Thanos's TLS flags");
-            line.set_content(GRPC_TLS, &json!({SERVER: grpc, CLIENT: client}).to_string())?;
+            line.set_content(
+                GRPC_TLS,
+                &json!({SERVER: grpc, CLIENT: client, "plain_text_client": client.is_none()}).to_string(),
+            )?;
+        }
+        endpoint_defaults(line)?;
+        // Cap'n Proto has no TLS, so beside a listener with TLS it is served only where the line asks for it.
+        if is_capnproto && grpc.is_some() && !line.is_set(CAPNPROTO) {
+            line.set(CAPNPROTO, "0.0.0.0:19391");
         }
         // In Thanos, --http.config does not cover the remote write listener.
         if write.is_some() || (is_receiver && line.value("http.config").is_some() && !line.is_set(WRITE_TLS)) {
@@ -77,6 +83,25 @@ impl Sections {
         }
         Ok(())
     }
+}
+
+/// What the `--endpoint.tls` flags cannot say goes into an endpoint file, whose defaults apply to all endpoints.
+fn endpoint_defaults(line: &mut Line) -> Result<()> {
+    let flag = |name: &str| line.value(&format!("grpc-client-{name}"));
+    let (skips, version) = (flag("tls-skip-verify") == Some("true"), flag("tls-min-version"));
+    ensure!(
+        version.is_none_or(|version| ["1.0", "1.1", "1.2", "1.3"].contains(&version)),
+        "--grpc-client-tls-min-version must be 1.0, 1.1, 1.2 or 1.3"
+    );
+    if flag("tls-secure") != Some("true") || !(skips || version == Some("1.3")) {
+        return Ok(());
+    }
+    let tls = json!({
+        "enabled": true, "insecure_skip_verify": skips, "min_version": version,
+        "ca_file": flag("tls-ca"), "cert_file": flag("tls-cert"), "key_file": flag("tls-key"),
+    });
+    let file = json!({"default_client_config": {"tls_config": tls, "server_name": flag("server-name")}});
+    line.set_content("endpoint.file", &file.to_string())
 }
 
 fn with_min_version(mut section: Value) -> Value {

@@ -1,0 +1,233 @@
+//! What the charts and operators of Thanos ask of its components.
+#![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
+
+use crate::{
+    interop::fleet::{Node, TIMEOUT, bucket, eventually},
+    sidecar::{certificates, column, get},
+};
+use anyhow::{Result, ensure};
+use loadtest::{
+    clock::now_ms,
+    process::{Launch, Server, installed, narthex_binary},
+};
+use serde_json::json;
+use std::{path::Path, process::Command};
+use tempfile::TempDir;
+
+/// Nobody can create it, not even root.
+const UNWRITABLE: &str = "/dev/null/narthex";
+
+/// Narthex on the command line of a Thanos receiver, and its gRPC address.
+fn receive() -> Result<(Launch, String, TempDir)> {
+    let dir = tempfile::tempdir()?;
+    let launch = Launch::thanos_receive(&narthex_binary()?, dir.path())?;
+    let grpc = launch
+        .arguments
+        .iter()
+        .find_map(|flag| flag.strip_prefix("--grpc-address="));
+    let grpc = grpc.unwrap().to_owned();
+    Ok((launch, grpc, dir))
+}
+
+fn push(server: &Server, name: &str) -> Result<u16> {
+    Ok(server.probe().push_one(name, now_ms(), 1.0)?.status)
+}
+
+/// The metric names that a query finds, and its warnings.
+fn names(launch: &Launch) -> Result<(String, String)> {
+    let response = get(launch, "/api/v1/query", &[("query", "{probe='loadtest'}")])?;
+    Ok((
+        column(&response["data"]["result"], "/metric/__name__"),
+        response["warnings"].to_string(),
+    ))
+}
+
+#[test]
+fn receivers_become_ready_before_a_controller_lists_them() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (file, nodes) = (dir.path().join("hashrings.json"), [receive()?, receive()?]);
+    std::fs::write(&file, r#"[{"hashring": "default", "endpoints": null}]"#)?;
+    let start = |(launch, grpc, _): &(Launch, String, TempDir)| {
+        (launch.clone().with("--receive.replication-factor=3"))
+            .with(&format!("--receive.hashrings-file={}", file.display()))
+            .with(&format!("--receive.local-endpoint={grpc}"))
+            .start()
+    };
+    let first = start(&nodes[0])?;
+    assert_eq!(push(&first, "early")?, 503);
+    assert!(names(first.launch())?.1.contains("too few endpoints"));
+    // Two of three are a quorum.
+    let ring = json!([{"hashring": "default", "endpoints": [nodes[0].1, nodes[1].1]}]);
+    std::fs::write(&file, ring.to_string())?;
+    let second = start(&nodes[1])?;
+    eventually(|| Ok(ensure!(push(&first, "late")? == 204)))?;
+    eventually(|| {
+        Ok(ensure!(
+            names(second.launch())? == ("late".to_owned(), "null".to_owned())
+        ))
+    })?;
+    second.kill()?;
+    assert_eq!(push(&first, "alone")?, 503);
+
+    let native = Launch::narthex(dir.path())?.with(&format!("--ring.file={}", file.display()));
+    let refusal = native.with("--cluster.replication-factor=3").start().err().unwrap();
+    assert!(
+        format!("{refusal:#}").contains("2 endpoints cannot hold 3"),
+        "{refusal:#}"
+    );
+    Ok(())
+}
+
+#[test]
+fn a_router_and_a_store_run_without_a_writable_directory() -> Result<()> {
+    let ((_bucket_dir, bucket), (mut router, own, dir)) = (bucket()?, receive()?);
+    let ingester = Node::narthex(None)?.start(&[&bucket])?;
+    let rings = json!([{"tenants": ["loop"], "endpoints": [own]}, {"endpoints": [ingester.grpc]}]);
+    router.arguments[1] = format!("--receive.hashrings={rings}");
+    router
+        .environment
+        .push(("NARTHEX_DATA_DIR".to_owned(), UNWRITABLE.to_owned()));
+    let router = router.start()?;
+    eventually(|| Ok(ensure!(push(&router, "routed")? == 204)))?;
+    // It has no disk, so it must not acknowledge what the hashring sends back to it.
+    let mut client = loadtest::http::Client::new(&router.launch().url, &[], TIMEOUT);
+    assert_eq!(
+        client.post("/t/loop/api/v1/import/prometheus", "", b"lost 1")?.status,
+        503
+    );
+
+    let mut cut = Command::new(narthex_binary()?);
+    let output = cut
+        .args([
+            "tools",
+            "cut",
+            "--server",
+            &format!("http://{}", ingester.launch.url.authority),
+        ])
+        .output()?;
+    ensure!(output.status.success(), "{output:?}");
+    let mut store = Launch::narthex(dir.path())?.with(&bucket);
+    store
+        .arguments
+        .splice(..1, ["store".to_owned(), format!("--data-dir={UNWRITABLE}")]);
+    let endpoint = format!("--endpoint={}", store.grpc_address());
+    let (_store, querier) = (store.start()?, Node::narthex(Some("query"))?.start(&[&endpoint])?);
+    assert_eq!(names(&querier.launch)?, ("routed".to_owned(), "null".to_owned()));
+    Ok(())
+}
+
+#[test]
+fn each_endpoint_has_its_own_tls_and_verification_can_be_skipped() -> Result<()> {
+    if !installed("TLS per endpoint", &["/usr/bin/openssl"]) {
+        return Ok(());
+    }
+    let ((secure, secure_grpc, dir), (plain, plain_grpc, other)) = (receive()?, receive()?);
+    certificates(dir.path())?;
+    certificates(other.path())?;
+    let path = |dir: &TempDir, name: &str| dir.path().join(name).display().to_string();
+    let secure = (secure.with(&format!("--grpc-server-tls-cert={}", path(&dir, "node.pem"))))
+        .with(&format!("--grpc-server-tls-key={}", path(&dir, "node.key")));
+    let servers = [secure.start()?, plain.start()?];
+    assert_eq!([push(&servers[0], "a")?, push(&servers[1], "b")?], [204, 204]);
+
+    let config = |tls: serde_json::Value| json!({"endpoints": [{"address": secure_grpc, "client_config": {"tls_config": tls}}, {"address": plain_grpc}]});
+    let querier = Node::narthex(Some("query"))?;
+    let file = querier.file("endpoints.yml", config(json!({"ca_file": path(&other, "ca.pem")})))?;
+    let querier = querier.start(&[&format!("--endpoint.file={file}"), "--endpoint.interval=100ms"])?;
+    // The other authority has the same name, so the signature decides.
+    let (found, warnings) = names(&querier.launch)?;
+    assert!(found == "b" && warnings.contains(&secure_grpc), "{found} {warnings}");
+    for (tls, warning) in [
+        (json!({"ca_file": path(&dir, "ca.pem"), "min_version": "1.3"}), "null"),
+        (json!({"ca_file": path(&dir, "missing.pem")}), "cannot be loaded"),
+        (json!({"insecure_skip_verify": true}), "null"),
+    ] {
+        querier.file("endpoints.yml", config(tls))?;
+        eventually(|| {
+            let (found, warnings) = names(&querier.launch)?;
+            Ok(ensure!(
+                warnings.contains(warning) && found.contains('a') == (warning == "null"),
+                "{found} {warnings}"
+            ))
+        })?;
+    }
+
+    let flags = [
+        "--grpc-client-tls-secure",
+        "--grpc-client-tls-skip-verify",
+        &format!("--endpoint={secure_grpc}"),
+    ];
+    assert_eq!(names(&Node::narthex(Some("query"))?.start(&flags)?.launch)?.0, "a");
+    let (router, _, _dir) = receive()?;
+    let router = (router.with(&format!(
+        "--receive.hashrings={}",
+        json!([{"endpoints": [secure_grpc]}])
+    )))
+    .with("--remote-write.client-tls-secure")
+    .with("--remote-write.client-tls-skip-verify")
+    .start()?;
+    eventually(|| Ok(ensure!(push(&router, "c")? == 204)))
+}
+
+#[test]
+fn traces_go_to_the_otlp_receiver_of_the_tracing_configuration() -> Result<()> {
+    use formats::otlp::{Message as _, messages::collector::trace::v1::ExportTraceServiceRequest};
+    let runtime = tokio::runtime::Runtime::new()?;
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))?;
+    let (address, (sender, exports)) = (listener.local_addr()?, std::sync::mpsc::channel());
+    let collect = async move |uri: axum::http::Uri, headers: axum::http::HeaderMap, body: axum::body::Bytes| {
+        sender.send((uri.path().to_owned(), headers, body)).unwrap();
+        [("grpc-status", "0")]
+    };
+    runtime.spawn(axum::serve(listener, axum::Router::new().fallback(collect)).into_future());
+    for (client, path, prefix) in [
+        ("http", "/v1/traces", 0),
+        ("grpc", "/opentelemetry.proto.collector.trace.v1.TraceService/Export", 5),
+    ] {
+        let config = json!({"type": "OTLP", "config": {
+            "client_type": client, "endpoint": address, "insecure": true, "service_name": "thanos-receive", "headers": {"x-key": "k"},
+        }});
+        let (launch, _, _dir) = receive()?;
+        let server = launch.clone().with(&format!("--tracing.config={config}")).start()?;
+        assert_eq!(push(&server, "traced")?, 204);
+        ensure!(server.terminate(TIMEOUT)?.success());
+        let (found, headers, body) = exports.try_iter().last().expect("no export");
+        let export = format!("{:?}", ExportTraceServiceRequest::decode(&body[prefix..])?);
+        assert!(
+            export.contains("thanos-receive") && export.contains("commit"),
+            "{export}"
+        );
+        assert_eq!((&*found, headers["x-key"].to_str()?), (path, "k"));
+        assert!(!std::fs::read_to_string(&launch.log)?.contains("cannot export"));
+    }
+    Ok(())
+}
+
+#[test]
+fn rules_check_fails_for_a_bad_rule_and_for_a_pattern_without_files() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    for (name, expr) in [("good", "up"), ("bad", "up{")] {
+        let group = json!({"name": "g", "partial_response_strategy": "warn", "rules": [{"record": "r", "expr": expr}]});
+        std::fs::write(
+            dir.path().join(format!("{name}.yml")),
+            json!({"groups": [group]}).to_string(),
+        )?;
+    }
+    let check = |dir: &Path, patterns: &[&str]| {
+        let mut command = Command::new(narthex_binary()?);
+        command
+            .args(["tools", "--log.level=info", "rules-check"])
+            .current_dir(dir);
+        anyhow::Ok(
+            command
+                .args(patterns.iter().flat_map(|pattern| ["--rules", pattern]))
+                .output()?
+                .status
+                .code(),
+        )
+    };
+    for (patterns, code) in [(&["g*.yml"][..], 0), (&["*.yml"], 1), (&["good.yml", "none*"], 1)] {
+        assert_eq!(check(dir.path(), patterns)?, Some(code), "{patterns:?}");
+    }
+    Ok(())
+}
