@@ -11,7 +11,7 @@ use crate::{
         stats::{self, HeadStats},
     },
     series_admission::SeriesAdmission,
-    settings::{IngestSettings, SyncPolicy, TenantLabels},
+    settings::{IngestSettings, SyncPolicy, TenantLabels, ThanosRole},
     state::{
         Core, ReplayState,
         deletions::DeletionLog,
@@ -25,7 +25,7 @@ use futures::{executor::block_on, future::BoxFuture};
 use model::{
     admin::{AdminError, Administer, Deleted},
     env::Env,
-    external::is_hidden,
+    external::{TENANT_LABEL, is_hidden},
     histogram::Histogram,
     label::Labels,
     matcher::Matcher,
@@ -124,7 +124,7 @@ impl Ingester {
         bucket: Arc<dyn ObjectStore>,
         registry: &mut Registry,
     ) -> Result<Arc<Self>, OpenError> {
-        Self::open_as(env, settings, (tenant_labels, false), bucket, registry)
+        Self::open_as(env, settings, (tenant_labels, false, None), bucket, registry)
     }
 
     /// Like [`Self::open_with_labels`] for a member of a ring. Members cut equal samples into equal chunks, which lets a
@@ -136,13 +136,25 @@ impl Ingester {
         bucket: Arc<dyn ObjectStore>,
         registry: &mut Registry,
     ) -> Result<Arc<Self>, OpenError> {
-        Self::open_as(env, settings, (tenant_labels, true), bucket, registry)
+        Self::open_as(env, settings, (tenant_labels, true, None), bucket, registry)
+    }
+
+    /// Like [`Self::open_with_labels`] in the place of a Thanos component.
+    pub fn open_for_thanos(
+        env: Env,
+        settings: IngestSettings,
+        (tenant_labels, role): (TenantLabels, ThanosRole),
+        bucket: Arc<dyn ObjectStore>,
+        registry: &mut Registry,
+    ) -> Result<Arc<Self>, OpenError> {
+        let is_replica = role == ThanosRole::Receiver;
+        Self::open_as(env, settings, (tenant_labels, is_replica, Some(role)), bucket, registry)
     }
 
     fn open_as(
         env: Env,
         mut settings: IngestSettings,
-        (tenant_labels, is_replica): (TenantLabels, bool),
+        (tenant_labels, is_replica, thanos): (TenantLabels, bool, Option<ThanosRole>),
         bucket: Arc<dyn ObjectStore>,
         registry: &mut Registry,
     ) -> Result<Arc<Self>, OpenError> {
@@ -188,6 +200,7 @@ impl Ingester {
             is_replica,
             are_uploads_paused: false.into(),
             upload_check: OnceLock::new(),
+            thanos,
             deletions: DeletionLog::open(Arc::clone(&env.fs), dir.join("deletions")).map_err(io)?,
             tenant_labels: Mutex::new(tenant_labels),
             retention: Mutex::new(None),
@@ -225,8 +238,21 @@ impl Ingester {
     /// The external labels that queries show on the series of `tenant`.
     pub fn visible_labels(&self, tenant: &Tenant) -> Labels {
         let all = self.core.external_labels(tenant);
-        let visible = all.iter().filter(|(name, _)| !is_hidden(name));
+        let is_ruler = matches!(self.core.thanos, Some(ThanosRole::Ruler(_)));
+        let visible = all
+            .iter()
+            .filter(|(name, _)| !is_hidden(name) || (is_ruler && *name != TENANT_LABEL));
         visible.fold(Labels::empty(), |labels, (name, value)| labels.with(name, value))
+    }
+
+    /// The external labels that the series of `tenant` show in a read of [`Tenant::all`].
+    pub fn labels_among_all(&self, tenant: &Tenant) -> Labels {
+        if self.core.thanos.is_none() {
+            return self.visible_labels(tenant).with(TENANT_LABEL, tenant.as_str());
+        }
+        let own = self.core.external_labels(tenant);
+        let stored = self.core.ruler_labels(tenant, &own).unwrap_or(own);
+        (stored.iter()).fold(Labels::empty(), |labels, (name, value)| labels.with(name, value))
     }
 
     /// How far the replay is.

@@ -39,5 +39,7 @@ pub use labelled::Labelled;
 pub use maintenance::CutError;
 pub use maintenance::cut::CutBlock;
 pub use select::stats::{Cardinality, HeadStats};
-pub use settings::{IngestSettings, OutOfOrderWindows, SelectorLimit, SeriesLimits, SyncPolicy, TenantLabels};
+pub use settings::{
+    IngestSettings, OutOfOrderWindows, SelectorLimit, SeriesLimits, SyncPolicy, TenantLabels, ThanosRole,
+};
 pub use state::deletions::DeletionRecord;

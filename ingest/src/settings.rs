@@ -3,6 +3,16 @@
 use model::{matcher::Matcher, tenant::Tenant};
 use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
+/// The Thanos component that an ingester replaces. Its blocks get that component's labels, and no generated one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ThanosRole {
+    /// Blocks have the configured labels and the tenant label.
+    Receiver,
+    /// The blocks of this tenant have only the configured labels. None of those is a copy label.
+    Ruler(Tenant),
+}
+
 /// When accepted samples are forced to the disk, and so what a crash can lose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SyncPolicy {

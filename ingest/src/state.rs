@@ -92,6 +92,8 @@ pub(crate) struct Core {
     pub(crate) is_replica: bool,
     pub(crate) are_uploads_paused: AtomicBool,
     pub(crate) upload_check: OnceLock<Box<UploadCheck>>,
+    /// Set if it replaces a Thanos component.
+    pub(crate) thanos: Option<crate::settings::ThanosRole>,
     pub(crate) deletions: deletions::DeletionLog,
 }
 
@@ -399,9 +401,29 @@ impl Core {
             .cloned()
             .unwrap_or_default();
         labels.extend(self.settings.external_labels.iter().cloned());
-        labels.insert(COPY_LABEL.into(), self.replica.clone());
+        if self.thanos.is_none() || self.settings.replica.is_some() {
+            labels.insert(COPY_LABEL.into(), self.replica.clone());
+        }
         labels.insert(TENANT_LABEL.into(), tenant.as_str().to_owned());
         labels
+    }
+
+    /// What a ruler's `labels` become outside its disk, where it needs the tenant label; `None` for a receiver.
+    pub(crate) fn ruler_labels(
+        &self,
+        tenant: &Tenant,
+        labels: &BTreeMap<String, String>,
+    ) -> Option<BTreeMap<String, String>> {
+        let Some(crate::settings::ThanosRole::Ruler(own)) = &self.thanos else {
+            return None;
+        };
+        let mut labels = labels.clone();
+        if tenant == own {
+            labels.remove(TENANT_LABEL);
+            let configured = self.settings.external_labels.iter();
+            labels.extend(configured.filter(|(name, _)| name == TENANT_LABEL).cloned());
+        }
+        Some(labels)
     }
 
     /// The time before which a tenant's samples are past retention at `now`; `i64::MIN` without a retention.

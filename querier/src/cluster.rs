@@ -9,13 +9,16 @@ pub(crate) mod cardinality;
 mod metrics;
 mod partial;
 
-use crate::endpoint::{Endpoint, EndpointSet, EndpointStatus};
+use crate::{
+    endpoint::{Endpoint, EndpointSet, EndpointStatus},
+    fanout::{Fanout, Policy, Source},
+};
 use bytes::Bytes;
 use futures::{
     FutureExt as _,
     future::{BoxFuture, Either, join, join_all, select},
 };
-use model::{env::Env, time::TimeRange};
+use model::{env::Env, matcher::Matcher, time::TimeRange};
 use parking_lot::RwLock;
 use proto::grpc::inspect::{self, InspectError};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -144,6 +147,26 @@ impl Cluster {
     /// The state of the endpoints and ring members.
     pub fn statuses(&self) -> Vec<EndpointStatus> {
         self.sets.iter().flat_map(|set| set.statuses()).collect()
+    }
+
+    /// A fan-out over the endpoints and other ring members whose address matches all matchers of a selector.
+    pub(crate) fn matching(&self, selectors: &[Vec<Matcher>]) -> Fanout {
+        let is_selected = |endpoint: &Endpoint| {
+            let matches = |matcher: &Matcher| matcher.matches(endpoint.address());
+            selectors.iter().any(|selector| selector.iter().all(matches))
+        };
+        let all: Arc<[_]> = self.sets.iter().flat_map(|set| set.endpoints()).collect();
+        let selected = all.iter().filter(|endpoint| is_selected(endpoint));
+        let sources = selected.map(|endpoint| Source::sole(endpoint.address(), endpoint.source(&all)));
+        let fanout = Fanout::new(Vec::new()).with_policy(Policy::Partial);
+        fanout.set_group("endpoints", sources.collect());
+        fanout.set_lack(
+            fanout
+                .sources()
+                .is_empty()
+                .then_some("no endpoint matches storeMatch[]"),
+        );
+        fanout
     }
 
     /// For each range, a hash of what this process believes its endpoints to hold there. It is part of its data versions.

@@ -12,6 +12,7 @@ pub mod merge;
 mod downsampled;
 pub mod dedup;
 pub mod fanout;
+pub mod narrowed;
 pub mod endpoint;
 pub mod tenants;
 pub mod limits;

@@ -189,15 +189,23 @@ impl Querier {
         })
     }
 
+    /// All sources, or only the endpoints whose address matches one of the selectors `stores`.
+    pub(crate) fn sources(&self, stores: &[Vec<Matcher>]) -> Arc<dyn SelectTenants> {
+        match stores.is_empty() {
+            true => Arc::clone(&self.select),
+            false => Arc::new(self.cluster().matching(stores)),
+        }
+    }
+
     /// Like [`Self::select_of`], for a PromQL query, which can use downsampled data.
     pub(crate) fn query_source(
         &self,
-        tenants: &TenantSet,
+        (tenants, stores): (&TenantSet, &[Vec<Matcher>]),
         reading: &Reading,
         downsampling: &Arc<Downsampling>,
         limits: &Limits,
     ) -> Arc<dyn Select> {
-        let source = tenants.select(&*self.select, downsampling.resolution);
+        let source = tenants.select(&*self.sources(stores), downsampling.resolution);
         limits.source(source, |source| {
             reading.of_downsampled(source, Arc::clone(downsampling))
         })

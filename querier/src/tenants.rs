@@ -1,6 +1,6 @@
 //! Reads over several tenants at once. A label tells their series apart.
 
-use crate::fanout::Fanout;
+use crate::{fanout::Fanout, narrowed::Narrowed};
 use model::{
     label::Labels,
     select::{Resolution, Select, SelectTenants},
@@ -17,7 +17,17 @@ const TENANTS_MAX: usize = 100;
 
 /// The tenants of a read request: at least one, sorted and distinct.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TenantSet(Arc<[Tenant]>);
+pub struct TenantSet(Arc<[Tenant]>, Option<StoredLabels>);
+
+/// An extension of a request whose series show their stored labels as in Thanos, the tenant label included.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StoredLabels {
+    /// It reads all tenants. The tenant in its header is charged with it, and its limits apply.
+    AllTenants,
+    /// It reads the tenants in its header. Series without the tenant label belong to this one, or to none.
+    Named(Option<Tenant>),
+}
 
 /// Why a text names no set of tenants.
 #[derive(Debug, thiserror::Error)]
@@ -41,7 +51,7 @@ impl TenantSet {
         }
         tenants.sort();
         tenants.dedup();
-        Ok(Self(tenants.into()))
+        Ok(Self(tenants.into(), None))
     }
 
     /// The tenants.
@@ -51,22 +61,50 @@ impl TenantSet {
 
     /// The series of these tenants; of several, each with [`TENANT_ID`].
     pub(crate) fn select(&self, source: &dyn SelectTenants, resolution: Resolution) -> Arc<dyn Select> {
-        match &*self.0 {
-            [tenant] => source.tenant_at(tenant, resolution),
-            tenants => labelled(source, tenants, TENANT_ID, resolution),
+        match (&*self.0, &self.1) {
+            (_, Some(StoredLabels::AllTenants)) => source.tenant_at(&Tenant::all(), resolution),
+            (tenants, Some(StoredLabels::Named(unlabelled))) => {
+                Arc::new(Narrowed::within(source, (tenants, unlabelled.as_ref()), resolution))
+            }
+            ([tenant], None) => source.tenant_at(tenant, resolution),
+            (tenants, None) => labelled(source, tenants, TENANT_ID, resolution),
+        }
+    }
+
+    pub(crate) fn showing(self, stored: Option<StoredLabels>) -> Self {
+        Self(self.0, stored)
+    }
+
+    pub(crate) fn stored_labels(&self) -> Option<&StoredLabels> {
+        self.1.as_ref()
+    }
+
+    /// The tenants whose rules and targets the request gets.
+    pub(crate) fn listed(&self) -> Vec<Tenant> {
+        match self.1 {
+            Some(StoredLabels::AllTenants) => vec![Tenant::all()],
+            _ => self.0.to_vec(),
+        }
+    }
+
+    /// The tenants whose data [`Self::select`] may return. A tenant label can also be a series label of another tenant.
+    pub(crate) fn sources(&self) -> Vec<Tenant> {
+        match self.1 {
+            Some(_) => vec![Tenant::all()],
+            None => self.0.to_vec(),
         }
     }
 }
 
 impl From<Tenant> for TenantSet {
     fn from(tenant: Tenant) -> Self {
-        Self([tenant].into())
+        Self([tenant].into(), None)
     }
 }
 
 impl fmt::Display for TenantSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&Vec::from_iter(self.0.iter().map(Tenant::as_str)).join("|"))
+        f.write_str(&Vec::from_iter(self.listed().iter().map(Tenant::as_str)).join("|"))
     }
 }
 
@@ -77,9 +115,19 @@ pub fn labelled(
     label: &str,
     resolution: Resolution,
 ) -> Arc<dyn Select> {
+    let labels = |tenant: &Tenant| Labels::empty().with(label, tenant.as_str());
+    union(source, tenants, labels, resolution)
+}
+
+/// The series of all `tenants`, each with its external `labels`, which must differ between tenants.
+pub fn union(
+    source: &dyn SelectTenants,
+    tenants: &[Tenant],
+    labels: impl Fn(&Tenant) -> Labels,
+    resolution: Resolution,
+) -> Arc<dyn Select> {
     let one = |tenant: &Tenant| {
-        let labels = Labels::empty().with(label, tenant.as_str());
-        let select = WithExternalLabels::new(source.tenant_at(tenant, resolution), labels);
+        let select = WithExternalLabels::new(source.tenant_at(tenant, resolution), labels(tenant));
         let bound: Arc<dyn SelectTenants> = Arc::new(Bound(Arc::new(select)));
         (format!("tenant {tenant}"), bound)
     };

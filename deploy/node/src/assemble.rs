@@ -295,8 +295,12 @@ impl Build<'_> {
         let store = |take| WriteableStore::new(take).with_memory(self.env.memory().clone());
         let thanos = membership.as_ref().zip(take_write.clone().map(store));
         let tracing = &self.settings.tracing;
+        let mut router = tenancy::guard(trace_requests(router, tracing), tenancy, &web, &self.env)?;
+        if self.role == Role::Query {
+            router = tenancy::with_thanos_reads(router, self.settings, false, &self.env);
+        }
         let front = Front {
-            router: tenancy::guard(trace_requests(router, tracing), tenancy, &web, &self.env)?,
+            router,
             writes: receiver.filter(|_| has_data_api && tenancy::is_open(tenancy) && !tracing.is_on()),
         };
         let services = trace_requests(services_of(service, thanos, self.env)?.into_axum_router(), tracing);

@@ -37,6 +37,7 @@ pub use thanos::ThanosSettings;
 pub use traces::TracingSettings;
 pub(crate) use unused::{unknown_variables, unused_by_role};
 pub use values::listening;
+pub(crate) use values::verbatim_label;
 
 use clap::Args;
 use std::{collections::HashSet, fmt, net::SocketAddr, path::PathBuf, time::Duration};
@@ -172,8 +173,8 @@ pub struct Settings {
     pub write_future_max: Duration,
 
     /// If set, reject samples that are more than this older than the newest of their series; 0s disables out-of-order
-    /// writes. If not set, samples of any age within retention are accepted. Local blocks are kept this long
-    #[arg(long = "write.out-of-order-window", env = "NARTHEX_WRITE_OUT_OF_ORDER_WINDOW", value_name = "DURATION", default_value = "2h", value_parser = duration, help_heading = "Writing")]
+    /// writes. If not set, samples of any age within retention are accepted. Local blocks are kept this long, or 2h
+    #[arg(long = "write.out-of-order-window", env = "NARTHEX_WRITE_OUT_OF_ORDER_WINDOW", value_name = "DURATION", default_value = "2h", hide_default_value = true, value_parser = duration, help_heading = "Writing")]
     pub write_out_of_order_window: Duration,
 
     /// gRPC address of a ring member to join or, for `query`, to read from (repeatable). Give all receivers the same

@@ -2,6 +2,7 @@
 
 use super::Ingester;
 use model::{
+    select::SelectTenants as _,
     tenant::Tenant,
     time::{BLOCK_RANGE_MS, TimeRange, Timestamp},
 };
@@ -16,6 +17,17 @@ impl Ingester {
     /// What this node holds of `tenant` for a read over `range`; `None` during the replay.
     pub fn local_data(&self, tenant: &Tenant, range: TimeRange) -> Option<LocalData> {
         let core = self.is_ready().then_some(&self.core)?;
+        if tenant.is_all() {
+            let mut all = self.local_data(&Tenant::default(), range)?;
+            (all.labels, all.blocks) = (self.labels_among_all(&Tenant::default()), Vec::new());
+            for tenant in self.tenants() {
+                let own = self.local_data(&tenant, range)?;
+                all.since = all.since.max(own.since);
+                all.blocks.extend(own.blocks);
+                all.label_sets.insert(self.labels_among_all(&tenant));
+            }
+            return Some(all);
+        }
         let dropped = core.blocks.dropped_until().map(|until| until.saturating_add(1));
         let mut local = LocalData::default();
         local.labels = self.visible_labels(tenant);

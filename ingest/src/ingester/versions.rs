@@ -1,7 +1,7 @@
 //! Data versions: what the query result cache validates its entries with.
 
 use super::Ingester;
-use model::{tenant::Tenant, time::TimeRange};
+use model::{select::SelectTenants as _, tenant::Tenant, time::TimeRange};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 impl Ingester {
@@ -11,6 +11,15 @@ impl Ingester {
     pub fn data_versions(&self, tenant: &Tenant, ranges: &[TimeRange]) -> Option<Vec<u64>> {
         let core = &self.core;
         core.serving_wal()?;
+        if tenant.is_all() {
+            let mut sums = vec![u64::from(core.salt); ranges.len()];
+            for tenant in self.tenants() {
+                for (sum, version) in sums.iter_mut().zip(self.data_versions(&tenant, ranges)?) {
+                    *sum = sum.wrapping_add(version);
+                }
+            }
+            return Some(sums);
+        }
         let changes: Option<Vec<u64>> = {
             let mut committer = core.committer.lock();
             let id = core.head.index.read().tenant_id(tenant);

@@ -24,7 +24,7 @@ use std::{
 };
 use storage::{
     block::BlockError,
-    bucket::{ObjectStore, UploadError, missing_blocks, upload_open_block},
+    bucket::{ObjectStore, UploadError, missing_blocks, upload_open_block, upload_open_block_as},
 };
 use tokio::sync::Notify;
 use ulid::Ulid;
@@ -187,7 +187,21 @@ async fn upload(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBlock>) 
     // An earlier process may have sent some of it, as may an earlier attempt.
     let is_new = !state.forgotten && !state.attempted;
     local.change(|state| state.attempted = true);
-    let upload = upload_open_block(bucket, &*core.env.fs, &dir, &block, is_new, core.env.clock.now());
+    let (fs, now, thanos) = (&*core.env.fs, core.env.clock.now(), block.meta().thanos.as_ref());
+    let of_ruler = thanos.and_then(|thanos| core.ruler_labels(&local.tenant, &thanos.labels));
+    // A block in a bucket needs a label.
+    let upload = match of_ruler.filter(|labels| !labels.is_empty()) {
+        Some(labels) => Either::Left(upload_open_block_as(
+            bucket,
+            fs,
+            &dir,
+            &block,
+            (labels, "ruler"),
+            is_new,
+            now,
+        )),
+        None => Either::Right(upload_open_block(bucket, fs, &dir, &block, is_new, now)),
+    };
     let timeout = TIMEOUT + Duration::from_secs(block.size() / BYTES_PER_SECOND_MIN);
     let timeout = timeout.saturating_mul(1 << state.failures.min(4));
     match future::select(Box::pin(upload), core.env.clock.sleep(timeout)).await {

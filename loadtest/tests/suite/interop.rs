@@ -10,3 +10,4 @@ mod compaction;
 mod inventory;
 mod replacement;
 mod capnproto;
+pub(crate) mod swap;

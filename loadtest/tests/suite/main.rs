@@ -28,3 +28,4 @@ mod rules;
 mod rules_differential;
 mod sidecar;
 mod split;
+mod thanos_lines;

@@ -5,6 +5,9 @@ use std::{fmt, sync::Arc};
 /// The tenant of requests that name none, as in Thanos.
 pub const DEFAULT_TENANT: &str = "default-tenant";
 
+/// The id of [`Tenant::all`] between processes.
+pub const ALL_TENANTS: &str = "<all>";
+
 /// Longest accepted tenant id in bytes. Mimir and Loki use the same bound.
 pub const TENANT_BYTES_MAX: usize = 150;
 
@@ -42,6 +45,17 @@ impl Tenant {
             return Err(TenantError::Alphabet(id.escape_debug().to_string()));
         }
         Ok(Self(id.into()))
+    }
+
+    /// Stands for all tenants in a read. Series then show the tenant label wherever their head or block has it.
+    /// [`Self::new`] rejects its id, so no HTTP request can name it and nothing can be written to it.
+    pub fn all() -> Self {
+        Self(ALL_TENANTS.into())
+    }
+
+    /// Whether this is [`Self::all`].
+    pub fn is_all(&self) -> bool {
+        *self.0 == *ALL_TENANTS
     }
 
     /// The id as text.
@@ -107,7 +121,18 @@ mod tests {
 
     #[test]
     fn hostile_ids_are_refused() {
-        for id in ["", ".", "..", "a/b", "a\\b", "a\0b", "a b", "ünïcode", &"x".repeat(151)] {
+        for id in [
+            "",
+            ".",
+            "..",
+            ALL_TENANTS,
+            "a/b",
+            "a\\b",
+            "a\0b",
+            "a b",
+            "ünïcode",
+            &"x".repeat(151),
+        ] {
             assert!(Tenant::new(id).is_err(), "{id:?} was accepted");
         }
         for id in ["a", "team-1", "a.b", "(x)", &"x".repeat(150)] {

@@ -35,7 +35,7 @@ use model::{
 use places::Places;
 use prost::Message;
 use std::{panic::AssertUnwindSafe, pin::Pin, sync::Arc};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, metadata::MetadataMap};
 use tonic_prost::ProstCodec;
 
 /// Answers with series that are given at the same time unless something else is set. Thanos's number.
@@ -68,6 +68,8 @@ pub struct StoreService {
     thanos_view: Option<Arc<dyn SelectTenants>>,
     /// Whether that view shows the default tenant the series of all tenants.
     shows_all_tenants: bool,
+    /// See [`Self::with_thanos_tenancy`].
+    is_thanos: bool,
     sessions: Option<session::OpenSession>,
     inventory: Option<Arc<dyn super::inventory::Inventory>>,
     memory: Option<(Arc<Quota>, Env)>,
@@ -89,6 +91,7 @@ impl StoreService {
             default_tenant: Tenant::default(),
             thanos_view: None,
             shows_all_tenants: false,
+            is_thanos: false,
             sessions: None,
             inventory: None,
             memory: None,
@@ -119,14 +122,25 @@ impl StoreService {
         self
     }
 
+    /// With `is_thanos`, callers other than Narthex read [`Tenant::all`], as they would from a Thanos component.
+    pub fn with_thanos_tenancy(mut self, is_thanos: bool) -> Self {
+        self.is_thanos = is_thanos;
+        self
+    }
+
+    fn caller(&self, metadata: &MetadataMap) -> Result<Caller, Status> {
+        let thanos = self.is_thanos.then(|| Caller::of_thanos(metadata)).flatten();
+        thanos.map_or_else(|| Caller::of(metadata, &self.default_tenant), Ok)
+    }
+
     /// The caller of a request and the series that it may read.
     fn resolve<Q>(&self, request: &Request<Q>) -> Result<(Caller, Arc<dyn Select>), Status> {
         self.resolve_at(request, Resolution::RAW)
     }
 
     fn resolve_at<Q>(&self, request: &Request<Q>, resolution: Resolution) -> Result<(Caller, Arc<dyn Select>), Status> {
-        let mut caller = Caller::of(request.metadata(), &self.default_tenant)?;
-        caller.sees_all_tenants = self.shows_all_tenants && caller.tenant == self.default_tenant;
+        let mut caller = self.caller(request.metadata())?;
+        caller.sees_all_tenants |= self.shows_all_tenants && caller.tenant == self.default_tenant;
         let view = self.thanos_view.as_ref().filter(|_| !caller.is_native);
         let select = view.unwrap_or(&self.select).tenant_at(&caller.tenant, resolution);
         Ok((caller, select))

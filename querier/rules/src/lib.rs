@@ -25,3 +25,5 @@ pub mod api;
 pub mod unit_test;
 #[cfg(test)]
 mod testing;
+
+pub use status::override_labels;

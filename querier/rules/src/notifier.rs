@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     sync::{
-        Arc, Weak,
+        Arc, OnceLock, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
 };
@@ -63,6 +63,8 @@ pub struct NotifierSettings {
 /// Queues and sends alerts.
 pub struct Notifier {
     settings: NotifierSettings,
+    /// See [`Self::behave_as_thanos`].
+    thanos_link: OnceLock<String>,
     targets: Mutex<BTreeMap<String, Arc<Target>>>,
     metrics: Metrics,
     quota: Arc<Quota>,
@@ -172,6 +174,12 @@ fn with_tenant(labels: &Labels, tenant: &Tenant) -> Labels {
     marked.with(&name, own)
 }
 
+/// `template` with the escaped expression of a `link` to the graph page.
+fn relink(link: &str, template: &str) -> String {
+    let expr = link.split(['?', '&']).find_map(|pair| pair.strip_prefix("g0.expr="));
+    template.replace("{{.Expr}}", expr.unwrap_or_default())
+}
+
 fn object(labels: &Labels) -> Value {
     labels.iter().collect()
 }
@@ -218,6 +226,7 @@ impl Notifier {
         let notifier = Arc::new_cyclic(|this| Self {
             this: this.clone(),
             settings,
+            thanos_link: OnceLock::new(),
             targets: Mutex::default(),
             metrics,
             quota: Quota::new(env.memory(), Consumer::Rules, 0),
@@ -266,6 +275,12 @@ impl Notifier {
         self.metrics.queued.set(longest.unwrap_or(0) as i64);
     }
 
+    /// Makes external labels replace those of an alert, and alerts link to `template` with their expression in place
+    /// of `{{.Expr}}`. Call it before the first alert.
+    pub fn behave_as_thanos(&self, template: &str) {
+        self.thanos_link.get_or_init(|| template.to_owned());
+    }
+
     /// The URLs that alerts are sent to.
     pub fn urls(&self) -> Vec<String> {
         self.targets.lock().keys().cloned().collect()
@@ -277,7 +292,13 @@ impl Notifier {
         let targets: Vec<_> = self.targets.lock().values().cloned().collect();
         let mut idle = Vec::new();
         for alert in alerts {
-            let mut labels = settings.external_labels.overridden_by(&alert.labels);
+            let (mut labels, link) = match self.thanos_link.get() {
+                Some(template) => (
+                    alert.labels.overridden_by(&settings.external_labels),
+                    relink(&alert.link, template),
+                ),
+                None => (settings.external_labels.overridden_by(&alert.labels), alert.link),
+            };
             if *tenant != settings.default_tenant {
                 labels = with_tenant(&labels, tenant);
             }
@@ -290,7 +311,7 @@ impl Notifier {
                 "annotations": object(&alert.annotations),
                 "startsAt": time(alert.starts_at),
                 "endsAt": time(alert.ends_at),
-                "generatorURL": format!("{}{}", settings.external_url, alert.link),
+                "generatorURL": format!("{}{link}", settings.external_url),
             }));
             for target in &targets {
                 let mut queues = target.queues.lock();

@@ -8,6 +8,13 @@ use model::{
 };
 use std::time::Duration;
 
+/// Sets external labels on rules as Thanos lists them: they replace a rule's own, and alerts do not get them.
+pub fn override_labels(groups: &mut [GroupStatus], external: &Labels) {
+    for rule in groups.iter_mut().flat_map(|group| &mut group.rules) {
+        rule.labels = rule.labels.overridden_by(external);
+    }
+}
+
 type Pairs = Vec<(String, String)>;
 /// The value is in bits, since JSON has no NaN.
 type WireAlert = (Pairs, Pairs, bool, Timestamp, Option<Timestamp>, u64);

@@ -150,6 +150,15 @@ impl Sidecar {
         })
     }
 
+    /// The same with the tenant label, as Thanos's sidecar announces it.
+    pub fn describe_with_tenant(&self) -> Option<Description> {
+        let label_sets = vec![self.block_labels(self.setup.read().as_ref()?)];
+        Some(Description {
+            label_sets,
+            ..self.describe()?
+        })
+    }
+
     fn min_time(&self) -> Timestamp {
         self.settings
             .min_time
@@ -163,6 +172,9 @@ impl Sidecar {
             .read()
             .clone()
             .ok_or_else(|| self.prometheus.error("no response yet"))?;
+        if tenant.is_all() {
+            return Ok(Some(self.block_labels(&setup)));
+        }
         Ok((tenant == setup.tenant.as_ref().unwrap_or(&self.settings.default_tenant)).then_some(setup.external))
     }
 }
@@ -171,11 +183,20 @@ fn visible(external: &Labels) -> Labels {
     external.without(|name| name == TENANT_LABEL)
 }
 
+/// The external labels that a read of `tenant` shows.
+fn shown(external: &Labels, tenant: &Tenant) -> Labels {
+    match tenant.is_all() {
+        true => external.clone(),
+        false => visible(external),
+    }
+}
+
 impl SelectTenants for Sidecar {
     fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select> {
         match self.external(tenant) {
             Ok(Some(external)) => {
-                let (prometheus, min_time, shown) = (self.prometheus.clone(), self.min_time(), visible(&external));
+                let (prometheus, min_time, shown) =
+                    (self.prometheus.clone(), self.min_time(), shown(&external, tenant));
                 Arc::new(WithExternalLabels::new(
                     Arc::new(PrometheusSelect {
                         prometheus,
@@ -202,7 +223,10 @@ impl Inventory for Sidecar {
                 return Ok(Listed::default());
             };
             let mut groups = inventory::rules(&self.prometheus).await?;
-            add_external_labels(&mut groups, &visible(&external));
+            match tenant.is_all() {
+                true => ::rules::override_labels(&mut groups, &external),
+                false => add_external_labels(&mut groups, &visible(&external)),
+            }
             Ok(groups.into())
         })
     }
@@ -213,7 +237,7 @@ impl Inventory for Sidecar {
         state: TargetState,
     ) -> BoxFuture<'a, Result<Listed<Target>, SelectError>> {
         Box::pin(async move {
-            let Some(external) = self.external(tenant)?.as_ref().map(visible) else {
+            let Some(external) = self.external(tenant)?.map(|external| shown(&external, tenant)) else {
                 return Ok(Listed::default());
             };
             let mut targets = inventory::targets(&self.prometheus, state).await?;

@@ -42,7 +42,7 @@ impl FleetInventory {
 
 impl Inventory for FleetInventory {
     fn rules<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Listed<GroupStatus>, SelectError>> {
-        Box::pin(self.gather(move |endpoint| async move { endpoint.rules(tenant).await }))
+        Box::pin(self.gather(move |endpoint| async move { endpoint.rules(endpoint.unlabelled_for(tenant)).await }))
     }
 
     fn targets<'a>(
@@ -50,6 +50,8 @@ impl Inventory for FleetInventory {
         tenant: &'a Tenant,
         state: TargetState,
     ) -> BoxFuture<'a, Result<Listed<Target>, SelectError>> {
-        Box::pin(self.gather(move |endpoint| async move { endpoint.targets(tenant, state).await }))
+        Box::pin(
+            self.gather(move |endpoint| async move { endpoint.targets(endpoint.unlabelled_for(tenant), state).await }),
+        )
     }
 }

@@ -2,6 +2,7 @@
 
 mod inventory;
 mod session;
+mod tenancy;
 mod thanos;
 mod versions;
 

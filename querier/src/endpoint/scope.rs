@@ -4,10 +4,11 @@
 //! external label, so a matcher on it is added to each question and the label is taken off the answer.
 
 use super::EndpointSettings;
+use crate::narrowed::tenant_matcher;
 use model::{
     external::COPY_LABELS,
-    label::Labels,
-    matcher::{MatchOp, Matcher},
+    label::{Labels, METRIC_NAME},
+    matcher::Matcher,
     select::SelectError,
     tenant::Tenant,
     time::TimeRange,
@@ -36,7 +37,10 @@ pub(super) fn scope(
     if !info.serves_series || !(is_member || info.range.overlaps(range)) {
         return Ok(None);
     }
-    let without = hidden_labels(info, settings);
+    let without = match tenant.is_all() {
+        true => Vec::new(),
+        false => hidden_labels(info, settings),
+    };
     let is_hidden = |matcher: &Matcher| without.iter().any(|name| **name == *matcher.name);
     let (on_hidden, mut asked): (Vec<Matcher>, Vec<Matcher>) = matchers.iter().cloned().partition(is_hidden);
     if !on_hidden.iter().all(Matcher::matches_empty) {
@@ -44,14 +48,24 @@ pub(super) fn scope(
     }
     let label = &settings.tenant_label;
     if without.contains(label) {
-        asked.push(own_series(label, settings, tenant)?);
-    } else if !info.isolates_tenants && *tenant != settings.default_tenant {
+        asked.push(tenant_matcher(
+            label,
+            std::slice::from_ref(tenant),
+            Some(&settings.default_tenant),
+        )?);
+    } else if !info.isolates_tenants && !tenant.is_all() && *tenant != settings.default_tenant {
         return Ok(None);
+    }
+    if !info.isolates_tenants && is_unanchored(info, &asked) {
+        asked.push(Matcher::not_equal(METRIC_NAME, ""));
     }
     let may_hold = |set: &Labels| {
         let fits = |matcher: &Matcher| set.get(&matcher.name).is_none_or(|value| matcher.matches(value));
         // An endpoint that isolates tenants does not show the tenant label, whatever it announces.
-        let concerns = |matcher: &&Matcher| !(info.isolates_tenants && *matcher.name == **label);
+        // Nor does it show one tenant the copy labels that it announces beside that label.
+        let hides_copies = !tenant.is_all() && set.get(label).is_some();
+        let is_unshown = |name: &str| name == label || (hides_copies && COPY_LABELS.contains(&name));
+        let concerns = |matcher: &&Matcher| !(info.isolates_tenants && is_unshown(&matcher.name));
         asked.iter().filter(concerns).all(fits)
     };
     if !is_member && !info.label_sets.is_empty() && !info.label_sets.iter().any(may_hold) {
@@ -81,27 +95,21 @@ fn hidden_labels(info: &EndpointInfo, settings: &EndpointSettings) -> Vec<String
     copies.chain(tenant).map(str::to_owned).collect()
 }
 
-/// The matcher for a tenant's series; those without a tenant belong to the default one.
-fn own_series(label: &str, settings: &EndpointSettings, tenant: &Tenant) -> Result<Matcher, SelectError> {
-    if *tenant != settings.default_tenant {
-        return Ok(Matcher::equal(label, tenant.as_str()));
-    }
-    let pattern = format!("|{}", escaped(tenant.as_str()));
-    Matcher::new(MatchOp::Regex, label, &pattern)
-        .map_err(|error| SelectError::Unavailable(format!("tenant {tenant}: {error}")))
-}
-
-/// A tenant id as a regular expression for itself.
-fn escaped(id: &str) -> String {
-    let special = |c: char| ".()*".contains(c);
-    id.chars()
-        .flat_map(|c| special(c).then_some('\\').into_iter().chain([c]))
-        .collect()
+/// Whether a sidecar behind the endpoint could be left with only matchers of the empty string, which Prometheus rejects.
+/// It removes those on its external labels.
+fn is_unanchored(info: &EndpointInfo, matchers: &[Matcher]) -> bool {
+    let is_external = |matcher: &Matcher| info.label_sets.iter().any(|set| set.get(&matcher.name).is_some());
+    matches!(&*info.component, "sidecar" | "query")
+        && matchers.iter().any(Matcher::matches_empty)
+        && matchers
+            .iter()
+            .all(|matcher| matcher.matches_empty() || is_external(matcher))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::narrowed::escaped;
 
     fn info(isolates_tenants: bool, sets: &[&[(&str, &str)]]) -> EndpointInfo {
         EndpointInfo {
@@ -150,6 +158,35 @@ mod tests {
         assert_eq!(asked.matchers, [Matcher::equal("tenant_id", "b")]);
         assert_eq!(ask(Matcher::equal("receive_replica", "1")), None);
         assert_eq!(ask(Matcher::equal("replica", "db1")).unwrap().matchers.len(), 2);
+    }
+
+    #[test]
+    fn a_lookup_through_a_thanos_querier_is_valid_for_its_sidecars() {
+        let mut querier = info(false, &[&[("cluster", "x")], &[("tenant_id", "a")]]);
+        querier.component = "query".into();
+        let last = |matchers: &[Matcher]| {
+            ask(&querier, "default-tenant", matchers, TimeRange::ALL)
+                .unwrap()
+                .matchers
+                .pop()
+        };
+        let anchor = Some(Matcher::not_equal("__name__", ""));
+        assert_eq!(
+            [last(&[]), last(&[Matcher::equal("cluster", "x")])],
+            [anchor.clone(), anchor.clone()]
+        );
+        assert_ne!(last(&[Matcher::equal("job", "j")]), anchor);
+        let all = scope(
+            &querier,
+            &EndpointSettings::default(),
+            &Tenant::all(),
+            &[],
+            TimeRange::ALL,
+        );
+        assert!(
+            all.unwrap()
+                .is_some_and(|all| all.matchers.is_empty() && all.without.is_empty())
+        );
     }
 
     #[test]

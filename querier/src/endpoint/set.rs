@@ -124,8 +124,9 @@ impl EndpointSet {
         self.gaps.lock().unusable = unusable;
         if changed {
             self.changes.fetch_add(1, Ordering::SeqCst);
+            let all = held.values().cloned().collect();
             let source = |(address, endpoint): (&String, &Endpoint)| {
-                let select = Arc::new(endpoint.clone());
+                let select = endpoint.source(&all);
                 match self.replicated {
                     true => Source::replica(address, select),
                     false => Source::sole(address, select),

@@ -123,6 +123,11 @@ impl Call {
             || route.contains("/queries")
     }
 
+    /// Whether it lists label names, label values or series.
+    pub(super) fn is_label_lookup(&self) -> bool {
+        self.path.starts_with("/api/v1/label") || self.path == "/api/v1/series"
+    }
+
     /// Whether requests may name this parameter.
     pub(super) fn names(&self, parameter: &str) -> bool {
         self.parameters.iter().any(|known| known.name == parameter)

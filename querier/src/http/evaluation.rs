@@ -18,7 +18,7 @@ use crate::{
 };
 use model::{
     cpu::give_way,
-    matcher::compiles_quickly,
+    matcher::{Matcher, compiles_quickly},
     quota::Hold,
     select::{Account, Resolution, SelectError},
     time::{TimeRange, Timestamp},
@@ -52,6 +52,8 @@ pub(super) struct Evaluation<'a> {
     query: Query,
     step_ms: i64,
     reading: Reading,
+    /// The selectors of `storeMatch[]`.
+    stores: Vec<Vec<Matcher>>,
     resolution: Resolution,
     lookback_ms: i64,
     pub(super) timeout: Duration,
@@ -82,6 +84,7 @@ impl<'a> Evaluation<'a> {
             lookback_ms: lookback_ms.unwrap_or(settings.lookback.as_millis() as i64),
             started: querier.env.clock.monotonic(),
             read: Default::default(),
+            stores: asked.store_selectors()?,
             querier,
             asked,
             step_ms,
@@ -98,7 +101,12 @@ impl<'a> Evaluation<'a> {
         let (querier, tenant) = (self.querier, &self.asked.tenant);
         let downsampling = Downsampling::new(self.resolution, self.lookback_ms);
         let limits = &self.asked.limits;
-        let source = querier.query_source(&self.asked.tenants, &self.reading, &downsampling, limits);
+        let source = querier.query_source(
+            (&self.asked.tenants, &self.stores),
+            &self.reading,
+            &downsampling,
+            limits,
+        );
         let run = || {
             let elapsed = querier.env.clock.monotonic().saturating_sub(self.started);
             let query = Query {
@@ -136,6 +144,10 @@ impl<'a> Evaluation<'a> {
                 dedup,
             },
         ) = (&self.querier.settings, &self.reading);
+        // Data versions cover all sources.
+        if !self.stores.is_empty() {
+            return None;
+        }
         // Each of these makes a point depend on where the query starts.
         if (*dedup == Dedup::Penalty && !replica_labels.is_empty())
             || self.resolution.preferred_ms() >= RESOLUTION_5M
@@ -161,10 +173,11 @@ impl<'a> Evaluation<'a> {
         let reach = Reach::of(&expr, self.step_ms, self.lookback_ms)?;
         let options = settings.engine_options();
         let semantics = format!(
-            "{} {options:?} {partial} {replica_labels:?} {dedup:?} {:?} {}",
+            "{} {options:?} {partial} {replica_labels:?} {dedup:?} {:?} {} {:?}",
             self.querier.status.version(),
             self.resolution,
-            self.lookback_ms
+            self.lookback_ms,
+            self.asked.tenants.stored_labels()
         );
         let query = RangeQuery {
             identity: format!("{} {semantics} {}", self.asked.tenants, self.query.text).into_bytes(),
@@ -215,7 +228,7 @@ impl Local<'_> {
         }
         let ranges = steps.iter().map(|steps| self.reach.data(*steps));
         let request = DataVersions {
-            tenants: asked.tenants.as_slice().iter().map(ToString::to_string).collect(),
+            tenants: asked.tenants.sources().iter().map(ToString::to_string).collect(),
             ranges: ranges.map(|range| (range.min, range.max)).collect(),
         };
         // A sum, so that all members of a ring compute the same versions and can share a cache.

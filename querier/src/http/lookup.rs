@@ -152,7 +152,7 @@ async fn list(querier: &Querier, asked: &Asked, name: Option<String>) -> Result<
     let bound = Bound::new(asked.limit()?, querier.settings.items_max);
     let range = asked.range()?;
     let sets = selectors(querier, asked).await?;
-    let select = querier.select_for(&asked.tenants, &asked.reading(&querier.settings)?, &asked.limits);
+    let select = asked.select(querier)?;
     let asked_for = bound.asked();
     let names = async move { list_names(&*select, name, sets, range, asked_for).await };
     let LabelList {
@@ -215,7 +215,7 @@ pub(super) async fn series(State(querier): State<Arc<Querier>>, asked: Asked) ->
     let bound = Bound::new(asked.limit()?, querier.settings.items_max);
     let range = asked.range()?;
     let sets = selectors(&querier, &asked).await?;
-    let select = querier.select_for(&asked.tenants, &asked.reading(&querier.settings)?, &asked.limits);
+    let select = asked.select(&querier)?;
     let permit = querier.enter_lookup(&asked.tenant).await?;
     let mut json = Answer::new().json;
     json.raw("[");
@@ -372,7 +372,7 @@ pub(super) async fn metadata(State(querier): State<Arc<Querier>>, asked: Asked) 
     // No family at all is an answer, but one without entries is not: 0 is no limit there, as in Prometheus.
     let entries_max = if entries_max == 0 { usize::MAX } else { entries_max };
     let family = Some(asked.first("metric").to_owned()).filter(|family| !family.is_empty());
-    let select = querier.select_for(&asked.tenants, &asked.reading(&querier.settings)?, &asked.limits);
+    let select = asked.select(&querier)?;
     let metadata = async move { select.metadata(family).await };
     let Listed { mut items, warnings } = querier.lookup(&asked.tenant, metadata).await??;
     items.sort_by(|a, b| a.family.cmp(&b.family));
@@ -409,7 +409,7 @@ pub(super) async fn exemplars(State(querier): State<Arc<Querier>>, asked: Asked)
     let Listed { items, warnings } = if selectors.is_empty() {
         Listed::default()
     } else {
-        let select = querier.select_for(&asked.tenants, &asked.reading(&querier.settings)?, &asked.limits);
+        let select = asked.select(&querier)?;
         let exemplars = async move { select.exemplars(selectors, range).await };
         querier.lookup(&asked.tenant, exemplars).await??
     };

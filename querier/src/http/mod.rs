@@ -31,7 +31,7 @@ mod targets;
 mod openapi;
 pub mod proxy;
 
-pub use params::WholeQuery;
+pub use params::{DefaultRange, DefaultStep, WholeQuery};
 
 use crate::service::{Origins, Querier};
 use admit::Admission;

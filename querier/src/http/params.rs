@@ -8,6 +8,7 @@ use super::{
 use crate::{
     dedup::Reading,
     limits::Limits,
+    service::Querier,
     settings::{Dedup, QuerierSettings},
     tenants::TenantSet,
 };
@@ -19,13 +20,14 @@ use axum::{
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use model::{
+    matcher::{Matcher, compiles_quickly},
     quota,
-    select::Resolution,
+    select::{Resolution, Select},
     tenant::{PLACEHOLDER_ORG_ID, TENANT_HEADERS, Tenant, tenant_of},
     time::{TimeRange, Timestamp},
 };
 use multer::Multipart;
-use promql::format::quote;
+use promql::{format::quote, parse::parse_selector};
 use std::{convert::Infallible, fmt::Display, sync::Arc, time::Duration};
 
 /// Size of a form; the same bound as in Go.
@@ -36,6 +38,8 @@ const PARAMETERS_MAX: usize = 10_000;
 
 /// How often a request is in memory: as it came, decoded, and in the copies that its evaluation makes.
 const BODY_COPIES: usize = 4;
+
+const STORE_MATCH: &str = "storeMatch[]";
 
 /// What Prometheus says of bytes that are no text.
 const INVALID_UTF8: &str = "invalid UTF-8 rune";
@@ -52,6 +56,10 @@ pub(crate) struct Asked {
     pub(crate) headers: HeaderMap,
     /// The query limits of the tenants.
     pub(crate) limits: Limits,
+    /// Set if a range query needs no step.
+    default_step: Option<DefaultStep>,
+    /// The range of a label or series lookup that gives none.
+    default_range: Option<TimeRange>,
     /// Which call it is.
     call: Option<&'static Call>,
 }
@@ -59,6 +67,14 @@ pub(crate) struct Asked {
 /// The query of an address that is too long for the HTTP library. Who serves the connection adds it to the request.
 #[derive(Debug, Clone)]
 pub struct WholeQuery(pub Arc<str>);
+
+/// An extension of a request. A range query without a step then has 250 steps of at least this length, as in Thanos.
+#[derive(Debug, Clone, Copy)]
+pub struct DefaultStep(pub Duration);
+
+/// An extension of a request: the start and end of a label or series lookup that lacks them.
+#[derive(Debug, Clone, Copy)]
+pub struct DefaultRange(pub TimeRange);
 
 impl<S: Send + Sync> FromRequest<S> for Asked {
     type Rejection = ApiError;
@@ -135,8 +151,9 @@ impl Asked {
     /// A request whose body is this form, or has none.
     pub(crate) fn new(parts: Parts, form: &[u8]) -> Result<Self, ApiError> {
         let call = parts.extensions.get::<&'static Call>().copied();
-        let tenants = tenants_of(&parts.headers)?;
-        if tenants.as_slice().len() > 1 && !call.is_some_and(Call::takes_several_tenants) {
+        let tenants = tenants_of(&parts.headers)?.showing(parts.extensions.get().cloned());
+        let takes_several = tenants.stored_labels().is_some() || call.is_some_and(Call::takes_several_tenants);
+        if tenants.as_slice().len() > 1 && !takes_several {
             return Err(ApiError::bad_data("this route takes only one tenant"));
         }
         let mut pairs = Vec::new();
@@ -150,6 +167,10 @@ impl Asked {
             tenant: tenants.as_slice()[0].clone(),
             tenants,
             limits: parts.extensions.get().cloned().unwrap_or_default(),
+            default_step: parts.extensions.get().copied(),
+            default_range: (parts.extensions.get::<DefaultRange>())
+                .filter(|_| call.is_some_and(Call::is_label_lookup))
+                .map(|range| range.0),
             call,
             headers: parts.headers,
         })
@@ -279,13 +300,30 @@ impl Asked {
 
     /// `start` and `end`, all of time when they are not given. Fails if the tenant may not read that much.
     pub(crate) fn range(&self) -> Result<TimeRange, ApiError> {
-        let range = TimeRange::new(self.time_or("start", TIME_MIN)?, self.time_or("end", TIME_MAX)?);
+        let default = self.default_range.unwrap_or(TimeRange::new(TIME_MIN, TIME_MAX));
+        let range = TimeRange::new(self.time_or("start", default.min)?, self.time_or("end", default.max)?);
         self.limits.check_range(range, range.max != TIME_MAX)?;
         Ok(range)
     }
 
+    /// `start` and `end` as parameters, where the request leaves them to its [`DefaultRange`].
+    pub(crate) fn defaulted_bounds(&self) -> Vec<String> {
+        let bounds = self
+            .default_range
+            .iter()
+            .flat_map(|range| [("start", range.min), ("end", range.max)]);
+        let missing = bounds.filter(|(name, _)| self.first(name).is_empty());
+        missing
+            .map(|(name, at)| format!("{name}={}", at as f64 / 1000.0))
+            .collect()
+    }
+
     /// `step`, in nanoseconds.
     pub(crate) fn step(&self) -> Result<i64, ApiError> {
+        if let (Some(DefaultStep(least)), "") = (self.default_step, self.first("step")) {
+            let seconds = self.time("end")?.saturating_sub(self.time("start")?) / 1000 / 250;
+            return Ok(seconds.max(least.as_secs() as i64).saturating_mul(1_000_000_000));
+        }
         parse_nanoseconds(self.first("step")).map_err(|error| ApiError::parameter("step", error))
     }
 
@@ -366,6 +404,34 @@ impl Asked {
             replica_labels: replica_labels.into(),
             dedup: named.unwrap_or(settings.dedup),
         })
+    }
+
+    /// The selectors of `storeMatch[]`. As in Thanos, only their matchers on `__address__` count.
+    pub(crate) fn store_selectors(&self) -> Result<Vec<Vec<Matcher>>, ApiError> {
+        let texts = self.pairs.iter().filter(|(name, _)| name == STORE_MATCH);
+        let texts = Vec::from_iter(texts.map(|(_, text)| text.as_str()));
+        if !compiles_quickly(&texts.concat()) {
+            return Err(ApiError::parameter(
+                STORE_MATCH,
+                "the selectors are too long or too complex",
+            ));
+        }
+        let parse = |text| {
+            let mut matchers = parse_selector(text).map_err(|error| ApiError::unparsed(STORE_MATCH, &error))?;
+            matchers.retain(|matcher| &*matcher.name == "__address__");
+            Ok(matchers)
+        };
+        texts.into_iter().map(parse).collect()
+    }
+
+    /// The series that the request may read, in the way that it wants.
+    pub(crate) fn select(&self, querier: &Querier) -> Result<Arc<dyn Select>, ApiError> {
+        let (sources, reading) = (
+            querier.sources(&self.store_selectors()?),
+            self.reading(&querier.settings)?,
+        );
+        let source = self.tenants.select(&*sources, Resolution::RAW);
+        Ok(self.limits.source(source, |source| reading.of(source)))
     }
 
     /// A truth value, or `default` when it is not given.

@@ -15,7 +15,7 @@ use super::{
     answer::ApiError,
     catalogue::{CALLS, Call},
     layers, mount,
-    params::{Asked, FORM_BYTES_MAX, WholeQuery, receive},
+    params::{Asked, DefaultRange, FORM_BYTES_MAX, WholeQuery, receive},
     stream::{self, Torn},
 };
 use crate::{
@@ -224,6 +224,14 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> Result<Re
         outgoing = Outgoing::form(Method::POST, &path, query.to_string(), outgoing.headers);
     }
     let is_admin = call.is_some_and(|call| call.tag == "admin");
+    if call.is_some_and(Call::is_label_lookup) && parts.extensions.get::<DefaultRange>().is_some() {
+        for bound in Asked::with_body(parts.clone(), body.clone()).await?.defaulted_bounds() {
+            outgoing
+                .target
+                .push(if outgoing.target.contains('?') { '&' } else { '?' });
+            outgoing.target.push_str(&bound);
+        }
+    }
     let send = async { Ok(proxy.send(&outgoing, !is_admin, 0).await?.into_response()) };
     let timeout = proxy.settings.timeout;
     // Status and administration must work while the queue is full.

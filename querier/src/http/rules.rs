@@ -29,9 +29,11 @@ async fn groups(querier: &Querier, asked: &Asked) -> Result<Listed<GroupStatus>,
         None => Listed::default(),
     };
     if let Some(inventory) = querier.status.inventory() {
-        let remote = inventory.rules(&asked.tenant).await?;
-        all.items.extend(remote.items);
-        all.warnings.extend(remote.warnings);
+        for tenant in asked.tenants.listed() {
+            let remote = inventory.rules(&tenant).await?;
+            all.items.extend(remote.items);
+            all.warnings.extend(remote.warnings);
+        }
     }
     all.items = merge_groups(all.items, &reading.replica_labels);
     allowed(all, &reading)

@@ -22,7 +22,12 @@ async fn fetch(querier: &Querier, asked: &Asked, state: TargetState) -> Result<L
     let Some(inventory) = querier.status.inventory() else {
         return Ok(Listed::default());
     };
-    let mut list = allowed(inventory.targets(&asked.tenant, state).await?, &reading)?;
+    let mut list = Listed::default();
+    for tenant in asked.tenants.listed() {
+        let own = allowed(inventory.targets(&tenant, state).await?, &reading)?;
+        list.items.extend(own.items);
+        list.warnings.extend(own.warnings);
+    }
     let strip =
         |labels: &mut Labels| *labels = labels.without(|name| reading.replica_labels.iter().any(|label| label == name));
     for target in &mut list.items {

@@ -57,7 +57,10 @@ pub use presence::missing_blocks;
 pub use removed::removed_blocks;
 pub(crate) use removed::{forget_removal, prune_removals, record_removal};
 pub use selector::{Selector, SelectorAction, SelectorRule};
-pub use upload::{UploadError, Uploaded, upload_block, upload_block_as, upload_block_with_labels, upload_open_block};
+pub use upload::{
+    UploadError, Uploaded, upload_block, upload_block_as, upload_block_with_labels, upload_open_block,
+    upload_open_block_as,
+};
 pub(crate) use upload::{publish_meta, upload_data};
 
 /// The bucket itself, so that whoever only passes one on need not know the library.

@@ -113,10 +113,23 @@ pub async fn upload_block_as(
     now: Timestamp,
 ) -> Result<Uploaded, UploadError> {
     let block = Block::open(fs, dir)?;
+    upload_open_block_as(store, fs, dir, &block, (labels, source), false, now).await
+}
+
+/// Like [`upload_open_block`], with these external labels and this source.
+pub async fn upload_open_block_as(
+    store: &dyn ObjectStore,
+    fs: &dyn Fs,
+    dir: &Path,
+    block: &Block,
+    (labels, source): (BTreeMap<String, String>, &str),
+    is_new: bool,
+    now: Timestamp,
+) -> Result<Uploaded, UploadError> {
     let mut meta = block.meta().clone();
     let thanos = meta.thanos.get_or_insert_default();
     (thanos.version, thanos.labels, thanos.source) = (1, labels, source.to_owned());
-    upload_described(store, fs, dir, &block, describe(&block, meta, now)?, false).await
+    upload_described(store, fs, dir, block, describe(block, meta, now)?, is_new).await
 }
 
 /// Uploads the chunks and index of a new block. It stays invisible until the result is passed to [`publish_meta`].

@@ -117,11 +117,17 @@ pub(super) struct LiveBlock<'a> {
     pub(super) tenant: String,
     /// The external labels that its series show.
     pub(super) visible: Labels,
+    /// See [`CompactorSettings::keeps_copy_labels`].
+    keeps_copy_labels: bool,
 }
 
 impl LiveBlock<'_> {
     pub(super) fn stream(&self, replica_labels: &[String]) -> Stream {
-        Stream::new(self.meta, &self.tenant, &self.visible, replica_labels)
+        let stream = Stream::new(self.meta, &self.tenant, &self.visible, replica_labels);
+        match self.keeps_copy_labels {
+            true => stream.with_copy_labels(self.meta, replica_labels),
+            false => stream,
+        }
     }
 
     /// The series retention rules that are due and not yet applied.
@@ -231,6 +237,7 @@ impl Catalog {
                 candidate: self.candidate(stored, meta, settings),
                 tenant,
                 visible,
+                keeps_copy_labels: settings.keeps_copy_labels,
             };
             // Requests that cannot be read may be pending, so raw data must stay for them.
             let is_pending =

@@ -50,6 +50,8 @@ pub struct CompactorSettings {
     pub deduplication: Option<Deduplication>,
     /// Whether the replica labels are also looked for among series labels. Thanos looks only at external ones.
     pub deduplicates_series_labels: bool,
+    /// Whether copy labels stay, as in Thanos, unless [`Self::deduplication`] names them. Otherwise copies are merged.
+    pub keeps_copy_labels: bool,
     /// Do nothing while the bucket has recent blocks of another compactor.
     pub stand_down: bool,
     /// Which work to do.
@@ -71,6 +73,7 @@ impl CompactorSettings {
             selector: Default::default(),
             deduplication: None,
             deduplicates_series_labels: true,
+            keeps_copy_labels: false,
             stand_down: false,
             scope: Scope::All,
         }

@@ -34,6 +34,19 @@ impl Stream {
         Self { tenant, labels, source }
     }
 
+    /// The narrower stream of the blocks that also have the copy labels of `meta`, apart from `replica_labels`.
+    pub(super) fn with_copy_labels(mut self, meta: &BlockMeta, replica_labels: &[String]) -> Self {
+        let before = self.labels.len();
+        let stored = meta.thanos.iter().flat_map(|thanos| thanos.labels.clone());
+        self.labels
+            .extend(stored.filter(|(name, _)| !replica_labels.contains(name)));
+        // Without the tenant label, only the source tells readers that they are copy labels.
+        if self.labels.len() > before && !self.labels.contains_key(TENANT_LABEL) {
+            self.source = "receive";
+        }
+        self
+    }
+
     /// Gives a new block the labels and source of this stream.
     pub(super) fn label(&self, meta: BlockMeta) -> BlockMeta {
         if self.labels.is_empty() {

@@ -2,6 +2,7 @@
 
 use super::{
     Gateway,
+    all_tenants::StoredView,
     choose::{choose, offer},
     coverage::Read,
     remote::RemoteBlock,
@@ -54,10 +55,14 @@ impl TenantBlocks {
         catalog.bucket = shared.name.get().map(|name| {
             let mut status = BucketStatus::default();
             let recalled = shared.history.lock().recalled.clone();
-            (status.name, status.anchors) = (*name, recalled.as_ref().unwrap_or(&state).anchors.clone());
+            (status.name, status.anchors) = (
+                name ^ self.own_part().unwrap_or(0),
+                recalled.as_ref().unwrap_or(&state).anchors.clone(),
+            );
             status.is_covered = narrowed.ring_blocks.is_some();
             status.ring_blocks = Vec::from_iter(narrowed.ring_blocks.iter().flatten().map(ToString::to_string));
-            status.is_whole = settings.min_time.is_none()
+            status.is_whole = self.own_part().is_none()
+                && settings.min_time.is_none()
                 && settings.max_time.is_none()
                 && settings.selector.is_empty()
                 && settings.consistency_delay.is_zero();
@@ -65,6 +70,14 @@ impl TenantBlocks {
             status
         });
         catalog
+    }
+
+    /// Identifies this process if it shows only its own blocks, which no other gateway can stand in for.
+    fn own_part(&self) -> Option<u64> {
+        match &**self.shared.stored_view.get()? {
+            StoredView::Own { id, is_exclusive, .. } if *is_exclusive || self.tenant.is_all() => Some(*id),
+            _ => None,
+        }
     }
 
     /// Two sites may use the same address and name for different buckets, but never hold the same block.
@@ -77,7 +90,7 @@ impl TenantBlocks {
             || self.shared.history.lock().listed.is_some() && state.anchors.is_empty() && !state.is_unreached;
         let oldest = oldest.or_else(|| is_empty().then(ulid::Ulid::nil))?;
         Some(BucketView {
-            id: xxh3_64_with_seed(&oldest.to_bytes(), *filters),
+            id: xxh3_64_with_seed(&oldest.to_bytes(), filters ^ self.own_part().unwrap_or(0)),
             is_all: true,
         })
     }

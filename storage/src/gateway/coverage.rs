@@ -5,6 +5,7 @@
 
 use super::{
     Gateway, Shared,
+    all_tenants::may_select,
     remote::RemoteBlock,
     state::{AsideBlock, State},
 };
@@ -16,7 +17,10 @@ use model::{
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
 use ulid::Ulid;
 
 const HOUR_MS: i64 = 3_600_000;
@@ -32,6 +36,8 @@ pub struct LocalData {
     pub since: Timestamp,
     /// The visible external labels of its blocks.
     pub labels: Labels,
+    /// For [`Tenant::all`], the labels of each tenant's blocks.
+    pub label_sets: BTreeSet<Labels>,
     /// Its intact blocks in and around the queried range that are not about to be deleted.
     pub blocks: Vec<Ulid>,
     /// The copy labels of the other members of its ring, which answer for their own blocks.
@@ -136,15 +142,24 @@ impl Shared {
         let is_current = self.is_current(state);
         let is_asked = read.is_catalog || !is_current || !blocks.is_empty() || !state.aside.is_empty();
         let local = self.local.get().filter(|_| is_asked);
+        let is_unselected = |block: &AsideBlock| {
+            let is_other = |owner: &Tenant| !may_select(read.matchers, owner, &self.settings.default_tenant);
+            tenant.is_all() && block.tenant.as_ref().is_some_and(is_other)
+        };
         let uncovered = || Narrowed {
-            warnings: [state.warnings(tenant, range), Vec::from_iter(read.overdue.clone())].concat(),
+            warnings: [
+                state.warnings_but(tenant, range, is_unselected),
+                Vec::from_iter(read.overdue.clone()),
+            ]
+            .concat(),
             ring_blocks: None,
         };
         let Some(local) = local.and_then(|check| check(tenant, range)) else {
             return uncovered();
         };
+        let is_own = |visible: &Labels| *visible == local.labels || local.label_sets.contains(visible);
         let is_held = |block: &RemoteBlock| {
-            let is_same = block.visible == local.labels && block.meta().resolution() == 0;
+            let is_same = is_own(&block.visible) && block.meta().resolution() == 0;
             is_same && block.sources.iter().all(|source| local.blocks.contains(source))
         };
         if !read.is_catalog {
@@ -159,7 +174,7 @@ impl Shared {
                     .get(source)
                     .is_some_and(|writer| local.peers.contains(writer))
             };
-            *visible == local.labels
+            is_own(visible)
                 && sources
                     .iter()
                     .all(|source| local.blocks.contains(source) || is_of_peer(source))
@@ -175,7 +190,7 @@ impl Shared {
             first_start: history.first_start,
             listed: history.listed,
             local: local.since,
-            has_other_writer: !is_current && matching(last_day).any(|block| block.visible != local.labels),
+            has_other_writer: !is_current && matching(last_day).any(|block| !is_own(&block.visible)),
         };
         // Recalled blocks are not served, because their deletion requests are unknown.
         let lacks_recalled = || history.recalled.is_some() && !matching(range).all(|block| is_covered(&block));
@@ -188,7 +203,8 @@ impl Shared {
         // A block whose description could not be fetched is like one that was not listed.
         let is_needless = |block: &AsideBlock| {
             let is_covered = |(visible, sources): &(Labels, Vec<Ulid>)| is_of_ring(visible, sources);
-            block.transient && (block.tenant.is_none() || block.content.as_ref().is_some_and(is_covered))
+            is_unselected(block)
+                || (block.transient && (block.tenant.is_none() || block.content.as_ref().is_some_and(is_covered)))
         };
         let mut warnings = state.block_warnings(tenant, range, is_needless);
         warnings.extend(

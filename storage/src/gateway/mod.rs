@@ -19,6 +19,7 @@ mod headers;
 mod memory;
 mod admission;
 mod remote;
+mod all_tenants;
 mod resolutions;
 mod choose;
 mod block_cursor;
@@ -51,6 +52,7 @@ pub use sync::SyncReport;
 
 use crate::{block::BlockMeta, bucket::BucketError};
 use admission::Turns;
+use all_tenants::StoredView;
 use cache::Cache;
 use coverage::LocalCheck;
 use freshness::Freshness;
@@ -99,6 +101,8 @@ struct Shared {
     name: OnceLock<u64>,
     /// What the receiver in this process holds, if there is one.
     local: OnceLock<LocalCheck>,
+    /// Set if it replaces a Thanos component.
+    stored_view: OnceLock<Arc<StoredView>>,
     history: Mutex<History>,
     metrics: GatewayMetrics,
     /// Replaced as a whole by each sync; queries keep the one they began with.
@@ -155,6 +159,7 @@ impl Gateway {
                 filters: OnceLock::new(),
                 name: OnceLock::new(),
                 local: OnceLock::new(),
+                stored_view: OnceLock::new(),
                 state: RwLock::default(),
                 freshness: Freshness::default(),
                 syncing: tokio::sync::Mutex::default(),
@@ -172,6 +177,27 @@ impl Gateway {
     pub fn with_ha_labels(self, names: Vec<String>) -> Self {
         *self.shared.ha_labels.write() = names;
         self
+    }
+
+    /// Shows [`Tenant::all`] every block with its stored labels, also those of tenants whose id only Thanos allows.
+    /// Call it before the first sync.
+    pub fn show_stored_labels(&self) {
+        self.shared.stored_view.get_or_init(|| Arc::new(StoredView::Whole));
+    }
+
+    /// Shows [`Tenant::all`] only the blocks for whose tenant and stored labels `own` returns the labels to show. If
+    /// `is_exclusive`, the others are not served at all. Call it before the first sync.
+    pub fn show_own_blocks(
+        &self,
+        is_exclusive: bool,
+        own: impl Fn(&Tenant, &Labels) -> Option<Labels> + Send + Sync + 'static,
+    ) {
+        let view = StoredView::Own {
+            labels: Box::new(own),
+            id: self.shared.env.rng.next_u64(),
+            is_exclusive,
+        };
+        self.shared.stored_view.get_or_init(|| Arc::new(view));
     }
 
     /// Bounds the index headers in the cache directory, by default to 10 GiB. Call it before the first sync.
@@ -225,9 +251,13 @@ impl Gateway {
 
     /// The external labels that series show, and the span of all blocks that are served, for queriers that choose whom to ask.
     pub fn holds(&self) -> (BTreeSet<Labels>, TimeRange) {
-        let mut labels = BTreeSet::new();
+        let (mut labels, state) = (BTreeSet::new(), self.shared.state());
         let mut range = TimeRange::new(i64::MAX, i64::MIN);
-        for block in self.shared.state().blocks() {
+        let blocks = match state.stored_view.as_deref() {
+            Some(_) => Vec::from_iter(state.of(&Tenant::all())),
+            None => Vec::from_iter(state.blocks()),
+        };
+        for block in blocks {
             let held = block.meta().range();
             range = TimeRange::new(range.min.min(held.min), range.max.max(held.max));
             labels.insert(block.visible.clone());

@@ -59,6 +59,15 @@ pub(super) struct RemoteBlock {
     pub(super) lineage: Lineage,
     /// The samples that queries must not see.
     pub(super) deletions: BlockDeletions,
+    /// Shared with [`Self::with_labels`].
+    pub(super) status: Arc<BlockStatus>,
+    /// The last result of [`Self::with_labels`].
+    relabelled: parking_lot::Mutex<Option<Arc<RemoteBlock>>>,
+}
+
+/// What queries and syncs find out about a block.
+#[derive(Default)]
+pub(super) struct BlockStatus {
     /// The series that `deletions` leave no sample of, ascending.
     deleted_series: tokio::sync::OnceCell<Vec<u32>>,
     /// Set when a query could not get one of its files.
@@ -171,19 +180,30 @@ impl RemoteBlock {
             sources,
             lineage,
             deletions,
-            deleted_series: tokio::sync::OnceCell::new(),
-            missing: AtomicBool::new(false),
-            resynced: AtomicBool::new(false),
             known,
             tenant,
             visible,
             segments,
-            prepared: AtomicBool::new(false),
-            wanted: AtomicBool::new(false),
-            suspect: AtomicBool::new(false),
-            renewed: AtomicBool::new(false),
-            told: AtomicBool::new(false),
+            status: Arc::default(),
+            relabelled: parking_lot::Mutex::default(),
         }
+    }
+
+    /// The same block, with series that show these external labels.
+    pub(super) fn with_labels(self: &Arc<Self>, visible: Labels) -> Arc<Self> {
+        if visible == self.visible {
+            return Arc::clone(self);
+        }
+        let mut relabelled = self.relabelled.lock();
+        relabelled.take_if(|block| block.visible != visible);
+        let create = || {
+            let (known, owner) = (Arc::clone(&self.known), (self.tenant.clone(), visible));
+            Arc::new(Self {
+                status: Arc::clone(&self.status),
+                ..Self::new(known, owner, self.segments.clone(), self.deletions.clone())
+            })
+        };
+        Arc::clone(relabelled.get_or_insert_with(create))
     }
 
     pub(super) fn meta(&self) -> &BlockMeta {
@@ -234,7 +254,11 @@ impl RemoteBlock {
             deleted.dedup();
             Ok(deleted)
         };
-        self.deleted_series.get_or_try_init(find).await.map(Vec::as_slice)
+        self.status
+            .deleted_series
+            .get_or_try_init(find)
+            .await
+            .map(Vec::as_slice)
     }
 
     /// Whether this is the block as it is now `known`.
@@ -244,13 +268,13 @@ impl RemoteBlock {
 
     /// What a query says when the header is damaged; has it fetched anew.
     pub(super) fn suspect_index(&self, error: IndexError) -> SelectError {
-        self.suspect.store(true, Ordering::Relaxed);
+        self.status.suspect.store(true, Ordering::Relaxed);
         self.corrupt(error)
     }
 
     /// What a query says when the entry of a series is damaged. The header may be that of another index, which a new one rules out.
     pub(super) fn suspect_entry(&self, error: IndexError) -> SelectError {
-        match self.renewed.load(Ordering::Relaxed) {
+        match self.status.renewed.load(Ordering::Relaxed) {
             true => self.corrupt(error),
             false => self.suspect_index(error),
         }
@@ -258,7 +282,7 @@ impl RemoteBlock {
 
     /// What a query says of damage. The log is told once of each block, however much of it is damaged.
     pub(super) fn corrupt(&self, error: impl std::fmt::Display) -> SelectError {
-        if !self.told.swap(true, Ordering::Relaxed) {
+        if !self.status.told.swap(true, Ordering::Relaxed) {
             tracing::error!(block = %self.ulid(), %error, "a block is damaged: responses omit the damaged data and carry a warning");
         }
         select_error(&self.ulid().to_string(), error)
@@ -267,7 +291,7 @@ impl RemoteBlock {
     /// What a query says when the bucket does not give a file. One that is gone is no reason to do without other blocks.
     fn not_read(&self, file: &str, error: object_store::Error) -> SelectError {
         if matches!(error, object_store::Error::NotFound { .. }) {
-            self.missing.store(true, Ordering::Relaxed);
+            self.status.missing.store(true, Ordering::Relaxed);
         }
         match error {
             object_store::Error::NotFound { .. } => {

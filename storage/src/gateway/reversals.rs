@@ -26,8 +26,11 @@ pub(super) fn reach(block: &RemoteBlock) -> TimeRange {
 }
 
 impl Reversals {
-    pub(super) fn of(&self, tenant: &Tenant) -> &[(TimeRange, u64)] {
-        self.0.get(tenant).map_or(&[], Vec::as_slice)
+    pub(super) fn of(&self, tenant: &Tenant) -> Vec<(TimeRange, u64)> {
+        match tenant.is_all() {
+            true => self.0.values().flatten().copied().collect(),
+            false => self.0.get(tenant).cloned().unwrap_or_default(),
+        }
     }
 
     /// With the changes of one sync. New blocks, compactions and new deletions only lead forward, and add nothing.

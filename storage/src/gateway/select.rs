@@ -216,7 +216,7 @@ impl TenantBlocks {
                 .concat(),
             };
             let opened = self.open(blocks.clone(), skipped, matchers, &mut warnings).await?;
-            blocks.retain(|block| block.missing.load(Ordering::Relaxed));
+            blocks.retain(|block| block.status.missing.load(Ordering::Relaxed));
             if !std::mem::take(&mut may_retry) || blocks.is_empty() {
                 return Ok((opened, warnings));
             }
@@ -227,19 +227,22 @@ impl TenantBlocks {
             .await;
             blocks
                 .iter()
-                .for_each(|block| block.resynced.store(true, Ordering::Relaxed));
+                .for_each(|block| block.status.resynced.store(true, Ordering::Relaxed));
         }
     }
 
     /// Syncs, at most once for each missing block.
     async fn resync(&self, missing: &[Arc<RemoteBlock>]) {
         let _resyncing = self.shared.resyncing.lock().await;
-        if missing.iter().any(|block| !block.resynced.load(Ordering::Relaxed)) {
+        if missing
+            .iter()
+            .any(|block| !block.status.resynced.load(Ordering::Relaxed))
+        {
             // After a failure the query warns about the missing blocks.
             let _ = self.shared.sync().await;
             missing
                 .iter()
-                .for_each(|block| block.resynced.store(true, Ordering::Relaxed));
+                .for_each(|block| block.status.resynced.store(true, Ordering::Relaxed));
         }
     }
 
@@ -254,9 +257,9 @@ impl TenantBlocks {
     ) -> Result<Opened, SelectError> {
         blocks.retain(|block| rewrite_matchers(matchers, &block.visible).is_some());
         let opened = blocks.into_iter().map(|block| async {
-            block.wanted.store(true, Ordering::Relaxed);
+            block.status.wanted.store(true, Ordering::Relaxed);
             let header = self.shared.header(&block.known).await;
-            block.wanted.store(header.is_err(), Ordering::Relaxed);
+            block.status.wanted.store(header.is_err(), Ordering::Relaxed);
             (block, header)
         });
         let in_flight = self.shared.settings.loads_in_flight.max(1);
@@ -272,6 +275,7 @@ impl TenantBlocks {
                 Err(failure) => {
                     // A bucket that does not respond cannot be listed either.
                     block
+                        .status
                         .missing
                         .fetch_or(!self.shared.reads.is_unresponsive(), Ordering::Relaxed);
                     let (ulid, reason) = (block.ulid(), failure.reason);

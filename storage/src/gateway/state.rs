@@ -1,6 +1,7 @@
 //! What the gateway knows of the bucket since its last sync.
 
 use super::{
+    all_tenants::{self, StoredView},
     choose::{Chosen, around, choose},
     failure::Failure,
     remote::RemoteBlock,
@@ -10,7 +11,7 @@ use crate::bucket::BlockListing;
 use model::{label::Labels, select::Resolution, tenant::Tenant, time::TimeRange};
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 use ulid::Ulid;
 
@@ -97,6 +98,9 @@ impl Hidden {
 pub(super) struct State {
     /// Of each tenant the blocks that are served, by time.
     pub(super) by_tenant: HashMap<Tenant, Vec<Arc<RemoteBlock>>>,
+    /// The blocks of [`Tenant::all`], once a read has asked for them.
+    pub(super) all: OnceLock<Vec<Arc<RemoteBlock>>>,
+    pub(super) stored_view: Option<Arc<StoredView>>,
     /// See [`BucketStatus::anchors`](model::select::BucketStatus::anchors).
     pub(super) anchors: Vec<u64>,
     /// The copy labels of the blocks that receivers cut in the last days, served or not.
@@ -129,14 +133,27 @@ impl State {
     }
 
     pub(super) fn tenants(&self) -> Vec<Tenant> {
-        let mut tenants: Vec<Tenant> = self.by_tenant.keys().cloned().collect();
+        let mut tenants: Vec<Tenant> = self
+            .by_tenant
+            .keys()
+            .filter(|tenant| !tenant.is_all())
+            .cloned()
+            .collect();
         tenants.sort_unstable();
         tenants
     }
 
+    /// The blocks of a tenant, by time.
+    pub(super) fn of(&self, tenant: &Tenant) -> &[Arc<RemoteBlock>] {
+        match tenant.is_all() {
+            true => (self.all).get_or_init(|| all_tenants::shown(self.blocks(), self.stored_view.as_deref())),
+            false => self.by_tenant.get(tenant).map_or(&[][..], Vec::as_slice),
+        }
+    }
+
     /// The blocks of a tenant with samples in `range`.
     pub(super) fn overlapping(&self, tenant: &Tenant, range: TimeRange) -> Vec<Arc<RemoteBlock>> {
-        let blocks = self.by_tenant.get(tenant).map_or(&[][..], Vec::as_slice);
+        let blocks = self.of(tenant);
         blocks
             .iter()
             .filter(|block| block.meta().range().overlaps(range))
@@ -146,7 +163,7 @@ impl State {
 
     /// The blocks of `tenant` among which a query over `range` chooses.
     pub(super) fn around(&self, tenant: &Tenant, range: TimeRange) -> Vec<&Arc<RemoteBlock>> {
-        let blocks = self.by_tenant.get(tenant).map_or(&[][..], Vec::as_slice);
+        let blocks = self.of(tenant);
         around(blocks, &self.replaced, range)
     }
 
@@ -157,7 +174,17 @@ impl State {
 
     /// What an answer to `tenant` over `range` may lack.
     pub(super) fn warnings(&self, tenant: &Tenant, range: TimeRange) -> Vec<String> {
-        let mut warnings = self.block_warnings(tenant, range, |_| false);
+        self.warnings_but(tenant, range, |_| false)
+    }
+
+    /// The same apart from the blocks for which `is_needless` holds.
+    pub(super) fn warnings_but(
+        &self,
+        tenant: &Tenant,
+        range: TimeRange,
+        is_needless: impl Fn(&AsideBlock) -> bool,
+    ) -> Vec<String> {
+        let mut warnings = self.block_warnings(tenant, range, is_needless);
         if !self.overlapping(tenant, range).is_empty() {
             warnings.extend(self.emptied_warning().map(str::to_owned));
         }
@@ -190,9 +217,12 @@ impl State {
         is_needless: impl Fn(&AsideBlock) -> bool,
     ) -> Vec<String> {
         let concerns = |block: &AsideBlock| {
-            !block.foreign
+            (!block.foreign || tenant.is_all())
                 && !is_needless(block)
-                && block.tenant.as_ref().is_none_or(|owner| owner == tenant)
+                && block
+                    .tenant
+                    .as_ref()
+                    .is_none_or(|owner| owner == tenant || tenant.is_all())
                 && block.range.is_none_or(|held| held.overlaps(range))
         };
         // A tenant must not learn what another's block says, so a block of unknown owner is named without its reason.

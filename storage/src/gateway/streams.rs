@@ -44,6 +44,14 @@ impl<'a> Streams<'a> {
         Ok((tenant, visible.map_err(|error| invalid(&error))?))
     }
 
+    /// Like [`Self::owner`], but a block of a tenant that no request can name belongs to [`Tenant::all`].
+    pub(super) fn owner_or_all(&self, meta: &BlockMeta) -> Result<(Tenant, Labels), Failure> {
+        self.owner(meta).or_else(|failure| {
+            let stored = meta.thanos.iter().flat_map(|thanos| &thanos.labels);
+            Ok((Tenant::all(), Labels::new(stored).map_err(|_| failure)?))
+        })
+    }
+
     /// Whether the block belongs to a tenant whose id Thanos allows and Narthex does not, such as `team:a`.
     pub(super) fn is_foreign(&self, meta: &BlockMeta) -> bool {
         let id = meta

@@ -6,6 +6,7 @@
 
 use super::{
     Shared,
+    all_tenants::StoredView,
     cache_file::Copy,
     choose::replaced,
     coverage::recent_writers,
@@ -320,6 +321,7 @@ impl Shared {
             unreadable_deletions: ledger.unreadable_deletions.clone(),
             anchors: anchors(metas()),
             writers: recent_writers(metas(), now),
+            stored_view: self.stored_view.get().cloned(),
             ..State::default()
         };
         let ha_labels = self.ha_labels.read();
@@ -355,7 +357,15 @@ impl Shared {
         if let Some(why) = self.is_hidden(block, now) {
             return Verdict::Hidden(why);
         }
-        let owner = streams.owner(&block.meta);
+        let owner = match self.stored_view.get().map(Arc::as_ref) {
+            Some(StoredView::Whole) => streams.owner_or_all(&block.meta),
+            Some(StoredView::Own { .. }) | None => streams.owner(&block.meta),
+        };
+        if let (Some(view), Ok((tenant, _))) = (self.stored_view.get(), &owner)
+            && view.excludes(tenant, &block.meta)
+        {
+            return Verdict::Hidden(Hidden::NotSelected);
+        }
         let deletions = BlockDeletions::new(requests, &block.meta);
         if let (Some(held), Ok((_, visible)), Ok(deletions)) = (held, &owner, &deletions)
             && held.deletions == *deletions
@@ -431,6 +441,7 @@ impl Shared {
         for blocks in state.by_tenant.values_mut() {
             blocks.sort_by_key(|block| (block.meta().min_time, block.ulid()));
         }
+        state.all.take();
         state.replaced = state.by_tenant.values().flat_map(|blocks| replaced(blocks)).collect();
         let now = served(&state);
         report.blocks = now.len();
@@ -482,17 +493,17 @@ impl Shared {
         let state = self.state();
         let preloaded = self.preloaded(&state);
         let needs = |block: &&Arc<RemoteBlock>| {
-            (preloaded.contains(&block.ulid()) && !block.prepared.load(Ordering::Relaxed))
+            (preloaded.contains(&block.ulid()) && !block.status.prepared.load(Ordering::Relaxed))
                 || failed.contains(&block.ulid())
-                || block.wanted.swap(false, Ordering::Relaxed)
-                || block.suspect.load(Ordering::Relaxed)
+                || block.status.wanted.swap(false, Ordering::Relaxed)
+                || block.status.suspect.load(Ordering::Relaxed)
         };
         let work = state.blocks().filter(needs).cloned().map(|block| async move {
-            let anew = block.suspect.load(Ordering::Relaxed);
+            let anew = block.status.suspect.load(Ordering::Relaxed);
             let outcome = self.load_header(&block.known, anew).await;
-            block.prepared.store(true, Ordering::Relaxed);
-            block.renewed.store(anew, Ordering::Relaxed);
-            block.suspect.store(false, Ordering::Relaxed);
+            block.status.prepared.store(true, Ordering::Relaxed);
+            block.status.renewed.store(anew, Ordering::Relaxed);
+            block.status.suspect.store(false, Ordering::Relaxed);
             (block, outcome.err().filter(|failure| failure.kind != Failure::LOCAL))
         });
         let work: Vec<_> = work.collect();

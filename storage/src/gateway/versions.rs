@@ -33,7 +33,7 @@ impl Gateway {
             }
             (reach(block), hasher.finish())
         };
-        let blocks = state.by_tenant.get(tenant).into_iter().flatten();
+        let blocks = state.of(tenant).iter();
         let mut blocks = Vec::from_iter(blocks.filter(|block| reach(block).overlaps(hull)).map(hash));
         blocks.extend(state.reversals.of(tenant));
         let version = |range: &TimeRange| {

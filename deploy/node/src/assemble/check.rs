@@ -30,7 +30,7 @@ pub(crate) fn check(role: Role, server: &ServerSettings, env: &Env) -> anyhow::R
     let files = SettingsFiles::new(env.clone(), stop, &mut Registry::default());
     let tenants = &settings.tenancy;
     banner::filter(&settings.log_level)?;
-    labels::visible(settings)?;
+    labels::visible(server)?;
     if let Some(path) = &tenants.limits_file {
         Arc::<LimitBook>::default().follow_file(path.clone(), &files)?;
     }

@@ -61,8 +61,9 @@ pub(crate) fn assemble_frontend(
         serves,
         settings.tenancy.default_tenant()?,
     );
+    let router = tenancy::guard(router, &settings.tenancy, &web, env)?;
     let front = Front {
-        router: tenancy::guard(router, &settings.tenancy, &web, env)?,
+        router: tenancy::with_thanos_reads(router, settings, true, env),
         writes: None,
     };
     Ok((front, web))

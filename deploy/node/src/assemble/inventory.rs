@@ -3,6 +3,7 @@
 use super::{Build, local::Local, query::Reading};
 use config::role::Role;
 use futures::future::BoxFuture;
+use ingest::Ingester;
 use model::{
     label::Labels,
     rules::GroupStatus,
@@ -12,7 +13,7 @@ use model::{
 use proto::thanos::inventory::{Inventory, add_external_labels};
 use querier::endpoint::FleetInventory;
 use rules::ruler::Ruler;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 impl Build<'_> {
     /// The processes whose rules and targets the HTTP API shows. A member's ruler reports its own ring.
@@ -34,6 +35,7 @@ impl Build<'_> {
             Some(ruler) => Arc::new(OwnRules {
                 ruler: ruler.clone(),
                 external: local.external.clone(),
+                head: local.ingester.as_ref().map(Arc::downgrade).unwrap_or_default(),
             }),
             None => self.fleet(reading),
         }
@@ -43,10 +45,21 @@ impl Build<'_> {
 struct OwnRules {
     ruler: Arc<Ruler>,
     external: Labels,
+    head: Weak<Ingester>,
 }
 
 impl Inventory for OwnRules {
     fn rules<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Listed<GroupStatus>, SelectError>> {
+        if let Some(head) = self.head.upgrade().filter(|_| tenant.is_all()) {
+            let mut all = Listed::default();
+            for tenant in self.ruler.tenants() {
+                let mut listed = self.ruler.own_listing(&tenant);
+                rules::override_labels(&mut listed.items, &head.labels_among_all(&tenant));
+                all.items.extend(listed.items);
+                all.warnings.extend(listed.warnings);
+            }
+            return Box::pin(async { Ok(all) });
+        }
         let mut listed = self.ruler.own_listing(tenant);
         add_external_labels(&mut listed.items, &self.external);
         Box::pin(async { Ok(listed) })

@@ -1,8 +1,8 @@
 //! The external labels of this process, and how they fit those of ring members and Thanos.
 
-use crate::settings::Settings;
+use crate::settings::{ServerSettings, Settings};
 use anyhow::Context;
-use ingest::Ingester;
+use ingest::{Ingester, Labelled};
 use model::{
     env::Env,
     external::{TENANT_LABEL, is_hidden},
@@ -22,12 +22,40 @@ use tokio_util::sync::CancellationToken;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The `--label` values that queries show on every series of the head.
-pub(super) fn visible(settings: &Settings) -> anyhow::Result<Labels> {
+pub(super) fn visible(settings: &ServerSettings) -> anyhow::Result<Labels> {
+    if settings.is_thanos_ruler() {
+        return Labels::new(settings.labels.iter().cloned()).context("the labels given by --label");
+    }
     if settings.labels.iter().any(|(name, _)| name == TENANT_LABEL) {
         tracing::warn!("--label {TENANT_LABEL} has no effect: each block gets its own tenant; see --tenant.default");
     }
     let visible = settings.labels.iter().filter(|(name, _)| !is_hidden(name));
     Labels::new(visible.cloned()).context("the labels given by --label")
+}
+
+/// The head and the local blocks as a source.
+pub(super) struct Head(pub(super) Arc<Ingester>);
+
+impl SelectTenants for Head {
+    fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select> {
+        if !tenant.is_all() {
+            return Labelled(self.0.clone()).tenant(tenant);
+        }
+        let labels = |tenant: &Tenant| self.0.labels_among_all(tenant);
+        let tenants = self.tenants();
+        // Some tenant must be read, so that a head that is not ready fails the read.
+        match &tenants[..] {
+            [] | [_] => {
+                let only = tenants.first().cloned().unwrap_or_default();
+                Arc::new(WithExternalLabels::new(self.0.tenant(&only), labels(&only)))
+            }
+            _ => querier::tenants::union(&*self.0, &tenants, labels, Resolution::RAW),
+        }
+    }
+
+    fn tenants(&self) -> Vec<Tenant> {
+        self.0.tenants()
+    }
 }
 
 /// Series as a Thanos querier gets them. Thanos components show the tenant label, and copies merge only if ours do too.
@@ -48,6 +76,9 @@ impl SelectTenants for ThanosView {
     }
 
     fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
+        if tenant.is_all() {
+            return self.inner.tenant_at(tenant, resolution);
+        }
         if self.sees_all.as_ref() == Some(tenant) {
             return Arc::new(AllTenants {
                 source: self.inner.clone(),

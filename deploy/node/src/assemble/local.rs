@@ -4,7 +4,7 @@ use super::{Build, labels, translate};
 use crate::{data_format, settings::bucket};
 use anyhow::{Context, anyhow};
 use config::role::Role;
-use ingest::{Ingester, Labelled};
+use ingest::{Ingester, ThanosRole};
 use membership::ToRingSettings;
 use membership::limits::SeriesMetrics;
 use model::{admin::Administer, env::Env, label::Labels};
@@ -35,7 +35,7 @@ impl Local {
     pub(super) fn sources(&self) -> Vec<Source> {
         let mut sources = Vec::new();
         if let Some(ingester) = &self.ingester {
-            sources.push(Source::replica("head", Arc::new(Labelled(ingester.clone()))));
+            sources.push(Source::replica("head", Arc::new(labels::Head(ingester.clone()))));
         }
         if let Some(gateway) = &self.gateway {
             sources.push(Source::sole("bucket", gateway.clone()));
@@ -79,7 +79,10 @@ impl Build<'_> {
             true => format!("{} {}", bucket.shown, env.rng.next_u64()),
             false => bucket.shown.clone(),
         };
-        local.gateway = Some(Arc::new(gateway.with_bucket_name(&name)));
+        let gateway = local.gateway.insert(Arc::new(gateway.with_bucket_name(&name)));
+        if settings.is_thanos() && !self.role.ingests() {
+            gateway.show_stored_labels();
+        }
         local.bucket = Some(store.clone());
         local.bucket_shown = bucket.shown;
         if self.role.ingests() {
@@ -92,7 +95,28 @@ impl Build<'_> {
                 true => Ingester::open_replica,
                 false => Ingester::open_with_labels,
             };
-            let ingester = open(env.clone(), ingest, labels, store, registry)?;
+            let ingester = if settings.is_thanos() {
+                let (is_ruler, default) = (settings.is_thanos_ruler(), self.default_tenant.clone());
+                let role = if is_ruler {
+                    ThanosRole::Ruler(default.clone())
+                } else {
+                    ThanosRole::Receiver
+                };
+                let ingester = Ingester::open_for_thanos(env.clone(), ingest, (labels, role), store, registry)?;
+                let head = Arc::downgrade(&ingester);
+                gateway.show_own_blocks(is_ruler, move |tenant, stored| {
+                    let head = head.upgrade()?;
+                    // With --label tenant_id, a ruler's blocks belong to another tenant than its head.
+                    let mut own = [tenant, &default]
+                        .map(|tenant| head.labels_among_all(tenant))
+                        .into_iter();
+                    // The embedded bucket stands for Thanos's local blocks, which get the current labels.
+                    own.find(|own| is_embedded || own == stored)
+                });
+                ingester
+            } else {
+                open(env.clone(), ingest, labels, store, registry)?
+            };
             data_format::record(&*env.fs, &settings.data_dir)?;
             registry.register_collector(Box::new(SeriesMetrics {
                 book: self.book.clone(),

@@ -8,6 +8,7 @@ use crate::{
         endpoints::{self, Discovery, SystemDns},
     },
 };
+use anyhow::Context as _;
 use axum::{Router, middleware};
 use cluster::follow::Follower;
 use config::role::Role;
@@ -15,12 +16,13 @@ use membership::{
     Membership,
     readers::{self, Ring},
 };
-use model::quota::Quota;
+use model::{label::Labels, quota::Quota, select::SelectTenants};
 use querier::{
     EndpointSet, EndpointSettings, Fanout, Policy, Querier, Scans,
     cluster::Cluster,
     frontend::{Frontend, FrontendSettings},
     limits::ReadLimits,
+    narrowed::with_selector_labels,
 };
 use receiver::replicate::transport::GrpcPeers;
 use std::sync::Arc;
@@ -30,6 +32,10 @@ use tokio::sync::watch;
 pub(super) struct Reading {
     pub(super) policy: Policy,
     pub(super) fanout: Arc<Fanout>,
+    /// The labels of `--compat.selector-label`.
+    pub(super) selector: Labels,
+    /// The fan-out behind those labels.
+    pub(super) selected: Arc<dyn SelectTenants>,
     pub(super) scans: Arc<Scans>,
     /// The memory for reads, over HTTP and gRPC.
     pub(super) quota: Arc<Quota>,
@@ -77,7 +83,16 @@ impl Build<'_> {
             set(member_settings, "ring", true),
         );
         let sets = vec![members.clone(), endpoints.clone()];
+        let selector = self
+            .settings
+            .thanos
+            .selector_labels
+            .iter()
+            .filter(|_| self.role == Role::Query);
+        let selector = Labels::new(selector.cloned()).context("--compat.selector-label")?;
         Ok(Reading {
+            selected: with_selector_labels(fanout.clone(), selector.clone()),
+            selector,
             policy,
             cluster: Cluster::new(self.env.clone(), self.addresses.grpc.to_string(), sets),
             endpoints,
@@ -179,10 +194,10 @@ impl Build<'_> {
             status
                 .with_rules(self.rule_source.clone())
                 .with_inventory(self.fleet(reading))
-                .with_flags(self.settings.shown()),
+                .with_flags(translate::shown(self.settings, &self.env)),
         );
         let settings = translate::server_querier(self.settings, &self.env);
-        let (env, fanout) = (self.env.clone(), reading.fanout.clone());
+        let (env, fanout) = (self.env.clone(), reading.selected.clone());
         let querier = Querier::new(env.clone(), settings, fanout, status, &mut self.registry);
         querier.set_auto_downsampling(self.settings.query_auto_downsampling);
         querier.set_limits(ReadLimits::new(

@@ -188,6 +188,9 @@ impl Build<'_> {
             external_url: external_url.into(),
         };
         let notifier = Notifier::start(notifier, alertmanagers, env, registry, stop.clone()).await;
+        if settings.is_thanos_ruler() {
+            notifier.behave_as_thanos(&settings.thanos.alert_template);
+        }
         let source: Arc<dyn Source> = match queriers.is_empty() {
             true => querier,
             false => RemoteQuery::start(queriers, tenant.clone(), env, stop.clone())

@@ -111,14 +111,21 @@ pub(crate) fn assemble_sidecar(
         }
     }
 
-    let described = sidecar.clone();
+    let (described, is_thanos) = (sidecar.clone(), settings.is_thanos());
     let service = StoreService::new(
         sidecar.clone(),
-        move || described.describe(),
+        move || {
+            if is_thanos {
+                described.describe_with_tenant()
+            } else {
+                described.describe()
+            }
+        },
         querier::endpoint::selectors_of,
     )
     .with_quota(translate::read_quota(settings, env), env.clone())
     .with_inventory(sidecar.clone())
+    .with_thanos_tenancy(is_thanos)
     .with_default_tenant(settings.tenancy.default_tenant()?)
     .with_concurrency(settings.store.store_concurrency)
     .with_chunk_encoder(storage::chunk::encode_samples);

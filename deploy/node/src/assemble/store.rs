@@ -5,13 +5,16 @@ use anyhow::Context;
 use axum::middleware;
 use config::role::Role;
 use membership::{Membership, readers};
-use model::{env::Env, external::TENANT_LABEL, label::Labels, select::SelectTenants, time::TimeRange};
+use model::{env::Env, external::TENANT_LABEL, label::Labels, select::SelectTenants, tenant::Tenant, time::TimeRange};
 use proto::{
     grpc::{Routes, thanos_write::WriteableStore},
     thanos::{Description, StoreService},
 };
 use querier::{EndpointSet, Fanout};
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Weak},
+};
 
 /// The span that holds nothing.
 const NOTHING: TimeRange = TimeRange::new(i64::MAX, i64::MIN);
@@ -27,7 +30,7 @@ impl Build<'_> {
     ) -> StoreService {
         // Endpoints are not passed on by a process that has data of its own: two that name each other would ask in circles.
         let shared: Arc<dyn SelectTenants> = match self.role {
-            Role::Query => reading.fanout.clone(),
+            Role::Query => reading.selected.clone(),
             Role::All | Role::Receive | Role::Store => {
                 let own = Fanout::new(Vec::new()).with_policy(reading.policy);
                 own.set_sources(local.sources(), 0);
@@ -43,7 +46,24 @@ impl Build<'_> {
         } else {
             self.role.component()
         };
-        let describe = describe(component, local, passed_on, is_ready);
+        let is_thanos = self.settings.is_thanos();
+        let stored = is_thanos.then(|| self.default_tenant.clone());
+        let describe = describe(
+            component,
+            local,
+            passed_on,
+            (stored, reading.selector.clone()),
+            is_ready,
+        );
+        let overridden = ["store.all-tenants", "store.show-tenant-label"];
+        for flag in overridden
+            .iter()
+            .filter(|flag| is_thanos && self.settings.given.iter().any(|given| given == *flag))
+        {
+            tracing::warn!(
+                "--{flag} has no effect: on a Thanos command line, all tenants are shown with their stored labels"
+            );
+        }
         let mut for_thanos = shared.clone();
         if let Some(gateway) = local.gateway.as_ref().filter(|_| self.role == Role::Store) {
             let bucket: Arc<dyn SelectTenants> = Arc::new(gateway.beside_receivers());
@@ -61,6 +81,7 @@ impl Build<'_> {
             .with_sessions(move |data, tenant| scans.session(data, tenant))
             .with_quota(reading.quota.clone(), self.env.clone())
             .with_thanos_view(Arc::new(view))
+            .with_thanos_tenancy(is_thanos)
             .with_all_tenants_in_thanos_view(self.settings.store_all_tenants)
             .with_default_tenant(self.default_tenant.clone())
             .with_concurrency(self.settings.store.store_concurrency)
@@ -89,19 +110,27 @@ pub(super) fn services_of(
 
 /// What the process says of itself to queriers, and of the processes that it passes on; nothing until it is ready. That is looked up each
 /// time: the others ask this one as soon as they know it for a member.
+///
+/// With `stored`, the default tenant, label sets are those of a read of all tenants. Each also gets the `selector` labels.
 fn describe(
     component: &'static str,
     local: &Local,
     passed_on: Vec<Arc<EndpointSet>>,
+    (stored, selector): (Option<Tenant>, Labels),
     is_ready: IsReady,
 ) -> impl Fn() -> Option<Description> + Send + Sync + 'static {
     let gateway = local.gateway.clone();
-    let head = local.ingester.is_some().then(|| local.external.clone());
+    let (ingester, external) = (local.ingester.as_ref().map(Arc::downgrade), local.external.clone());
     move || {
         if !is_ready() {
             return None;
         }
-        let mut sets = BTreeSet::new();
+        let (mut sets, mut head) = (BTreeSet::new(), ingester.as_ref().map(|_| external.clone()));
+        if let (Some(ingester), Some(default)) = (ingester.as_ref().and_then(Weak::upgrade), &stored) {
+            let tenants = ingester.tenants();
+            sets.extend(tenants.iter().map(|tenant| ingester.labels_among_all(tenant)));
+            head = Some(ingester.labels_among_all(tenants.first().unwrap_or(default)));
+        }
         // What is in the head cannot be told without looking at every series.
         let mut range = head.as_ref().map_or(NOTHING, |_| TimeRange::ALL);
         if let Some((labels, blocks)) = gateway.as_ref().map(|gateway| gateway.holds()) {
@@ -115,11 +144,19 @@ fn describe(
         for (labels, held) in passed_on.iter().map(|endpoints| endpoints.holds()) {
             range = TimeRange::new(range.min.min(held.min), range.max.max(held.max));
             anything |= labels.is_empty() && held != NOTHING;
-            sets.extend(labels.iter().map(|set| set.without(|name| name == TENANT_LABEL)));
+            sets.extend(
+                labels
+                    .iter()
+                    .map(|set| set.without(|name| name == TENANT_LABEL && stored.is_none())),
+            );
         }
         // An empty set matches every query.
         if anything {
             sets = BTreeSet::from([Labels::empty()]);
+        }
+        if !selector.is_empty() {
+            sets = sets.iter().map(|set| set.overridden_by(&selector)).collect();
+            sets.extend(sets.is_empty().then(|| selector.clone()));
         }
         // The head comes first: ring members compare its labels with their own.
         sets.retain(|set| Some(set) != head.as_ref());

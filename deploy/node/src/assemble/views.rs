@@ -4,7 +4,10 @@ use super::{Build, local::Local, query::Reading};
 use crate::ops::views::Views;
 use axum::Router;
 use membership::Membership;
-use model::{tenant::Tenant, time::TimeRange};
+use model::{
+    tenant::{ALL_TENANTS, Tenant},
+    time::TimeRange,
+};
 use querier::cluster::topics::{DataVersions, Head, HeadTotals, Tenants};
 use receiver::Receiver;
 use std::sync::Arc;
@@ -101,5 +104,8 @@ impl Build<'_> {
 }
 
 fn tenant(id: &str) -> Result<Tenant, String> {
+    if id == ALL_TENANTS {
+        return Ok(Tenant::all());
+    }
     Tenant::new(id).map_err(|error| error.to_string())
 }

@@ -80,6 +80,9 @@ pub(super) fn prepared(command: Command) -> Command {
 
 /// Whether a tool accepts `flag` only because it shares a group of flags with other subcommands.
 fn ignores(tool: &str, flag: &str) -> bool {
+    if let Some(is_used) = settings::thanos::is_for(tool, flag) {
+        return !is_used;
+    }
     match tool {
         _ if settings::thanos::is_compat_flag(flag) => tool == "import",
         "sidecar" => !settings::sidecar::uses(flag),

@@ -88,7 +88,8 @@ fn row(arg: &Arg) -> String {
         (Some(flag), None) => format!("--{flag}"),
         (None, _) => value.map_or_else(|| arg.get_id().to_string(), ToString::to_string),
     };
-    let default = arg.get_default_values().first().filter(|value| !value.is_empty());
+    let default = arg.get_default_values().first();
+    let default = default.filter(|value| !value.is_empty() && !arg.is_hide_default_value_set());
     let default = default
         .map(|value| format!("`{}`", value.display()))
         .unwrap_or_default();

@@ -93,7 +93,8 @@ pub(super) fn translate(root: &Command, arguments: Vec<OsString>) -> Result<Tran
         rows.find_map(|row| Some((row.2, row.flags().find(|(name, _)| name == flag)?.1)))
     };
     read_flags(&mut line, &words, |flag| row(flag).map(|(_, is_switch)| is_switch))?;
-    if !line.is_thanos && line.given.iter().all(|flag| row(&flag.name).is_none()) {
+    line.is_thanos |= line.value("compat.thanos") == Some("true");
+    if !line.is_thanos && (line.given.iter()).all(|flag| flag.name == "label" || row(&flag.name).is_none()) {
         let words = path.iter().chain(&words).map(OsString::from);
         return Ok(Translated {
             arguments: arguments[..1].iter().cloned().chain(words).collect(),
@@ -256,6 +257,16 @@ fn keep_meaning(name: &str, line: &mut Line) {
             }
         }
     }
+    if name == "query-frontend" && !line.is_set("config.file") {
+        for (flag, value) in [
+            ("query-range.align-range-with-step", "true"),
+            ("compat.lookup-range", "24h"),
+        ] {
+            if !line.is_set(flag) {
+                line.set(flag, value);
+            }
+        }
+    }
     if name == "rewrite" {
         if !line.is_set("rewrite.semantics") {
             line.set("rewrite.semantics", "thanos");
@@ -277,12 +288,7 @@ fn add_defaults(name: &str, line: &mut Line) -> Result<()> {
     let (http, grpc) = (("http.address", "0.0.0.0:10902"), ("grpc.address", "0.0.0.0:10901"));
     let cache = std::env::temp_dir().join(format!("narthex-bucket-web-{}", std::process::id()));
     let defaults = match name {
-        "receive" => vec![
-            http,
-            grpc,
-            ("remote-write.address", "0.0.0.0:19291"),
-            ("store.show-tenant-label", "true"),
-        ],
+        "receive" => vec![http, grpc, ("remote-write.address", "0.0.0.0:19291")],
         "query" | "store" | "rule" | "sidecar" => vec![http, grpc],
         "compact" => vec![http],
         "query-frontend" => vec![http, ("query-frontend.downstream-url", "http://localhost:9090")],
@@ -299,13 +305,12 @@ fn add_defaults(name: &str, line: &mut Line) -> Result<()> {
             line.set(flag, value);
         }
     }
+    if name == "receive" && line.value("compat.thanos") == Some("false") && !line.is_set("store.show-tenant-label") {
+        line.set("store.show-tenant-label", "true");
+    }
     // Without a local endpoint it is a router, so it takes an address that no hashring lists.
     if name == "receive" && line.is_set("ring.file") && !line.is_set("cluster.advertise") {
         line.set("cluster.advertise", "router.invalid:10901");
-    }
-    if name == "query" && line.value("query.enforce-tenancy").is_none() {
-        line.notes
-            .push("unlike in Thanos, a query reads one tenant: that of its header, or --tenant.default".to_owned());
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ mod credentials;
 mod rate_limit;
 mod config;
 mod tenant;
+mod thanos;
 mod cross_site;
 mod audit;
 mod guard;
@@ -21,7 +22,9 @@ pub use cross_site::refuse_other_sites;
 pub use guard::Guard;
 pub use routes::{Permission, ROUTES};
 pub use tenant::Tenancy;
-pub(crate) use {cross_site::is_cross_site, grant::Caller, routes::is_browser, tenant::strip_path_tenant};
+pub(crate) use {
+    cross_site::is_cross_site, grant::Caller, routes::is_browser, tenant::strip_path_tenant, thanos::ThanosReads,
+};
 
 /// The certificate that a client showed and that was verified, as DER. An extension of its requests.
 #[derive(Debug, Clone)]

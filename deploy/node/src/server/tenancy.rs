@@ -1,8 +1,8 @@
 //! Applies the tenancy settings: the guard in front of all routes, and the rewriting of incoming series.
 
 use crate::{
-    server::auth::{Field, Guard, Tenancy, Web, strip_path_tenant},
-    settings::TenancySettings,
+    server::auth::{Field, Guard, Tenancy, ThanosReads, Web, strip_path_tenant},
+    settings::{ServerSettings, TenancySettings},
 };
 use anyhow::{Context, ensure};
 use axum::{Router, extract::Request, middleware};
@@ -10,7 +10,8 @@ use config::{
     self,
     reload::{self, SettingsFiles},
 };
-use model::{env::Env, tenant::DEFAULT_TENANT};
+use model::{env::Env, tenant::DEFAULT_TENANT, time::TimeRange};
+use querier::http::{DefaultRange, DefaultStep};
 use receiver::{Receiver, shape::Shaping};
 use std::sync::Arc;
 use tower::util::MapRequest;
@@ -52,6 +53,35 @@ pub fn guard(router: Router, settings: &TenancySettings, web: &Arc<Web>, env: &E
     let stand = move |request: Request, next: middleware::Next| Guard::stand(Arc::clone(&guard), request, next);
     let guarded: Router = router.layer(middleware::from_fn(stand)).with_state(());
     Ok(Router::new().fallback_service(MapRequest::new(guarded, strip_path_tenant)))
+}
+
+/// Applies the settings for Thanos's compatibility to the guarded `router` of a querier or a query frontend.
+pub(crate) fn with_thanos_reads(router: Router, settings: &ServerSettings, is_frontend: bool, env: &Env) -> Router {
+    let (flags, clock) = (settings.thanos.clone(), env.clock.clone());
+    if !flags.is_thanos && flags.lookup_range.is_zero() {
+        return router;
+    }
+    let reads = match (is_frontend, flags.enforces_tenancy) {
+        (true, _) => ThanosReads::Forwarded,
+        (false, true) => ThanosReads::Enforced,
+        (false, false) => ThanosReads::Open,
+    };
+    let mark = move |mut request: Request| {
+        let extensions = request.extensions_mut();
+        if flags.is_thanos {
+            extensions.insert(reads);
+            if !is_frontend {
+                extensions.insert(DefaultStep(flags.default_step));
+            }
+        }
+        if !flags.lookup_range.is_zero() {
+            let now = clock.now();
+            let start = now.saturating_sub(flags.lookup_range.as_millis() as i64);
+            extensions.insert(DefaultRange(TimeRange::new(start, now)));
+        }
+        request
+    };
+    Router::new().fallback_service(MapRequest::new(router, mark))
 }
 
 /// Tells the receiver what becomes of series, now and when the file with the rules changes.

@@ -196,6 +196,7 @@ impl ServerSettings {
                 Some(ReplicaFunc::Chain) => by_union,
             },
         });
+        settings.keeps_copy_labels = self.is_thanos();
         settings.deduplicates_series_labels = !flags.deduplication_external_only;
         ensure!(
             settings.deduplication.is_some()

@@ -5,6 +5,9 @@ use super::{CompactSettings, Settings};
 use clap::{Args, Command, FromArgMatches as _};
 use std::{collections::BTreeMap, fmt, ops::Deref};
 
+/// The default of `--write.out-of-order-window`.
+const WINDOW_DEFAULT: std::time::Duration = std::time::Duration::from_secs(2 * 60 * 60);
+
 /// The settings of a server process.
 #[derive(Clone, Args)]
 #[non_exhaustive]
@@ -99,16 +102,38 @@ pub struct ServerSettings {
     pub(crate) values: BTreeMap<String, String>,
 }
 
+/// A flag's value, with a [verbatim label](super::verbatim_label) decoded.
+fn readable(value: &str) -> String {
+    match super::values::label(value) {
+        Ok((name, text)) if value.starts_with('\0') => format!("{name}={text}"),
+        _ => value.to_owned(),
+    }
+}
+
 impl ServerSettings {
     /// Whether the process has a Thanos command line.
     pub fn is_thanos(&self) -> bool {
         self.thanos.is_thanos
     }
 
+    /// Whether the process replaces a Thanos ruler.
+    pub(crate) fn is_thanos_ruler(&self) -> bool {
+        self.is_thanos() && self.rules.is_separate_role
+    }
+
+    /// Whether `--write.out-of-order-window` is set. Settings that were built in code have no list of given flags.
+    pub(crate) fn limits_lateness(&self) -> bool {
+        self.given.iter().any(|flag| flag == "write.out-of-order-window")
+            || self.write_out_of_order_window != WINDOW_DEFAULT
+    }
+
     /// Names and values for the status routes.
     pub fn shown(&self) -> Vec<(String, String)> {
         let mut shown = self.values.clone();
         shown.extend(self.base.shown());
+        if !self.limits_lateness() {
+            shown.insert("write.out-of-order-window".to_owned(), String::new());
+        }
         shown.into_iter().collect()
     }
 
@@ -130,7 +155,7 @@ impl ServerSettings {
                     .flatten()
                     .into_iter()
                     .flatten();
-                let values: Vec<_> = values.map(|value| value.to_string_lossy()).collect();
+                let values: Vec<_> = values.map(|value| readable(&value.to_string_lossy())).collect();
                 self.values.insert(flag.to_owned(), values.join(","));
             }
         }

@@ -1,10 +1,22 @@
 //! Settings that make a process behave like the Thanos component that it replaces.
 
+use super::values::{duration, label};
 use clap::Args;
+use std::time::Duration;
 
 /// Whether `flag` is one that every command of Thanos uses.
 pub(crate) fn is_compat_flag(flag: &str) -> bool {
     flag == "compat.thanos"
+}
+
+/// Whether `flag` is for `command`, if it is one of the other flags here.
+pub(crate) fn is_for(command: &str, flag: &str) -> Option<bool> {
+    Some(match flag.strip_prefix("compat.")? {
+        "thanos" => return None,
+        "alert-template" => command == "rule",
+        "lookup-range" => matches!(command, "query" | "query-frontend"),
+        _ => command == "query",
+    })
 }
 
 /// Flags of a Thanos command line.
@@ -16,4 +28,30 @@ pub struct ThanosSettings {
     /// has a flag that only Thanos knows
     #[arg(long = "compat.thanos", env = "NARTHEX_COMPAT_THANOS", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
     pub is_thanos: bool,
+
+    /// With --compat.thanos, a query that names no tenant reads only --tenant.default, and no query reads series
+    /// without the label tenant_id
+    #[arg(long = "compat.enforce-tenancy", env = "NARTHEX_COMPAT_ENFORCE_TENANCY", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
+    pub enforces_tenancy: bool,
+
+    /// Label that a querier announces (repeatable); a selector that contradicts it matches nothing. Series do not get it
+    #[arg(long = "compat.selector-label", env = "NARTHEX_COMPAT_SELECTOR_LABEL", value_name = "NAME=VALUE", value_parser = label, value_delimiter = ',')]
+    pub selector_labels: Vec<(String, String)>,
+
+    /// With --compat.thanos, a range query without a step gets 250 steps of at least this length
+    #[arg(long = "compat.default-step", env = "NARTHEX_COMPAT_DEFAULT_STEP", value_name = "DURATION", default_value = "1s", value_parser = duration)]
+    pub default_step: Duration,
+
+    /// How far back a label or series lookup without a start reaches; 0s covers all data
+    #[arg(long = "compat.lookup-range", env = "NARTHEX_COMPAT_LOOKUP_RANGE", value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    pub lookup_range: Duration,
+
+    /// With --compat.thanos, the link of an alert below --alert.query-url; `{{.Expr}}` is its expression
+    #[arg(
+        long = "compat.alert-template",
+        env = "NARTHEX_COMPAT_ALERT_TEMPLATE",
+        value_name = "PATH",
+        default_value = "/graph?g0.expr={{.Expr}}&g0.tab=1"
+    )]
+    pub alert_template: String,
 }

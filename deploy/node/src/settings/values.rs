@@ -2,6 +2,7 @@
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use config::parse_bytes;
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use std::{
     net::{Ipv4Addr, SocketAddr, ToSocketAddrs as _},
     time::Duration,
@@ -43,6 +44,10 @@ pub fn listening(text: &str) -> Result<SocketAddr, String> {
 
 /// Parses `NAME=VALUE`.
 pub(crate) fn label(text: &str) -> Result<(String, String), String> {
+    if let Some((name, value)) = text.strip_prefix('\0').and_then(|pair| pair.split_once('=')) {
+        let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+        return Ok((decode(name), decode(value)));
+    }
     match text.split_once('=') {
         Some((name, value)) if model::label::is_legacy_name(name) && !value.is_empty() => {
             Ok((name.to_owned(), value.trim_matches('"').to_owned()))
@@ -52,6 +57,12 @@ pub(crate) fn label(text: &str) -> Result<(String, String), String> {
         )),
         _ => Err("a label is NAME=VALUE, for example region=eu".to_owned()),
     }
+}
+
+/// A text that [`label`] reads as exactly this label. No argument, variable or file can start with its NUL.
+pub(crate) fn verbatim_label(name: &str, value: &str) -> String {
+    let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
+    format!("\0{}={}", encode(name), encode(value))
 }
 
 /// Parses a point in time, or a span before or after now.

@@ -1,10 +1,10 @@
 //! The tenant of a StoreAPI call, and what its matchers mean.
 
-use super::super::{NATIVE_KEY, PLACEHOLDER_LABEL};
+use super::super::{NATIVE_KEY, PLACEHOLDER_LABEL, TENANT_KEY};
 use model::{
     external::TENANT_LABEL,
     matcher::{MatchOp, Matcher},
-    tenant::{TENANT_HEADERS, Tenant, tenant_of},
+    tenant::{ALL_TENANTS, TENANT_HEADERS, Tenant, tenant_of},
 };
 use tonic::{Status, metadata::MetadataMap};
 
@@ -16,21 +16,34 @@ pub(super) struct Caller {
     pub(super) sees_all_tenants: bool,
 }
 
+/// The first release sends no marker, but the default user agent of its gRPC library.
+fn is_native(metadata: &MetadataMap) -> bool {
+    let agent = metadata.get("user-agent");
+    metadata.contains_key(NATIVE_KEY) || agent.is_some_and(|agent| agent.as_bytes().starts_with(b"tonic/"))
+}
+
 impl Caller {
     pub(super) fn of(metadata: &MetadataMap, default: &Tenant) -> Result<Self, Status> {
         // A value that is not text must be rejected, not read as the default tenant.
         let header = |name: &str| metadata.get(name).map(|value| value.to_str().unwrap_or("\u{fffd}"));
         let tenant = match TENANT_HEADERS.iter().any(|name| metadata.contains_key(*name)) {
+            true if header(TENANT_KEY) == Some(ALL_TENANTS) => Tenant::all(),
             true => tenant_of(header).map_err(|error| Status::invalid_argument(error.to_string()))?,
             false => default.clone(),
         };
-        // The first release sends no marker, but the default user agent of its gRPC library.
-        let is_native =
-            metadata.contains_key(NATIVE_KEY) || header("user-agent").is_some_and(|agent| agent.starts_with("tonic/"));
         Ok(Self {
+            is_native: is_native(metadata),
+            sees_all_tenants: tenant.is_all(),
             tenant,
-            is_native,
-            sees_all_tenants: false,
+        })
+    }
+
+    /// The caller as a Thanos component treats it: it sees all tenants, whichever it names. `None` for Narthex.
+    pub(super) fn of_thanos(metadata: &MetadataMap) -> Option<Self> {
+        (!is_native(metadata)).then(|| Self {
+            tenant: Tenant::all(),
+            is_native: false,
+            sees_all_tenants: true,
         })
     }
 

@@ -1,6 +1,6 @@
 //! Serves `thanos.Rules` and `thanos.Targets`.
 
-use super::{Answer, StoreService, caller::Caller, frames::whole, streaming};
+use super::{Answer, StoreService, frames::whole, streaming};
 use crate::thanos::{
     convert::status_of,
     inventory::{
@@ -31,7 +31,7 @@ pub(super) fn routes(router: Router, service: &StoreService) -> Router {
 }
 
 async fn rules(service: StoreService, request: Request<InventoryRequest>) -> Result<Answer<RulesResponse>, Status> {
-    let caller = Caller::of(request.metadata(), &service.default_tenant)?;
+    let caller = service.caller(request.metadata())?;
     let request = request.into_inner();
     let Listed { mut items, warnings } = match &service.inventory {
         Some(inventory) => inventory
@@ -57,7 +57,7 @@ async fn rules(service: StoreService, request: Request<InventoryRequest>) -> Res
 }
 
 async fn targets(service: StoreService, request: Request<InventoryRequest>) -> Result<Answer<TargetsResponse>, Status> {
-    let caller = Caller::of(request.metadata(), &service.default_tenant)?;
+    let caller = service.caller(request.metadata())?;
     let request = request.into_inner();
     let state = match request.kind {
         1 => TargetState::Active,

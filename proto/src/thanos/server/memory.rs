@@ -3,7 +3,6 @@
 use super::{
     super::{convert, message as wire, metered::metered},
     StoreService,
-    caller::Caller,
     frames::panicked,
 };
 use axum::{
@@ -71,10 +70,7 @@ impl AsRef<[u8]> for Sent {
 
 /// Runs a call and its response body in the scope of a lease.
 pub(super) async fn lease(State(service): State<StoreService>, request: Request, next: Next) -> Response {
-    let caller = Caller::of(
-        &MetadataMap::from_headers(request.headers().clone()),
-        &service.default_tenant,
-    );
+    let caller = service.caller(&MetadataMap::from_headers(request.headers().clone()));
     let (Some((quota, _)), Ok(caller)) = (&service.memory, caller) else {
         return next.run(request).await;
     };

@@ -40,6 +40,11 @@ impl Ruler {
         running.map(|running| running.status.lock().clone()).collect()
     }
 
+    /// The tenants that have rule groups here.
+    pub fn tenants(&self) -> std::collections::BTreeSet<Tenant> {
+        self.state.lock().loaded().map(|(_, owner, _)| owner.clone()).collect()
+    }
+
     /// [`Self::own_groups`], with a warning if the tenant may have groups that no member evaluates.
     pub fn own_listing(&self, tenant: &Tenant) -> Listed<GroupStatus> {
         let items = self.own_groups(tenant);

@@ -106,6 +106,12 @@ pub(super) const REPLICA_LABELS: Parameter = repeated(parameter(
     "A label that distinguishes HA replicas; overrides the server's setting.",
     "replica",
 ));
+pub(super) const STORE_MATCH: Parameter = repeated(parameter(
+    "storeMatch[]",
+    Kind::Text,
+    "A selector on `__address__`; only the endpoints that match one are read.",
+    NO_EXAMPLE,
+));
 pub(super) const RESOLUTION: Parameter = parameter(
     "max_source_resolution",
     Kind::Text,

@@ -4,6 +4,7 @@ use super::enabled;
 use crate::settings::{QUERY_SAMPLES_MAX_DEFAULT, ServerSettings, Settings, bucket};
 use model::{env::Env, memory::Consumer, quota::Quota};
 use querier::{Dedup, QuerierSettings, SAMPLE_BYTES};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use storage::gateway::GatewaySettings;
 
@@ -103,4 +104,15 @@ pub(in crate::assemble) fn server_querier(settings: &ServerSettings, env: &Env) 
         slow_query: settings.frontend.slow_query,
         ..querier(settings, env)
     }
+}
+
+/// The flags for the status routes, with the values in force where a default depends on the memory limit.
+pub(in crate::assemble) fn shown(settings: &ServerSettings, env: &Env) -> Vec<(String, String)> {
+    let mut shown = BTreeMap::from_iter(settings.shown());
+    let mut set = |flag: &str, value: u64| shown.insert(flag.to_owned(), value.to_string());
+    if let Ok(gateway) = gateway(settings, env) {
+        set("store.cache-memory-bytes", gateway.cache_memory_bytes);
+        set("store.query-memory-bytes", gateway.query_memory_bytes);
+    }
+    shown.into_iter().collect()
 }

@@ -8,18 +8,13 @@ use model::{env::Env, external::COPY_LABEL, memory::Consumer};
 use receiver::ReceiverSettings;
 use std::{sync::Arc, time::Duration};
 
-/// The default of `--write.out-of-order-window`.
-const WINDOW_DEFAULT: Duration = Duration::from_secs(2 * 60 * 60);
-
 /// What a power loss may take under `--wal.sync interval`.
 const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(in crate::assemble) fn ingest(settings: &ServerSettings, book: &Arc<LimitBook>) -> IngestSettings {
     let [windows, series, all, selectors] = [(); 4].map(|()| book.clone());
     let mut window = OutOfOrderWindows::all(settings.write_out_of_order_window);
-    let is_given = settings.given.iter().any(|flag| flag == "write.out-of-order-window");
-    // Settings that were built in code have no list of given flags.
-    if !is_given && settings.write_out_of_order_window == WINDOW_DEFAULT {
+    if !settings.limits_lateness() {
         window = window.with_backfill();
     }
     let (replica, labels): (Vec<_>, Vec<_>) = settings

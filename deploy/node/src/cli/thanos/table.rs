@@ -109,6 +109,7 @@ pub(super) const ROWS: &[Row] = &[
         receive-forward-timeout receive-forward-max-backoff receive.artificial-max-delay receive.lazy-retrieval-max-buffered-responses \
         tsdb.allow-overlapping-blocks? tsdb.out-of-order.cap-max tsdb.write-queue-size tsdb.memory-snapshot-on-shutdown? \
         tsdb.head.expanded-postings-cache-size tsdb.block.expanded-postings-cache-size", TUNING),
+    Row("receive rule", "label", Custom("The same; a quoted value may hold commas and Go's escapes", |line, flag| values::label(line, flag, "label"))),
     Row("receive rule", "tsdb.retention", Custom("`--retention` without a bucket; with one, the bucket is served", values::local_retention)),
     Row("receive rule", "tsdb.block-duration tsdb.min-block-duration tsdb.max-block-duration", Unnecessary("blocks span two hours")),
     Row("receive rule", "tsdb.wal-compression? tsdb.no-lockfile? tsdb.enable-native-histograms? shipper.allow-out-of-order-uploads?", TUNING),
@@ -125,18 +126,19 @@ pub(super) const ROWS: &[Row] = &[
     Row("query", "endpoint.sd-config", Inline("endpoint.file")),
     Row("query", "store.response-timeout", Custom("`--endpoint.timeout`, unless it is 0", |line, flag| values::unless_zero(line, flag, "endpoint.timeout"))),
     Row("query", "query.max-concurrent", Rename("query.concurrency")),
-    Row("query", "deduplication.func", Custom("`--query.dedup`; `chain` is refused", values::query_dedup)),
+    Row("query", "deduplication.func", Custom("`--query.dedup`; `chain` is `gaps`, which gives the union of copies", values::query_dedup)),
     Row("query", "query.tenant-header", Rename("tenant.header")),
     Row("query", "query.default-tenant-id", Rename("tenant.default")),
     Row("query", "query.tenant-certificate-field", Rename("tenant.certificate-field")),
-    Row("query", "query.enforce-tenancy?", Refuse(&["true"], "a query always reads one tenant; add a data source for each")),
+    Row("query", "query.enforce-tenancy?", Rename("compat.enforce-tenancy")),
     Row("query", "selector.relabel-config[-file]", Custom("Refused without a bucket; list only the wanted endpoints", values::endpoint_selector)),
     Row("query", "rule.partial-response? target.partial-response? metric-metadata.partial-response? exemplar.partial-response? status.partial-response?", Refuse(&["true"], "--query.partial-response applies to all requests")),
     Row("query", "query.instant.default.max_source_resolution", Refuse(ZERO, "pass max_source_resolution with the query")),
-    Row("query", "query.metadata.default-time-range", Unnecessary("a lookup without a range covers all data")),
-    Row("query", "selector-label", Unnecessary("a querier announces the labels of its endpoints")),
+    Row("query", "query.metadata.default-time-range", Rename("compat.lookup-range")),
+    Row("query", "selector-label", Custom("`--compat.selector-label`", |line, flag| values::label(line, flag, "compat.selector-label"))),
     Row("query", "query.active-query-path", Unnecessary("running queries are listed by the API")),
-    Row("query", "alert.query-url query.default-step", UI),
+    Row("query", "query.default-step", Rename("compat.default-step")),
+    Row("query", "alert.query-url", UI),
     Row("query", "endpoint.sd-config-reload-interval store.sd-interval store.sd-dns-interval", RELOADS),
     Row("query", "query.promql-engine query.mode query.disable-fallback? query.partition-label query.distributed-with-overlapping-interval? \
         query.dynamic-lookback-delta? query.max-concurrent-select query.conn-metric.label query.lazy-retrieval-max-buffered-responses \
@@ -157,7 +159,7 @@ pub(super) const ROWS: &[Row] = &[
     Row("store", "store.grpc.downloaded-bytes-limit", Custom("`--store.query-bytes-max`, unless it is 0", |line, flag| values::unless_zero(line, flag, "store.query-bytes-max"))),
     Row("receive query rule sidecar", "store.limits.request-series store.limits.request-samples", Refuse(ZERO, "limit queries with --query.max-samples on the querier")),
     Row("store", "index-cache.config[-file] store.caching-bucket.config[-file]", Unnecessary("caches are local: --store.cache-memory-bytes and --store.cache-disk-bytes")),
-    Row("store", "objstore-parquet.config[-file]", Refuse(&[], "Parquet blocks are not read; keep a Thanos store gateway for that bucket")),
+    Row("store", "objstore-parquet.config[-file]", Refuse(&[], "Thanos hides the blocks that were converted to Parquet; remove the flag to serve them too, or bound them with --min-time and --max-time")),
     Row("store", "cache-index-header? chunk-pool-size store.enable-index-header-lazy-reader? store.enable-lazy-expanded-postings? \
         store.posting-group-max-key-series-ratio store.index-header-lazy-download-strategy store.index-header-lazy-reader-idle-timeout \
         store.index-header-posting-offsets-in-mem-sampling debug.series-batch-size debug.estimated-max-series-size \
@@ -182,7 +184,7 @@ pub(super) const ROWS: &[Row] = &[
     Row("rule", "query.http-method", Refuse(&["POST"], "queries are always sent with POST")),
     Row("rule", "shipper.meta-file-name", Refuse(&["thanos.shipper.json"], "rename the file to thanos.shipper.json and remove the flag")),
     Row("rule upload-blocks", "shipper.upload-compacted?", Unnecessary("all blocks are uploaded")),
-    Row("rule", "alert.query-template", Unnecessary("alerts link to the graph page below --alert.query-url")),
+    Row("rule", "alert.query-template", Custom("`--compat.alert-template`; actions other than `{{.Expr}}` are refused", values::alert_template)),
     Row("rule", "query.sd-interval query.sd-dns-interval alertmanagers.sd-dns-interval", RELOADS),
     Row("rule", "rule-concurrent-evaluation query.default-step query.sd-dns-resolver query.only-prometheus-params?", TUNING),
 
@@ -192,16 +194,18 @@ pub(super) const ROWS: &[Row] = &[
     Row("sidecar", "reloader.method reloader.process-name", Refuse(&["http", "prometheus"], "reloads use HTTP; start Prometheus with --web.enable-lifecycle")),
     Row("sidecar", "shipper.allow-out-of-order-uploads?", Unnecessary("a damaged block never holds up newer ones")),
 
-    Row("query-frontend", "query-frontend.tenant-header query-frontend.org-id-header", Rename("tenant.header")),
+    Row("query-frontend", "query-frontend.tenant-header", Rename("tenant.header")),
+    Row("query-frontend", "query-frontend.org-id-header", Unnecessary("it names a caller in the slow query log, not a tenant; for that, see --query-frontend.tenant-header")),
     Row("query-frontend", "query-frontend.default-tenant-id", Rename("tenant.default")),
     Row("query-frontend", "query-frontend.tenant-certificate-field", Rename("tenant.certificate-field")),
-    Row("query-frontend", "query-frontend.log-queries-longer-than", Custom("`--query.log-queries-longer-than`, unless it is 0", |line, flag| values::unless_zero(line, flag, "query.log-queries-longer-than"))),
+    Row("query-frontend", "query-frontend.log-queries-longer-than", Custom("`--query.log-queries-longer-than`, unless it is 0; a negative value is 1ms", values::slow_queries)),
     Row("query-frontend", "query-frontend.downstream-tripper-config[-file]", Custom("Its `tls_config` becomes `--query-frontend.downstream-tls-file`", values::downstream_tls)),
     Row("query-frontend", "query-range.partial-response? labels.partial-response?", Refuse(&["true"], "set --query.partial-response=false on the querier")),
     Row("query-frontend", "query-range.max-query-length", Refuse(ZERO, "limit queries with --query.max-samples on the querier")),
     Row("query-frontend", "query-range.response-cache-config[-file]", Unnecessary("results are cached in memory; see --query-range.cache-bytes and --query-range.redis-url")),
-    Row("query-frontend", "labels.split-interval labels.max-retries-per-request labels.max-query-parallelism labels.default-time-range \
-        labels.response-cache-max-freshness labels.response-cache-config[-file]", Unnecessary("lookups are passed on as they are")),
+    Row("query-frontend", "labels.default-time-range", Rename("compat.lookup-range")),
+    Row("query-frontend", "labels.split-interval labels.max-retries-per-request labels.max-query-parallelism \
+        labels.response-cache-max-freshness labels.response-cache-config[-file]", Unnecessary("lookups are neither split nor cached")),
     Row("query-frontend", "query-range.request-downsampled? query-range.min-split-interval query-range.max-split-interval \
         query-range.horizontal-shards query.max-retries-per-request cache-compression-type query-frontend.compress-responses? \
         query-frontend.force-query-stats? query-frontend.vertical-shards query-frontend.slow-query-logs-user-header", TUNING),
@@ -210,14 +214,14 @@ pub(super) const ROWS: &[Row] = &[
     Row("ls inspect", "output", Custom("`wide` is `table`; `csv`, `tsv` and templates are refused", values::output)),
     Row("ls inspect", "selector selector.relabel-config[-file] exclude-delete?", Refuse(OFF, "filter the result of `tools bucket ls --output json`")),
     Row("inspect", "sort-by", Unnecessary("rows are sorted by labels")),
-    Row("verify", "issues", Unnecessary("all checks run")),
+    Row("verify", "issues", Custom("All checks run; with `--repair`, refused unless `index_known_issues` is among them", values::issues)),
     Row("verify", "objstore-backup.config[-file] delete-delay", Refuse(ZERO, "a repair marks the old block for deletion; copy it first with `tools bucket replicate --id`")),
     Row("mark", "marker", Custom("`deletion-mark.json` is `deletion`, and so on", values::marker)),
     Row("rewrite", "dry-run?", Custom("The same", values::dry_run)),
     Row("rewrite", "delete-blocks?", Refuse(&["true"], "the original blocks are always marked for deletion; copy them first with `tools bucket replicate --id`")),
     Row("rewrite", "prom-blocks?", Refuse(OFF, "upload the blocks with `tools bucket upload-blocks --label` first")),
     Row("rewrite", "rewrite.add-change-log?", Unnecessary("a dry run prints the changes")),
-    Row("cleanup", "consistency-delay", Unnecessary("an incomplete upload is deleted after 48 hours")),
+    Row("cleanup", "consistency-delay", Custom("Refused above 48h, after which an incomplete upload is deleted", values::cleanup_delay)),
     Row("downsample", "wait-interval", Custom("The same: the tool repeats at this interval", values::read_elsewhere)),
     Row("replicate", "single-run?", Custom("The same: without it, the tool repeats every minute", values::read_elsewhere)),
     Row("replicate", "compaction-min compaction-max", Custom("`--compaction` for each level", values::compaction_levels)),

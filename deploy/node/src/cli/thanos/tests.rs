@@ -68,6 +68,8 @@ fn flags_are_translated() {
         ("compact --data-dir=d --deduplication.replica-label=r", "compact --data.dir=d --deduplication.replica-label=r --deduplication.func=chain --deduplication.external-only=true --http.address=0.0.0.0:10902".into()),
         ("compact --deduplication.func=penalty --deduplication.replica-label=r", "compact --deduplication.func=penalty --deduplication.replica-label=r --deduplication.external-only=true --http.address=0.0.0.0:10902".into()),
         ("compact --deduplication.func=gaps --deduplication.replica-label=r", "compact --deduplication.func=gaps --deduplication.replica-label=r".into()),
+        ("query --query.enforce-tenancy --deduplication.func=chain --query.metadata.default-time-range=1h", format!("query --compat.enforce-tenancy=true --query.dedup=gaps --compat.lookup-range=1h {ANY}")),
+        ("query-frontend --query-frontend.org-id-header=X-User --http.address=:1", "query-frontend --http.address=:1 --query-range.align-range-with-step=true --compat.lookup-range=24h".into()),
         ("tools bucket --objstore.config-file b ls -o wide", "tools bucket ls --objstore.config-file=b --output=table".into()),
         ("tools bucket rewrite --id=01MASTC0JKGJ9H1CPTP6675MBX --no-dry-run --delete-blocks", "tools bucket rewrite --id=01MASTC0JKGJ9H1CPTP6675MBX --no-dry-run --rewrite.semantics=thanos".into()),
         ("tools bucket replicate --objstore-to.config=b --single-run --compaction-min=3", "tools bucket replicate --objstore-to.config=b --compaction=3 --compaction=4".into()),
@@ -90,6 +92,7 @@ fn native_lines_keep_their_meaning_and_defaults() {
         "--data.dir receive",
         "receive --cluster.join a:1 --web.enable-admin-api --typo x",
         "query --selector.relabel-config-file=f --log.format=json --enable-feature=search-api",
+        r#"receive --label a="1",b="2""#,
         "tools bucket downsample --dry-run",
         "tools bucket rewrite --no-dry-run",
         "tools ring --server x show",
@@ -100,6 +103,23 @@ fn native_lines_keep_their_meaning_and_defaults() {
             (translated.arguments, translated.notes, translated.service),
             (words(line), Vec::new(), None)
         );
+    }
+}
+
+#[test]
+fn quoted_labels_are_read_as_go_strings() {
+    for (given, expected) in [
+        (r#"a="x,b=y""#, vec![("a", "x,b=y")]),
+        (r#"a="\"\u00e9\t%41\"""#, vec![("a", "\"é\t%41\"")]),
+        (r"k8s.zone=`\n`", vec![("k8s.zone", r"\n")]),
+        (r#"a="""#, vec![]),
+        (r#"a="1",b=2"#, vec![("a", "1"), ("b", "2")]),
+    ] {
+        let line = words(&format!("rule --data-dir=d --label={given}"));
+        let matches = arguments::parse(CommandLine::command(), line).unwrap().matches;
+        let labels = matches.subcommand().unwrap().1.get_many::<(String, String)>("labels");
+        let labels = labels.into_iter().flatten().map(|(name, value)| (&**name, &**value));
+        assert_eq!(Vec::from_iter(labels), expected, "{given}");
     }
 }
 
@@ -149,6 +169,13 @@ fn what_would_change_data_or_security_is_refused_with_an_alternative() {
         ("compact --min-time=-1w", "labels"),
         ("sidecar --reloader.method=signal", "--web.enable-lifecycle"),
         ("store --data-dir", "needs a value"),
+        ("store --objstore-parquet.config-file=p", "remove the flag"),
+        ("rule --alert.query-template={{.Other}}", "{{.Expr}}"),
+        (
+            "tools bucket verify --repair --issues=duplicated_compaction",
+            "compactor",
+        ),
+        ("tools bucket cleanup --consistency-delay=7d", "48 hours"),
     ] {
         let error = format!("{:#}", translated(line).err().unwrap());
         assert!(error.contains(alternative), "{line}: {error}");

@@ -1,10 +1,10 @@
 //! The flags of Thanos whose translation depends on their value or on other flags.
 
 use super::line::{Flag, Line};
-use crate::settings::duration;
+use crate::settings::{duration, verbatim_label};
 use anyhow::{Context as _, Result, bail, ensure};
 use config::Node;
-use std::path::Path;
+use std::{path::Path, time::Duration};
 
 /// Adds the native form of a flag to the line. An error says why it is refused.
 pub(super) type Translate = fn(&mut Line, &Flag) -> Result<()>;
@@ -161,13 +161,14 @@ pub(super) fn local_retention(line: &mut Line, flag: &Flag) -> Result<()> {
 }
 
 pub(super) fn query_dedup(line: &mut Line, flag: &Flag) -> Result<()> {
-    ensure!(
-        flag.value == "penalty",
-        "remove the flag: copies from receivers are always merged exactly"
-    );
+    let algorithm = match &*flag.value {
+        "penalty" => "penalty",
+        "chain" => "gaps",
+        _ => bail!("expected penalty or chain"),
+    };
     // Only the compactor uses the native flag of this name.
     line.is_thanos = true;
-    line.set("query.dedup", "penalty");
+    line.set("query.dedup", algorithm);
     Ok(())
 }
 
@@ -251,5 +252,61 @@ pub(super) fn compaction_levels(line: &mut Line, _: &Flag) -> Result<()> {
     if !line.is_set("compaction") {
         levels.for_each(|level| line.set("compaction", &level.to_string()));
     }
+    Ok(())
+}
+
+/// Thanos reads the value as a Go string, as PromQL does. Anything else is left to the native parser.
+pub(super) fn label(line: &mut Line, flag: &Flag, native: &str) -> Result<()> {
+    let quoted =
+        |(name, value): (&str, &str)| match &promql::parse::parse_selector(&format!("{{a={value},b='b'}}")).ok()?[..] {
+            [matcher, _] if !name.is_empty() => Some((name.to_owned(), matcher.value.to_string())),
+            _ => None,
+        };
+    match flag.value.split_once('=').filter(|_| line.is_thanos).and_then(quoted) {
+        Some((_, value)) if value.is_empty() => line.unnecessary(flag, "an empty label is no label"),
+        Some((name, value)) => line.set(native, &verbatim_label(&name, &value)),
+        None if flag.value.is_empty() && line.is_thanos => {}
+        None => line.set(native, &flag.value),
+    }
+    Ok(())
+}
+
+pub(super) fn alert_template(line: &mut Line, flag: &Flag) -> Result<()> {
+    let template = flag.value.replace("{{ .Expr }}", "{{.Expr}}");
+    ensure!(
+        !template.replace("{{.Expr}}", "").contains("{{"),
+        "only {{{{.Expr}}}} is expanded; write the rest as text"
+    );
+    line.set("compat.alert-template", &template);
+    Ok(())
+}
+
+pub(super) fn slow_queries(line: &mut Line, flag: &Flag) -> Result<()> {
+    const NATIVE: &str = "query.log-queries-longer-than";
+    if flag.value.starts_with('-') {
+        line.set(NATIVE, "1ms");
+        return Ok(());
+    }
+    unless_zero(line, flag, NATIVE)
+}
+
+pub(super) fn issues(line: &mut Line, flag: &Flag) -> Result<()> {
+    let is_index = |other: &Flag| other.name == flag.name && other.value == "index_known_issues";
+    ensure!(
+        line.value("repair") != Some("true") || line.given.iter().any(is_index),
+        "--repair rewrites damaged blocks, whichever issues are named; the compactor removes duplicates and overlaps"
+    );
+    line.unnecessary(flag, "all checks run");
+    Ok(())
+}
+
+pub(super) fn cleanup_delay(line: &mut Line, flag: &Flag) -> Result<()> {
+    const REASON: &str = "an incomplete upload is deleted after 48 hours";
+    let delay = duration(&flag.value).map_err(anyhow::Error::msg)?;
+    ensure!(
+        delay <= Duration::from_secs(48 * 3600),
+        "{REASON}; run the tool while nothing uploads, without the flag"
+    );
+    line.unnecessary(flag, REASON);
     Ok(())
 }

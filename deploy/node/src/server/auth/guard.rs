@@ -10,6 +10,7 @@ use super::{
     grant::{Caller, Grant, Tenants},
     routes::Permission,
     tenant::{self, PathTenant, Tenancy},
+    thanos::ThanosReads,
     users::Users,
 };
 use crate::server::tls::certificate::Names;
@@ -182,12 +183,26 @@ impl Guard {
         grants: &[Grant],
         unverified_user: Option<&str>,
     ) -> Result<(), Denial> {
-        if grants.is_empty() && self.tenancy.is_standard() && request.extensions().get::<PathTenant>().is_none() {
-            return Ok(());
+        let reads = request.extensions().get::<ThanosReads>().copied();
+        let reads = reads.filter(|_| permission == Some(Permission::Read));
+        let is_plain =
+            grants.is_empty() && self.tenancy.is_standard() && request.extensions().get::<PathTenant>().is_none();
+        match reads {
+            Some(reads) => reads.remove_placeholders(&self.tenancy, request),
+            None if is_plain => return Ok(()),
+            None => {}
         }
         // A query over several tenants is canceled under the same names.
         let several = permission == Some(Permission::Read) || request.uri().path().ends_with("/admin/queries/cancel");
-        let requested = self.tenancy.requested(request, unverified_user, several)?;
+        let mut requested = self.tenancy.requested(request, unverified_user, several)?;
+        if let Some(reads) = reads {
+            let (tenants, labels) = reads.tenants(&self.tenancy, requested, grants)?;
+            request.extensions_mut().insert(labels);
+            if tenants.is_none() && reads == ThanosReads::Forwarded {
+                return Ok(());
+            }
+            requested = tenants;
+        }
         let implied = grants.iter().find_map(Grant::only_tenant);
         let tenants = requested.unwrap_or_else(|| implied.unwrap_or(&self.tenancy.default).clone().into());
         for tenant in tenants.as_slice() {

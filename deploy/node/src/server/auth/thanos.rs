@@ -1,0 +1,67 @@
+//! The tenants of a read on a querier or query frontend with a Thanos command line.
+
+use super::{
+    denial::{Denial, Reason},
+    grant::{Caller, Grant},
+    tenant::Tenancy,
+};
+use axum::extract::Request;
+use model::tenant::{DEFAULT_TENANT, TENANT_HEADERS};
+use querier::tenants::{StoredLabels, TenantSet};
+
+/// What a read without a tenant gets. An extension of requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ThanosReads {
+    /// All tenants that its credentials allow.
+    Open,
+    /// The default tenant, as with `--query.enforce-tenancy`.
+    Enforced,
+    /// Whatever the downstream querier decides, within its credentials.
+    Forwarded,
+}
+
+/// Thanos's query frontend passes these on without `X-Scope-OrgID`.
+const PASSED_ON: [&str; 5] = ["/query_exemplars", "/metadata", "/rules", "/alerts", "/targets"];
+
+impl ThanosReads {
+    /// Removes the headers that Thanos's query frontend has filled in. It always sends `THANOS-TENANT`, and
+    /// `X-Scope-OrgID` with the client's tenant, a placeholder or the name of a user.
+    pub(super) fn remove_placeholders(self, tenancy: &Tenancy, request: &mut Request) {
+        let [thanos, org] = TENANT_HEADERS;
+        let is_passed_on = PASSED_ON.iter().any(|route| request.uri().path().ends_with(route));
+        let headers = request.headers_mut();
+        let Some(named) = headers.get(thanos).filter(|_| self != Self::Forwarded) else {
+            return;
+        };
+        let is_placeholder = named == DEFAULT_TENANT && headers.get(org).map_or(is_passed_on, |id| id != named);
+        let names_tenant = |id: &_| tenancy.headers.iter().any(|name| name == org) && id != "anonymous";
+        if !headers.get(org).is_some_and(names_tenant) {
+            headers.remove(org);
+        }
+        if is_placeholder {
+            headers.remove(thanos);
+        }
+    }
+
+    /// The tenants of a read that names `requested`, and the labels that it shows. `None` leaves it unrestricted.
+    pub(super) fn tenants(
+        self,
+        tenancy: &Tenancy,
+        requested: Option<TenantSet>,
+        grants: &[Grant],
+    ) -> Result<(Option<TenantSet>, StoredLabels), Denial> {
+        let named = StoredLabels::Named((self != Self::Enforced).then(|| tenancy.default.clone()));
+        if requested.is_some() {
+            return Ok((requested, named));
+        }
+        if self == Self::Enforced {
+            let implied = grants.iter().find_map(Grant::only_tenant);
+            return Ok((Some(implied.unwrap_or(&tenancy.default).clone().into()), named));
+        }
+        let Some(allowed) = Caller(grants.to_vec()).tenants().map(|ids| ids.join("|")) else {
+            return Ok((None, StoredLabels::AllTenants));
+        };
+        let refused = |error| Reason::Tenant.because(format!("name one of the tenants of the credentials: {error}"));
+        Ok((Some(TenantSet::parse(&allowed).map_err(refused)?), named))
+    }
+}

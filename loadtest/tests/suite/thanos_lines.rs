@@ -1,0 +1,263 @@
+//! Labels and tenants of components with a Thanos command line. `interop::swap` compares them with Thanos's own.
+#![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
+
+use crate::interop::{
+    fleet::{Node, TIMEOUT, bucket, eventually},
+    swap::{data, send},
+};
+use anyhow::{Result, ensure};
+use loadtest::{api::seconds, clock::now_ms, process::narthex_binary};
+use serde_json::{Value, json};
+use std::{
+    io::{BufRead as _, BufReader},
+    net::TcpListener,
+    path::Path,
+    process::Command,
+};
+
+const HOUR_MS: i64 = 3_600_000;
+
+type Pairs<'a> = &'a [(&'a str, &'a str)];
+
+fn start(role: &str, flags: &[&str]) -> Result<Node> {
+    let mut node = Node::narthex(Some(role))?;
+    let is_used = |flag: &String| role != "query-frontend" || flag == role || flag.starts_with("--http.");
+    node.launch.arguments.retain(is_used);
+    node.start(&[&["--log.format=logfmt"], flags].concat())
+}
+
+fn cut(node: &Node) -> Result<()> {
+    let mut command = Command::new(narthex_binary()?);
+    let output = command
+        .args(["tools", "cut", "--server", &node.launch.url.authority])
+        .output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+/// The distinct external labels of the blocks in a bucket, and the number of blocks.
+fn stored_labels(bucket: &Path) -> Result<(Value, usize)> {
+    let metas = std::fs::read_dir(bucket)?.filter_map(|entry| std::fs::read(entry.ok()?.path().join("meta.json")).ok());
+    let labels = metas.map(|meta| Ok(serde_json::from_slice::<Value>(&meta)?["thanos"]["labels"].take()));
+    let mut labels = labels.collect::<Result<Vec<_>>>()?;
+    let count = labels.len();
+    labels.sort_by_key(Value::to_string);
+    labels.dedup();
+    Ok((labels.into(), count))
+}
+
+fn expect(node: &Node, headers: Pairs, parameters: Pairs, expected: Value) -> Result<()> {
+    eventually(|| {
+        let series = data(&node.launch.url, headers, "query", parameters)?;
+        let series = series.as_array().into_iter().flatten();
+        let found = Value::from_iter(series.map(|series| json!([series["metric"], series["value"][1]])));
+        ensure!(found == expected, "{headers:?} {parameters:?}: {found}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_query_without_a_tenant_reads_what_its_credentials_allow() -> Result<()> {
+    let ((_dir, bucket), now) = (bucket()?, now_ms());
+    let receiver = start(
+        "receive",
+        &[&bucket, "--label=receive_replica=\"r0\"", r#"--label=zones="a,\"b""#],
+    )?;
+    let write = |at| {
+        let tenants = [(None, 1.0), (Some("north"), 10.0), (Some("south"), 100.0)];
+        (tenants.into_iter()).try_for_each(|(tenant, value)| send(&receiver.write, tenant, "orders", value, &[at]))
+    };
+    write(now - 60_000)?;
+    cut(&receiver)?;
+    write(now)?;
+    let store = start("store", &[&bucket])?;
+    let tokens = json!({"bearer_tokens": [
+        {"name": "all", "token": "token-of-all-tenants", "roles": ["read"]},
+        {"name": "two", "token": "token-of-two-tenants", "tenants": ["north", "south"]},
+    ]});
+    let web = format!("--web.config.file={}", store.file("web.yml", tokens)?);
+    let endpoints = [&*receiver.endpoint(), &*store.endpoint()].map(str::to_owned);
+    let querier = start(
+        "query",
+        &[&endpoints[0], &endpoints[1], &web, "--selector-label=region=\"eu\""],
+    )?;
+    let enforcing = start("query", &[&endpoints[0], &endpoints[1], "--query.enforce-tenancy"])?;
+    let native = Node::narthex(Some("query"))?.start(&[&endpoints[0], &endpoints[1]])?;
+    let downstream = format!(
+        "--query-frontend.downstream-url=http://{}",
+        querier.launch.url.authority
+    );
+    let frontend = start(
+        "query-frontend",
+        &[
+            &downstream,
+            "--query-frontend.org-id-header=X-User",
+            "--query-frontend.default-tenant-id=main",
+        ],
+    )?;
+
+    let (all, two) = (
+        ("Authorization", "Bearer token-of-all-tenants"),
+        ("Authorization", "Bearer token-of-two-tenants"),
+    );
+    let (north, default) = (("THANOS-TENANT", "north"), ("THANOS-TENANT", "default-tenant"));
+    let sum = [("query", "sum(sum_over_time(orders[1h]))")];
+    let sums: [(&Node, Pairs, &str); 11] = [
+        (&querier, &[all], "222"),
+        (&querier, &[two], "220"),
+        (&querier, &[all, north], "20"),
+        (&querier, &[all, default], "2"),
+        // What Thanos's frontend sends for a client without a tenant, and with one.
+        (&querier, &[all, default, ("X-Scope-OrgID", "kim@example.org")], "222"),
+        (&querier, &[all, north, ("X-Scope-OrgID", "kim")], "20"),
+        (&frontend, &[all, ("X-User", "kim@example.org")], "222"),
+        (&frontend, &[all, north], "20"),
+        (&enforcing, &[], "2"),
+        (&enforcing, &[north], "20"),
+        (&native, &[], "2"),
+    ];
+    for (node, headers, value) in sums {
+        expect(node, headers, &sum, json!([[{}, value]]))?;
+    }
+    let refused = data(&querier.launch.url, &[two, default], "query", &sum).unwrap_err();
+    assert!(refused.to_string().starts_with("403"), "{refused}");
+    let labels = json!({"__name__": "orders", "receive_replica": "r0", "tenant_id": "north", "zones": "a,\"b"});
+    expect(
+        &querier,
+        &[all, north],
+        &[("query", "orders{region=\"eu\"}")],
+        json!([[labels, "10"]]),
+    )?;
+    expect(&querier, &[all], &[("query", "orders{region=\"us\"}")], json!([]))?;
+    expect(
+        &querier,
+        &[all, north],
+        &[("query", "orders{tenant_id=\"south\"}")],
+        json!([]),
+    )?;
+    let only_store = format!("{{__address__=\"{}\"}}", store.grpc);
+    expect(
+        &querier,
+        &[all],
+        &[sum[0], ("storeMatch[]", &only_store)],
+        json!([[{}, "111"]]),
+    )?;
+    let tenants = |node: &Node| data(&node.launch.url, &[two], "label/tenant_id/values", &[]);
+    assert_eq!(tenants(&querier)?, json!(["north", "south"]));
+
+    // A cached range is neither shared between tenants nor kept after a write. The frontend looks back one day.
+    let (start, end) = (seconds(now - 6 * HOUR_MS), seconds(now - 4 * HOUR_MS));
+    let range = [
+        ("query", "sum(last_over_time(orders[1d]))"),
+        ("start", &*start),
+        ("end", &*end),
+        ("step", "600"),
+    ];
+    let first = |headers: Pairs| {
+        anyhow::Ok(data(&frontend.launch.url, headers, "query_range", &range)?[0]["values"][0][1].take())
+    };
+    assert_eq!(first(&[all])?, Value::Null);
+    send(&receiver.write, Some("west"), "orders", 5.0, &[now - 26 * HOUR_MS])?;
+    eventually(|| first(&[all]).and_then(|sum| Ok(ensure!(sum == "5", "{sum}"))))?;
+    assert_eq!(first(&[all, default])?, Value::Null);
+    let recent = [("match[]", "orders{tenant_id=\"west\"}")];
+    assert_eq!(data(&frontend.launch.url, &[all], "series", &recent)?, json!([]));
+    assert_ne!(data(&querier.launch.url, &[all], "series", &recent)?, json!([]));
+    Ok(())
+}
+
+#[test]
+fn rulers_and_compactors_keep_the_labels_of_thanos() -> Result<()> {
+    let ((dir, bucket), old) = (bucket()?, now_ms() / (48 * HOUR_MS) * 48 * HOUR_MS - 96 * HOUR_MS);
+    let receiver = start("receive", &[&bucket, "--label=receive_replica=\"r0\""])?;
+    send(
+        &receiver.write,
+        None,
+        "orders",
+        5.0,
+        &Vec::from_iter((0..6).map(|window| old + window * 2 * HOUR_MS)),
+    )?;
+    cut(&receiver)?;
+    let rules = "groups: [{name: g, interval: 100ms, rules: [{record: one, expr: vector(1)}]}]";
+    let rules = format!("--rule-file={}", receiver.file("rules.yml", rules)?);
+    let source = format!("--query={}", receiver.launch.url.authority);
+    let ruler = start("rule", &[&bucket, &rules, &source, "--label=replica=\"A\""])?;
+    let everything = [(
+        "query",
+        "count by (__name__, replica, tenant_id) (last_over_time({__name__=~\".+\"}[7d]))",
+    )];
+    let recorded = json!([[{"__name__": "one", "replica": "A"}, "1"]]);
+    let queriers = [
+        start("query", &[&ruler.endpoint()])?,
+        Node::narthex(Some("query"))?.start(&[&ruler.endpoint()])?,
+    ];
+    for querier in &queriers {
+        expect(querier, &[], &everything, recorded.clone())?;
+    }
+    cut(&ruler)?;
+    expect(&queriers[0], &[], &everything, recorded)?;
+    let (before, count) = stored_labels(dir.path())?;
+    assert_eq!(
+        before,
+        json!([{"receive_replica": "r0", "tenant_id": "default-tenant"}, {"replica": "A"}])
+    );
+    let mut compactor = Node::narthex(Some("compact"))?;
+    let data_dir = format!("--data-dir={}", compactor.launch.data.display());
+    compactor.launch.arguments =
+        Vec::from(["compact", &bucket, &data_dir, "--consistency-delay=0s"].map(str::to_owned));
+    let mut process = compactor.launch.spawn()?;
+    ensure!(process.wait_end(TIMEOUT)?.success(), "{}", process.log_tail());
+    let (after, with_merged) = stored_labels(dir.path())?;
+    assert!(
+        with_merged > count && after == before,
+        "{with_merged} blocks with {after}"
+    );
+    Ok(())
+}
+
+#[test]
+fn the_flags_api_shows_no_out_of_order_window_unless_one_is_set() -> Result<()> {
+    for (flags, shown) in [(&[][..], ""), (&["--write.out-of-order-window=2h"], "7200s")] {
+        let node = Node::narthex(None)?.start(flags)?;
+        assert_eq!(
+            data(&node.launch.url, &[], "status/flags", &[])?["write.out-of-order-window"],
+            shown
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn the_labels_of_a_ruler_replace_those_of_its_alerts() -> Result<()> {
+    let (source, alertmanager) = (Node::narthex(None)?.start(&[])?, TcpListener::bind("127.0.0.1:0")?);
+    let rules = "groups: [{name: g, interval: 100ms, rules: [{alert: Up, expr: vector(1), labels: {site: rule}}]}]";
+    let flags = [
+        format!("--rule-file={}", source.file("rules.yml", rules)?),
+        format!("--query={}", source.launch.url.authority),
+        format!("--alertmanagers.url=http://{}", alertmanager.local_addr()?),
+    ];
+    let own = [
+        "--label=site=\"eu\"",
+        "--label=replica=\"A\"",
+        "--alert.query-url=http://ui",
+        "--alert.query-template=/x?q={{.Expr}}",
+    ];
+    let _ruler = start("rule", &[&flags.each_ref().map(String::as_str)[..], &own].concat())?;
+    alertmanager.set_nonblocking(true)?;
+    let mut request = None;
+    eventually(|| Ok(request = Some(alertmanager.accept()?.0)))?;
+    let request = request.expect("a connection was accepted");
+    request.set_read_timeout(Some(TIMEOUT))?;
+    let mut reader = BufReader::new(request);
+    while reader.skip_until(b'\n')? > 2 {}
+    let alerts: Value = serde_json::Deserializer::from_reader(reader)
+        .into_iter()
+        .next()
+        .expect("a body")?;
+    assert_eq!(
+        alerts[0]["labels"],
+        json!({"alertname": "Up", "replica": "A", "site": "eu"})
+    );
+    assert_eq!(alerts[0]["generatorURL"], "http://ui/x?q=vector%281%29");
+    Ok(())
+}

@@ -1,0 +1,263 @@
+//! Sources that change the matchers of each read before they pass it on.
+
+use crate::merge::union::UnionSamples;
+use futures::future::BoxFuture;
+use model::{
+    external::{TENANT_LABEL, rewrite_matchers},
+    label::{Labels, METRIC_NAME},
+    matcher::{MatchOp, Matcher},
+    metadata::Metadata,
+    select::{
+        ExemplarSeries, LabelList, Listed, PushDown, ReadySet, Regroup, Resolution, Select, SelectError, SelectRequest,
+        SelectTenants, SeriesSet,
+    },
+    tenant::Tenant,
+    time::TimeRange,
+};
+use std::sync::Arc;
+
+type Pending<'a, T> = BoxFuture<'a, Result<T, SelectError>>;
+
+/// The matcher for the series of `tenants`. Those without `label` belong to `unlabelled`.
+pub(crate) fn tenant_matcher(
+    label: &str,
+    tenants: &[Tenant],
+    unlabelled: Option<&Tenant>,
+) -> Result<Matcher, SelectError> {
+    let has_unlabelled = unlabelled.is_some_and(|owner| tenants.contains(owner));
+    if let ([tenant], false) = (tenants, has_unlabelled) {
+        return Ok(Matcher::equal(label, tenant.as_str()));
+    }
+    let ids = tenants.iter().map(|tenant| escaped(tenant.as_str()));
+    let pattern = Vec::from_iter(has_unlabelled.then(String::new).into_iter().chain(ids)).join("|");
+    Ok(Matcher::new(MatchOp::Regex, label, &pattern)?)
+}
+
+/// A tenant id as a regular expression for itself.
+pub(crate) fn escaped(id: &str) -> String {
+    let special = |c: char| ".()*".contains(c);
+    id.chars()
+        .flat_map(|c| special(c).then_some('\\').into_iter().chain([c]))
+        .collect()
+}
+
+/// How matchers change.
+enum Change {
+    /// They stay.
+    None,
+    /// This one, on the tenant label, is added.
+    Within(Result<Matcher, SelectError>),
+    /// The same, and the tenant label is neither shown nor matched.
+    Hiding(Result<Matcher, SelectError>),
+    /// Those on these labels are decided here. Series do not get the labels.
+    Selector(Labels),
+}
+
+/// A part of another source.
+pub(crate) struct Narrowed {
+    inner: Arc<dyn Select>,
+    change: Change,
+    /// Metadata has no labels, so it is read from these.
+    metadata: Vec<Arc<dyn Select>>,
+}
+
+impl Narrowed {
+    /// The series of `tenants` as a read of all tenants shows them.
+    pub(crate) fn within(
+        source: &dyn SelectTenants,
+        (tenants, unlabelled): (&[Tenant], Option<&Tenant>),
+        resolution: Resolution,
+    ) -> Self {
+        Self {
+            inner: source.tenant_at(&Tenant::all(), resolution),
+            change: Change::Within(tenant_matcher(TENANT_LABEL, tenants, unlabelled)),
+            metadata: tenants.iter().map(|tenant| source.tenant(tenant)).collect(),
+        }
+    }
+
+    /// The same for one tenant, without the tenant label.
+    pub(crate) fn hiding(
+        source: &dyn SelectTenants,
+        (tenant, default): (&Tenant, &Tenant),
+        resolution: Resolution,
+    ) -> Self {
+        let tenants = std::slice::from_ref(tenant);
+        Self {
+            inner: source.tenant_at(&Tenant::all(), resolution),
+            change: Change::Hiding(tenant_matcher(TENANT_LABEL, tenants, Some(default))),
+            metadata: vec![source.tenant(tenant)],
+        }
+    }
+
+    /// All of `inner`, with the metadata of another source.
+    pub(crate) fn with_metadata(inner: Arc<dyn Select>, metadata: Arc<dyn Select>) -> Self {
+        Self {
+            inner,
+            change: Change::None,
+            metadata: vec![metadata],
+        }
+    }
+
+    fn hides_tenant(&self) -> bool {
+        matches!(self.change, Change::Hiding(_))
+    }
+
+    /// `None` if no series can match.
+    fn rewrite(&self, mut matchers: Vec<Matcher>) -> Result<Option<Vec<Matcher>>, SelectError> {
+        match &self.change {
+            Change::None => {}
+            Change::Within(own) => matchers.push(own.clone()?),
+            Change::Hiding(own) => {
+                let hidden = Vec::from_iter(matchers.extract_if(.., |matcher| *matcher.name == *TENANT_LABEL));
+                if !hidden.iter().all(Matcher::matches_empty) {
+                    return Ok(None);
+                }
+                matchers.push(own.clone()?);
+            }
+            Change::Selector(labels) => {
+                let Some(mut left) = rewrite_matchers(&matchers, labels) else {
+                    return Ok(None);
+                };
+                if left.len() < matchers.len() && left.iter().all(Matcher::matches_empty) {
+                    left.push(Matcher::not_equal(METRIC_NAME, ""));
+                }
+                matchers = left;
+            }
+        }
+        Ok(Some(matchers))
+    }
+}
+
+impl Select for Narrowed {
+    fn select(&self, mut request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
+        Box::pin(async move {
+            let Some(matchers) = self.rewrite(std::mem::take(&mut request.matchers))? else {
+                return Ok(Box::new(ReadySet::new(Vec::new(), Vec::new())) as _);
+            };
+            request.matchers = matchers;
+            if !self.hides_tenant() {
+                return self.inner.select(request).await;
+            }
+            let sorted = SelectRequest {
+                sorted: true,
+                limit: 0,
+                ..request.clone()
+            };
+            let change = Regroup::without(&[TENANT_LABEL.to_owned()], request.sorted).joining(UnionSamples::join);
+            Ok(change.apply(self.inner.select(sorted).await?, &request))
+        })
+    }
+
+    fn select_distributed<'a>(
+        &'a self,
+        request: &'a SelectRequest,
+        work: &'a PushDown,
+    ) -> Pending<'a, Option<Box<dyn SeriesSet>>> {
+        Box::pin(async move {
+            let Some(matchers) = self.rewrite(request.matchers.clone())?.filter(|_| !self.hides_tenant()) else {
+                return Ok(None);
+            };
+            let request = SelectRequest {
+                matchers,
+                ..request.clone()
+            };
+            self.inner.select_distributed(&request, work).await
+        })
+    }
+
+    fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
+        Box::pin(async move {
+            let Some(matchers) = self.rewrite(matchers)? else {
+                return Ok(LabelList::default());
+            };
+            if !self.hides_tenant() {
+                return self.inner.label_names(matchers, range, limit).await;
+            }
+            let one_more = limit.saturating_add(usize::from(limit > 0));
+            let mut list = self.inner.label_names(matchers, range, one_more).await?;
+            list.items.retain(|name| name != TENANT_LABEL);
+            list.items.truncate(if limit == 0 { usize::MAX } else { limit });
+            Ok(list)
+        })
+    }
+
+    fn label_values(
+        &self,
+        name: String,
+        matchers: Vec<Matcher>,
+        range: TimeRange,
+        limit: usize,
+    ) -> Pending<'_, LabelList> {
+        Box::pin(async move {
+            match self
+                .rewrite(matchers)?
+                .filter(|_| !self.hides_tenant() || name != TENANT_LABEL)
+            {
+                Some(matchers) => self.inner.label_values(name, matchers, range, limit).await,
+                None => Ok(LabelList::default()),
+            }
+        })
+    }
+
+    fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
+        Box::pin(async move {
+            let rewritten = selectors
+                .into_iter()
+                .filter_map(|matchers| self.rewrite(matchers).transpose());
+            let selectors = rewritten.collect::<Result<Vec<_>, _>>()?;
+            if selectors.is_empty() {
+                return Ok(Listed::default());
+            }
+            let mut found = self.inner.exemplars(selectors, range).await?;
+            for series in found.items.iter_mut().filter(|_| self.hides_tenant()) {
+                series.labels = series.labels.without(|name| name == TENANT_LABEL);
+            }
+            Ok(found)
+        })
+    }
+
+    fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
+        Box::pin(async move {
+            let mut all = Listed::default();
+            for source in &self.metadata {
+                let found = source.metadata(family.clone()).await?;
+                let known = all.items.len();
+                for item in found.items {
+                    if !all.items[..known].contains(&item) {
+                        all.items.push(item);
+                    }
+                }
+                all.warnings.extend(found.warnings);
+            }
+            Ok(all)
+        })
+    }
+}
+
+/// A source that answers only reads whose matchers accept `labels`, like a Thanos querier with `--selector-label`.
+pub fn with_selector_labels(source: Arc<dyn SelectTenants>, labels: Labels) -> Arc<dyn SelectTenants> {
+    match labels.is_empty() {
+        true => source,
+        false => Arc::new(Selected(source, labels)),
+    }
+}
+
+struct Selected(Arc<dyn SelectTenants>, Labels);
+
+impl SelectTenants for Selected {
+    fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select> {
+        self.tenant_at(tenant, Resolution::RAW)
+    }
+
+    fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
+        let inner = self.0.tenant_at(tenant, resolution);
+        Arc::new(Narrowed {
+            change: Change::Selector(self.1.clone()),
+            ..Narrowed::with_metadata(inner.clone(), inner)
+        })
+    }
+
+    fn tenants(&self) -> Vec<Tenant> {
+        self.0.tenants()
+    }
+}

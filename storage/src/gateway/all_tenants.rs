@@ -1,0 +1,63 @@
+//! The blocks of [`Tenant::all`]: those of every tenant, with the tenant label where it is stored.
+
+use super::remote::RemoteBlock;
+use crate::block::BlockMeta;
+use model::{external::TENANT_LABEL, label::Labels, matcher::Matcher, tenant::Tenant};
+use std::sync::Arc;
+
+/// Takes the tenant and the stored labels of a block, and returns the labels to show; `None` leaves the block out.
+pub(super) type OwnLabels = Box<dyn Fn(&Tenant, &Labels) -> Option<Labels> + Send + Sync>;
+
+/// How a gateway that replaces a Thanos component shows blocks.
+pub(super) enum StoredView {
+    /// Every block with its stored labels, as a store gateway does.
+    Whole,
+    /// Only the blocks of this process, as a receiver or ruler does.
+    Own {
+        labels: OwnLabels,
+        /// Tells it from other processes.
+        id: u64,
+        /// Whether reads of one tenant get no other blocks either.
+        is_exclusive: bool,
+    },
+}
+
+impl StoredView {
+    /// Whether no read gets this block of `tenant`.
+    pub(super) fn excludes(&self, tenant: &Tenant, meta: &BlockMeta) -> bool {
+        matches!(self, Self::Own { labels, is_exclusive: true, .. } if labels(tenant, &stored(meta)).is_none())
+    }
+}
+
+fn stored(meta: &BlockMeta) -> Labels {
+    let pairs = meta.thanos.iter().flat_map(|thanos| &thanos.labels);
+    pairs.fold(Labels::empty(), |labels, (name, value)| labels.with(name, value))
+}
+
+/// `blocks` as a read of all tenants sees them, by time. Without a `view`, copy labels stay hidden.
+pub(super) fn shown<'a>(
+    blocks: impl Iterator<Item = &'a Arc<RemoteBlock>>,
+    view: Option<&StoredView>,
+) -> Vec<Arc<RemoteBlock>> {
+    let show = |block: &Arc<RemoteBlock>| {
+        let stored = stored(block.meta());
+        Some(
+            block.with_labels(match view {
+                None => block
+                    .visible
+                    .overridden_by(&stored.filtered(|name| name == TENANT_LABEL)),
+                Some(StoredView::Whole) => stored,
+                Some(StoredView::Own { labels, .. }) => labels(&block.tenant, &stored)?,
+            }),
+        )
+    };
+    let mut blocks = Vec::from_iter(blocks.filter_map(show));
+    blocks.sort_by_key(|block| (block.meta().min_time, block.ulid()));
+    blocks
+}
+
+/// Whether `matchers` may select series of `owner`'s blocks. Those of the `default` tenant may lack the tenant label.
+pub(super) fn may_select(matchers: &[Matcher], owner: &Tenant, default: &Tenant) -> bool {
+    let mut on_tenant = matchers.iter().filter(|matcher| *matcher.name == *TENANT_LABEL);
+    owner == default || owner.is_all() || on_tenant.all(|matcher| matcher.matches(owner.as_str()))
+}
