@@ -396,6 +396,8 @@ fn listen(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
             TcpSocket::new_v6()
         }?;
         socket.set_reuseaddr(true)?;
+        // Connections inherit it, so those of a peer that has vanished end.
+        socket.set_keepalive(true)?;
         socket.bind(address)?;
         socket.listen(BACKLOG)
     };

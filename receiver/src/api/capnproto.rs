@@ -101,9 +101,11 @@ async fn serve_connection(
 ) -> capnp::Result<()> {
     let (network, ended) = transport::open(input, output, writer.env.clone());
     let Bootstrap(client) = capnp_rpc::new_client_from_rc(writer);
-    match select(pin!(ended), RpcSystem::new(Box::new(network), Some(client))).await {
-        Either::Left((result, _)) | Either::Right((result, _)) => result,
-    }
+    let mut system = RpcSystem::new(Box::new(network), Some(client));
+    let (Either::Left((result, _)) | Either::Right((result, _))) = select(pin!(ended), &mut system).await;
+    // The library's tables refer to each other until it disconnects, which it does at the first poll.
+    let _ = system.get_disconnector().now_or_never();
+    result
 }
 
 struct Writer {

@@ -15,6 +15,7 @@ const FOREIGN_FLAGS: &[&str] = &[
     "--version",
     "--update",
     "--endpoint-strict",
+    "--receive.replication-protocol",
     "--a.b-c",
     "--storage.tsdb.path",
     "--web.enable-lifecycle",

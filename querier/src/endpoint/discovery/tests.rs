@@ -70,6 +70,9 @@ async fn names_keep_their_last_answer_and_files_are_read_again() {
         listed: BTreeMap::new(),
         failures: BTreeMap::new(),
         gaps: Vec::new(),
+        flag_tls: EndpointTls::default(),
+        tls: BTreeMap::new(),
+        keyring: tls::Keyring::default(),
     };
     let shown = |addresses: BTreeSet<String>| addresses.into_iter().collect::<Vec<_>>().join(" ");
     assert_eq!(
@@ -173,6 +176,9 @@ async fn a_name_server_gives_addresses_of_both_kinds_and_services() {
         listed: BTreeMap::new(),
         failures: BTreeMap::new(),
         gaps: Vec::new(),
+        flag_tls: EndpointTls::default(),
+        tls: BTreeMap::new(),
+        keyring: tls::Keyring::default(),
     };
     let six = "[fdfd:fdfd:fdfd:fdfd:fdfd:fdfd:fdfd:fdfd]";
     let expected = [

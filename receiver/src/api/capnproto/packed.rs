@@ -6,7 +6,7 @@
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-const BUFFER_BYTES: usize = 16 << 10;
+pub(super) const BUFFER_BYTES: usize = 16 << 10;
 
 pub(super) struct Unpacker<R> {
     input: R,

@@ -85,24 +85,19 @@ async fn exchange(bytes: &[u8]) -> (Result<u16, String>, Vec<RemoteWrite>) {
     let (input, output) = tokio::io::split(server);
     let response = async {
         let mut responses = Vec::new();
-        loop {
-            client.read_buf(&mut responses).await.unwrap();
-            if let Some(code) = code(&responses) {
-                return code;
-            }
-        }
+        // The clock is paused, so the timeout comes as soon as the server is idle.
+        while let Ok(Ok(1..)) = tokio::time::timeout(Duration::from_secs(1), client.read_buf(&mut responses)).await {}
+        drop(client);
+        code(&responses)
     };
-    let result = tokio::select! {
-        code = response => Ok(code),
-        ended = serve_connection(input, output, Rc::new(writer)) => Err(format!("{ended:?}")),
-        () = tokio::time::sleep(Duration::from_secs(60)) => Err("no response".to_owned()),
-    };
+    let (code, ended) = tokio::join!(response, serve_connection(input, output, Rc::new(writer)));
+    let result = code.ok_or_else(|| format!("{ended:?}"));
     tokio::task::yield_now().await;
     assert_eq!(budget.charged(Consumer::Writes), 0);
     (result, stored.lock().unwrap().clone())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_write_becomes_a_copy_in_remote_write_format() {
     let (mut label, mut sample, mut series, mut body) = Default::default();
     put_bytes(&mut label, 1, b"__name__");
@@ -119,7 +114,7 @@ async fn a_write_becomes_a_copy_in_remote_write_format() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn bad_and_oversized_messages_store_nothing() {
     assert_eq!(exchange(&write("up", 2, 1)).await, (Ok(3), Vec::new()));
     // 60 kB that expand to 10 MB.

@@ -2,7 +2,7 @@
 //!
 //! Only what a caller of one method needs is passed on, so that a peer cannot make the library's tables grow.
 
-use super::packed::Unpacker;
+use super::packed::{BUFFER_BYTES, Unpacker};
 use capnp::{
     Error, any_pointer,
     capability::Promise,
@@ -11,7 +11,7 @@ use capnp::{
 };
 use capnp_rpc::{
     Connection, IncomingMessage, OutgoingMessage, VatNetwork,
-    rpc_capnp::{call, message},
+    rpc_capnp::{call, message, message_target},
     rpc_twoparty_capnp::Side,
 };
 use futures::{
@@ -25,7 +25,7 @@ use model::{
     memory::{Charge, Consumer},
 };
 use proto::grpc::thanos_write::{MESSAGE_BYTES_MAX, charge_message};
-use std::{collections::HashSet, pin::pin, rc::Rc, time::Duration};
+use std::{collections::HashMap, pin::pin, rc::Rc, time::Duration};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
 /// As in the other implementations.
@@ -52,10 +52,11 @@ pub(super) fn open<R: AsyncRead + Unpin + 'static>(
     let (queue, mut queued) = mpsc::unbounded::<Outgoing>();
     let source = Source {
         input: Unpacker::new(input),
-        calls: HashSet::new(),
+        calls: HashMap::new(),
         charge: env.memory().charge(Consumer::Writes),
         env: env.clone(),
     };
+    source.charge.grow(BUFFER_BYTES);
     let link = Link {
         source: Rc::new(Mutex::new(source)),
         queue,
@@ -127,7 +128,7 @@ impl<R: AsyncRead + Unpin + 'static> Connection<Side> for Link<R> {
             if let Ok(Some(message)) = received {
                 return Ok(Some(Box::new(message) as Box<dyn IncomingMessage>));
             }
-            // The library is dropped with the connection, so it need not learn of the end.
+            // This ends the sending future, whose owner disconnects the library.
             let _ = queue.unbounded_send(received.map(|_| None));
             pending().await
         })
@@ -142,8 +143,8 @@ impl<R: AsyncRead + Unpin + 'static> Connection<Side> for Link<R> {
 
 struct Source<R> {
     input: Unpacker<R>,
-    /// The question IDs of unfinished calls, which `charge` covers.
-    calls: HashSet<u32>,
+    /// The question IDs of unfinished calls, which `charge` covers, and whether each is a bootstrap.
+    calls: HashMap<u32, bool>,
     charge: Charge,
     env: Env,
 }
@@ -156,15 +157,27 @@ impl<R: AsyncRead + Unpin> Source<R> {
         let received = within_time(&self.env.clone(), self.read()).await?;
         let unsupported = || Error::failed("the peer sent a message that Thanos's replication does not use".to_owned());
         let call = match received.message.get_root::<message::Reader>()?.which()? {
-            message::Bootstrap(bootstrap) => Some(bootstrap?.get_question_id()),
+            message::Bootstrap(bootstrap) => Some((bootstrap?.get_question_id(), true)),
             message::Call(call) => {
                 let call = call?;
                 let is_plain = matches!(call.get_send_results_to().which()?, call::send_results_to::Caller(()));
                 let is_plain = is_plain && call.get_params()?.get_cap_table()?.is_empty();
-                Some(is_plain.then(|| call.get_question_id()).ok_or_else(unsupported)?)
+                let has_target = match call.get_target()?.which()? {
+                    message_target::ImportedCap(_) => true,
+                    message_target::PromisedAnswer(answer) => {
+                        let answer = answer?;
+                        self.calls.get(&answer.get_question_id()) == Some(&true) && answer.get_transform()?.is_empty()
+                    }
+                };
+                Some((
+                    (is_plain && has_target)
+                        .then(|| call.get_question_id())
+                        .ok_or_else(unsupported)?,
+                    false,
+                ))
             }
             message::Finish(finish) => {
-                if self.calls.remove(&finish?.get_question_id()) {
+                if self.calls.remove(&finish?.get_question_id()).is_some() {
                     self.charge.shrink(CALL_BYTES);
                 }
                 None
@@ -173,7 +186,7 @@ impl<R: AsyncRead + Unpin> Source<R> {
             message::Abort(_) => return Ok(None),
             _ => return Err(unsupported()),
         };
-        if call.is_some_and(|id| self.calls.insert(id)) {
+        if call.is_some_and(|(id, is_bootstrap)| self.calls.insert(id, is_bootstrap).is_none()) {
             self.charge.grow(CALL_BYTES);
         }
         match self.calls.len() > CALLS_MAX {
