@@ -35,7 +35,7 @@ fix: ## format and apply what lints can fix
 	$(CARGO) fmt --all
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
-docs: ## regenerate docs/flags.md, docs/metrics.md and the table of Thanos's flags
+docs: ## regenerate the references of flags and metrics, the shipped alerts, the runbook and the tables for Thanos
 	NARTHEX_RECORD=1 $(QUICKLY) $(CARGO) test --release --workspace reference_is_current
 
 build: ## the binary, as users build it

@@ -346,6 +346,8 @@ tests:
     input_series:
       - {series: 'narthex_storage_gateway_blocks{job="narthex", instance="store"}', values: 9x200}
       - {series: 'narthex_compact_standing_down{job="narthex", instance="stopped"}', values: 0x29 stale}
+      - {series: 'narthex_compact_standing_down{job="narthex", instance="ruler"}', values: 0x200}
+      - {series: 'narthex_bucket_embedded{job="narthex", instance="ruler"}', values: 1x200}
     alert_rule_test:
       - {alertname: NarthexNoCompactor, eval_time: 149m}
       - alertname: NarthexNoCompactor

@@ -152,8 +152,9 @@ groups:
         annotations: {summary: "{{ $labels.instance }} has finished no compaction job or pass for 6 hours", runbook: "docs/runbook.md#narthexcompactorstalled"}
       - alert: NarthexNoCompactor
         expr: >-
-          count(narthex_storage_gateway_blocks > 0)
-          unless count(narthex_compact_standing_down == 0 or thanos_compact_halted)
+          count(narthex_storage_gateway_blocks > 0 unless narthex_bucket_embedded == 1)
+          unless count((narthex_compact_standing_down == 0 or thanos_compact_halted)
+          unless narthex_bucket_embedded == 1)
         for: 2h
         labels: {severity: warning}
         annotations: {summary: "The bucket has blocks, but no compactor runs", runbook: "docs/runbook.md#narthexnocompactor"}

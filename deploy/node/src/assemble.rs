@@ -262,6 +262,7 @@ impl Build<'_> {
         membership
             .iter()
             .for_each(|ring| metrics::register_ring(&mut self.registry, ring));
+        metrics::register_bucket(&mut self.registry, self.role, self.settings);
         let grpc_metrics = GrpcMetrics::register(&mut self.registry, &self.env);
         self.metrics.complete(self.registry);
         let admin = Arc::new(Admin {

@@ -32,6 +32,7 @@ macro_rules! scenarios {
 scenarios! {
     dashboard::healthy_cluster: "ThanosCompactIsDown ThanosQueryIsDown ThanosReceiveIsDown ThanosRuleIsDown
         ThanosSidecarIsDown ThanosStoreIsDown NarthexDown NarthexNoCompactor",
+    dashboard::ingesters_behind_a_router: "",
     writes::full_disk: "NarthexWalUnwritable NarthexWritesFailing NarthexBlockCutFailing
         ThanosReceiveHttpRequestErrorRateHigh",
     writes::slow_disk: "NarthexDiskHanging NarthexWritesSlow ThanosReceiveHttpRequestLatencyHigh",
@@ -40,9 +41,9 @@ scenarios! {
     writes::invalid_files: "NarthexReloadFailed ThanosReceiveConfigReloadFailure ThanosReceiveLimitsConfigReloadFailure
         ThanosReceiveHighHashringFileRefreshFailures",
     writes::failing_uploads: "NarthexBlocksNotUploaded ThanosReceiveNoUpload",
-    ring::lost_members: "NarthexPeerUnreachable NarthexUnderReplicated NarthexNoWriteQuorum NarthexRingHasNoLeader
+    ring::lost_members: "NarthexPeerUnreachable NarthexUnderReplicated NarthexNoWriteQuorum NarthexRingHasNoLeader",
+    ring::member_with_full_disk: "NarthexConsensusStopped NarthexDeletionFailing
         ThanosReceiveHighForwardRequestFailures",
-    ring::member_with_full_disk: "NarthexConsensusStopped NarthexDeletionFailing",
     ring::wrong_processes: "NarthexDuplicateMember NarthexWrongNodeAtAddress",
     ring::wrong_buckets: "NarthexBucketNotShared NarthexForeignWriter",
     bucket::bucket_outage: "NarthexBucketSyncFailing NarthexBucketFailing NarthexStoreApiFailing NarthexQueriesFailing

@@ -95,6 +95,10 @@ export class Cluster {
     await expect.poll(async () => (await (await this.call("ring")).text()).match(/ACTIVE.*true\n/g)?.length).toBe(3);
   }
 
+  setLimitsValid(isValid: boolean) {
+    writeFileSync(join(this.dir, "limits.yml"), isValid ? FILES["limits.yml"] : "tenants: [");
+  }
+
   async startPrometheus() {
     const [exporter, own] = [await freeAddress(), await freeAddress()];
     const collectors = ["cpu", "loadavg", "meminfo"].map((name) => `--collector.${name}`);

@@ -87,6 +87,15 @@ test("the overview shows how to send, and changes with the first sample", async 
   await expect(page.getByText("3 of 3 nodes up")).toBeVisible();
 });
 
+test("the overview lists the condition of a shipped alert once, while it holds", async ({ page }) => {
+  await open(page, "");
+  cluster.setLimitsValid(false);
+  const problem = page.getByRole("link", { name: /^Each of the nodes .* runs on an outdated configuration\./ });
+  await expect(problem).toBeVisible();
+  cluster.setLimitsValid(true);
+  await expect(page.getByText("Narthex is healthy")).toBeVisible();
+});
+
 test("the editor completes and marks errors, and the first load is small", async ({ page, expectedErrors }) => {
   await open(page, "#/query");
   const editor = page.getByRole("textbox", { name: "PromQL expression" });

@@ -259,6 +259,14 @@ impl<'a> Round<'a> {
             let result = AssertUnwindSafe(pushed).catch_unwind().await;
             let result = result.unwrap_or_else(|_| Err(fault()));
             let process = before.or_else(|| process(&shared));
+            // Counted here, because the round does not look at responses that come after its quorum.
+            let metrics = &shared.metrics;
+            if result.is_ok() {
+                &metrics.successes
+            } else {
+                &metrics.failures
+            }
+            .inc();
             if let Ok(outcome) = &result {
                 ours.remember(&shared.catalog, side, &part, outcome);
             }
@@ -330,7 +338,6 @@ impl<'a> Round<'a> {
         };
         match outcome {
             Some(outcome) => {
-                self.shared.metrics.successes.inc();
                 if outcome.has_refused_series() {
                     self.note_refusal(node);
                 }
@@ -341,7 +348,6 @@ impl<'a> Round<'a> {
                 self.repeat_unknown(node, &outcome.unknown);
             }
             None => {
-                self.shared.metrics.failures.inc();
                 self.excluded[node as usize] = true;
                 if self.view.is_zoned {
                     self.lost.extend(series.iter().map(|series| (node, *series)));

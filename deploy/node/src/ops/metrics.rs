@@ -11,6 +11,7 @@ pub(crate) use ring::register_ring;
 pub(crate) use thanos::Component;
 
 use crate::{budget::BudgetMetrics, server::connections::ConnectionMetrics, settings::ServerSettings};
+use config::role::Role;
 use model::env::Env;
 use prometheus_client::{
     collector::Collector,
@@ -111,6 +112,13 @@ pub fn register(registry: &mut Registry, started_at_seconds: f64) {
         .get_or_create(&vec![("version".to_owned(), env!("CARGO_PKG_VERSION").to_owned())])
         .set(1);
     registry.register("narthex_build_info", "Constant 1, labelled by version", build);
+}
+
+/// Tells the alerts whether the compactor and the blocks of this process are those of a shared bucket.
+pub(crate) fn register_bucket(registry: &mut Registry, role: Role, settings: &ServerSettings) {
+    let is_embedded = role.ingests() && settings.objstore_config.is_none() && settings.objstore_config_file.is_none();
+    let help = "1 if this process keeps its bucket in its data directory";
+    registry.register("narthex_bucket_embedded", help, ConstGauge::new(i64::from(is_embedded)));
 }
 
 /// [`register`], and the metrics of the memory budget and the connections.

@@ -19,9 +19,9 @@ fn store(rig: &Rig, bucket: &Bucket, flag: &str) -> Result<Server> {
     rig.node("store", &[&bucket.flag, NO_CACHES[0], NO_CACHES[1], flag])
 }
 
-/// Sends instant and range queries for the first hour of [`history`].
-pub(super) fn keep_querying(rig: &Rig, querier: &Server) {
-    let start = history(2).start / 1000;
+/// Sends instant and range queries for the first hour of [`history`], `shift` seconds later.
+pub(super) fn keep_querying(rig: &Rig, querier: &Server, shift: i64) {
+    let start = history(2).start / 1000 + shift;
     let (query, end) = ("query=temperature&partial_response=false", start + 3600);
     rig.keep_getting(querier, &format!("/api/v1/query?{query}&time={end}"));
     let range = format!("/api/v1/query_range?{query}&start={start}&end={end}&step=60");
@@ -36,7 +36,7 @@ pub(super) fn bucket_outage(rig: &Rig) -> Result<()> {
         &[&grpc_flag("endpoint", &store), "--query.partial-response=false"],
     )?;
     let upper = rig.node("query", &[&grpc_flag("endpoint", &lower), NO_CACHES[2]])?;
-    keep_querying(rig, &upper);
+    keep_querying(rig, &upper, 0);
     rig.fires(
         "NarthexBucketSyncFailing NarthexBucketFailing NarthexStoreApiFailing NarthexQueriesFailing
         ThanosStoreBucketHighOperationFailures ThanosStoreGrpcErrorRate ThanosQueryGrpcServerErrorRate
@@ -49,14 +49,14 @@ pub(super) fn slow_bucket(rig: &Rig) -> Result<()> {
     let bucket = Bucket::with_blocks(rig, 2)?;
     let store = store(rig, &bucket, "--store.concurrency=1")?;
     let endpoint = grpc_flag("endpoint", &store);
-    let flags = [&endpoint, NO_CACHES[2], "--query.concurrency=2", "--query.timeout=10m"];
+    let flags = [&endpoint, NO_CACHES[2], "--query.concurrency=4", "--query.timeout=10m"];
     let querier = rig.node("query", &flags)?;
     let _delay = rig.fires(
         "NarthexBucketSlow NarthexStoreApiSlow NarthexQueriesSlow ThanosStoreSeriesGateLatencyHigh
         ThanosStoreObjstoreOperationLatencyHigh ThanosQueryOverload",
         || {
-            let delay = Delay::start(&store, "openat", 7, &[bucket.blocks()?[0].join("chunks/000001")])?;
-            keep_querying(rig, &querier);
+            let delay = Delay::start(&store, "openat", 3, &[bucket.blocks()?[0].join("chunks/000001")])?;
+            (0..4).for_each(|number| keep_querying(rig, &querier, number * 600));
             Ok(delay)
         },
     )?;

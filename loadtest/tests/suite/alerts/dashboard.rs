@@ -9,7 +9,7 @@ use super::{
     rules::{query_flag, rule_file},
 };
 use anyhow::{Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 const DASHBOARD: &str = include_str!("../../../../deploy/compose/config/grafana/narthex.json");
 
@@ -57,7 +57,7 @@ pub(super) fn healthy_cluster(rig: &Rig) -> Result<()> {
     let file = rule_file(rig, "{name: g, interval: 5s, rules: [{record: r, expr: vector(1)}]}")?;
     let ruler = rig.node("rule", &[&query_flag(&querier), &file])?;
     rig.keep_writing(&first);
-    keep_querying(rig, &querier);
+    keep_querying(rig, &querier, 0);
 
     rig.settle()?;
     eventually(|| check_dashboard(rig))?;
@@ -75,6 +75,31 @@ pub(super) fn healthy_cluster(rig: &Rig) -> Result<()> {
     let alerts = "ThanosQueryIsDown ThanosReceiveIsDown ThanosRuleIsDown ThanosSidecarIsDown ThanosStoreIsDown";
     rig.fires(alerts, || {
         drop([first, second, third, store, sidecar, querier, ruler]);
+        Ok(())
+    })
+}
+
+pub(super) fn ingesters_behind_a_router(rig: &Rig) -> Result<()> {
+    let ingesters = [
+        rig.node("receive", &[])?,
+        rig.node("receive", &[])?,
+        rig.node("receive", &[])?,
+    ];
+    let endpoints = ingesters.each_ref().map(|ingester| ingester.launch().grpc_address());
+    let ring = rig.file("ring.json", &json!([{"endpoints": endpoints}]).to_string())?;
+    let router = rig.node(
+        "receive",
+        &[&format!("--ring.file={ring}"), "--cluster.replication-factor=2"],
+    )?;
+    rig.keep_writing(&router);
+    rig.settle()?;
+    let (_, query) = queries()?
+        .into_iter()
+        .find(|(title, _)| title == "Active series")
+        .unwrap();
+    eventually(|| {
+        let counts = [rig.values("sum(narthex_ingest_series)")?, rig.values(&query)?];
+        ensure!(counts == [[120.0], [60.0]], "{counts:?}");
         Ok(())
     })
 }

@@ -12,7 +12,9 @@ use std::path::Path;
 pub(super) fn lost_endpoint(rig: &Rig) -> Result<()> {
     let receiver = rig.node("receive", &[])?;
     rig.keep_writing(&receiver);
-    let querier = rig.node("query", &[&grpc_flag("endpoint", &receiver), "--endpoint.interval=1s"])?;
+    let other = rig.node("receive", &[])?;
+    let endpoints = [&receiver, &other].map(|server| grpc_flag("endpoint", server));
+    let querier = rig.node("query", &[&endpoints[0], &endpoints[1], "--endpoint.interval=1s"])?;
     let group = "{name: g, interval: 1s, partial_response_strategy: warn, rules: [{alert: A, expr: m > 1}]}";
     let _ruler = rig.node("rule", &[&query_flag(&querier), &rule_file(rig, group)?])?;
     let alerts = "NarthexEndpointDown ThanosQueryGrpcClientErrorRate ThanosRuleHighRuleEvaluationWarnings";

@@ -100,6 +100,7 @@ impl Rig {
     /// A process that exports Thanos's metrics too.
     pub(super) fn launch(&self, role: &str, flags: &[&str]) -> Result<Launch> {
         let mut launch = Launch::narthex(&self.home()?)?.with("--compat.thanos");
+        launch.log.set_file_name(format!("{role}.log"));
         launch.arguments.insert(0, role.to_owned());
         launch.name = role.to_owned();
         if role == "compact" {

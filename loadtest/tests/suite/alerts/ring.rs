@@ -22,7 +22,13 @@ pub(super) fn founder(rig: &Rig, bucket: &Bucket, copies: usize) -> Result<Serve
 
 pub(super) fn joiner(rig: &Rig, bucket: &Bucket, founder: &Server) -> Result<Launch> {
     let join = grpc_flag("cluster.join", founder);
-    rig.launch("receive", &[&bucket.flag, &join, "--store.sync-interval=1s"])
+    let flags = [
+        &bucket.flag,
+        &join,
+        "--web.enable-admin-api",
+        "--store.sync-interval=1s",
+    ];
+    rig.launch("receive", &flags)
 }
 
 pub(super) fn wait_for_three_voters(rig: &Rig) -> Result<()> {
@@ -39,8 +45,7 @@ pub(super) fn lost_members(rig: &Rig) -> Result<()> {
     let third = rig.watch(joiner(rig, &bucket, &first)?.start()?)?;
     wait_for_three_voters(rig)?;
     rig.keep_writing(&first);
-    let alerts = "NarthexPeerUnreachable NarthexUnderReplicated ThanosReceiveHighForwardRequestFailures";
-    rig.fires(alerts, || third.kill())?;
+    rig.fires("NarthexPeerUnreachable NarthexUnderReplicated", || third.kill())?;
     rig.fires("NarthexNoWriteQuorum NarthexRingHasNoLeader", || second.kill())
 }
 
@@ -54,6 +59,11 @@ pub(super) fn member_with_full_disk(rig: &Rig) -> Result<()> {
     wait_for_three_voters(rig)?;
     let Launch { url, .. } = first.launch();
     ensure!(write(&first.launch().write_url(), "m", 0..10)?.status == 204);
+    rig.fires("ThanosReceiveHighForwardRequestFailures", || {
+        let url = first.launch().write_url();
+        disk.fill()
+            .inspect(|()| rig.repeat(move || write(&url, "large", 0..500)))
+    })?;
     rig.fires("NarthexConsensusStopped", || {
         // The last page of the consensus log still has room.
         (101..140).try_for_each(|weight| {
@@ -65,7 +75,9 @@ pub(super) fn member_with_full_disk(rig: &Rig) -> Result<()> {
     })?;
     rig.fires("NarthexDeletionFailing", || {
         disk.fill()?;
-        Ok(post(url, "/api/v1/admin/tsdb/delete_series?match[]=m", "").map(drop)?)
+        let response = post(url, "/api/v1/admin/tsdb/delete_series?match[]=m", "")?.text();
+        ensure!(response.contains("did not delete its copies"), "{response}");
+        Ok(())
     })
 }
 

@@ -126,9 +126,10 @@ pub(super) fn damaged_output(rig: &Rig) -> Result<()> {
     )?;
     let ruler = rig.watch(launch.start()?)?;
     let querier = rig.node("query", &[&grpc_flag("endpoint", &ruler), NO_CACHES[2]])?;
-    rig.keep_getting(&querier, "/api/v1/query?query=r[1h]");
+    rig.keep_getting(&querier, "/api/v1/query?query=r[1h]&partial_response=false");
     rig.fires("ThanosRuleGrpcErrorRate", || {
         post(&launch.url, "/api/v1/admin/cut", "")?;
+        ruler.kill()?;
         let mut pending = vec![launch.data.clone()];
         while let Some(path) = pending.pop() {
             if path.ends_with("chunks/000001") {
@@ -142,6 +143,7 @@ pub(super) fn damaged_output(rig: &Rig) -> Result<()> {
                     .map(|entry| entry.path()),
             );
         }
-        Ok(())
+        launch.start()
     })
+    .map(drop)
 }

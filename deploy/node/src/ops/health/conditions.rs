@@ -301,8 +301,9 @@ pub(crate) const CONDITIONS: &[Condition] = &[
     },
     Condition {
         name: "NarthexNoCompactor",
-        expr: "count(narthex_storage_gateway_blocks > 0)\n\
-            unless count(narthex_compact_standing_down == 0 or thanos_compact_halted)",
+        expr: "count(narthex_storage_gateway_blocks > 0 unless narthex_bucket_embedded == 1)\n\
+            unless count((narthex_compact_standing_down == 0 or thanos_compact_halted)\n\
+            unless narthex_bucket_embedded == 1)",
         hold: "2h",
         severity: Warning,
         overview: Never,
