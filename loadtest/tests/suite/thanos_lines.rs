@@ -154,7 +154,7 @@ fn a_query_without_a_tenant_reads_what_its_credentials_allow() -> Result<()> {
         ("step", "600"),
     ];
     let first = |headers: Pairs| {
-        anyhow::Ok(data(&frontend.launch.url, headers, "query_range", &range)?[0]["values"][0][1].take())
+        anyhow::Ok(data(&frontend.launch.url, headers, "query_range", &range)?[0]["values"][0][1].clone())
     };
     assert_eq!(first(&[all])?, Value::Null);
     send(&receiver.write, Some("west"), "orders", 5.0, &[now - 26 * HOUR_MS])?;

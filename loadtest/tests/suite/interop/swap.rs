@@ -271,7 +271,7 @@ impl Installation {
 
     fn value(&self, query: &str, at: i64) -> Result<Value> {
         let url = &self.nodes["querier"].launch.url;
-        Ok(data(url, &[], "query", &[("query", query), ("time", &seconds(at))])?[0]["value"][1].take())
+        Ok(data(url, &[], "query", &[("query", query), ("time", &seconds(at))])?[0]["value"][1].clone())
     }
 
     fn expect(&self, query: &str, at: i64, expected: &str) -> Result<()> {
