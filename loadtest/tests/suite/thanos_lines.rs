@@ -121,7 +121,8 @@ fn a_query_without_a_tenant_reads_what_its_credentials_allow() -> Result<()> {
     }
     let refused = data(&querier.launch.url, &[two, default], "query", &sum).unwrap_err();
     assert!(refused.to_string().starts_with("403"), "{refused}");
-    let labels = json!({"__name__": "orders", "receive_replica": "r0", "tenant_id": "north", "zones": "a,\"b"});
+    let labels =
+        json!({"__name__": "orders", "job": "shop", "receive_replica": "r0", "tenant_id": "north", "zones": "a,\"b"});
     expect(
         &querier,
         &[all, north],

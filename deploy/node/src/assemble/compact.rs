@@ -102,13 +102,17 @@ pub fn assemble_compactor(
     let about = "Narthex compacts a bucket.\n\nSee: /metrics, /api/v1/blocks\n";
     let shown = Shown::of(registry, settings);
     let router = blocks::routes(Some(store), settings.compactor(env)?, env)
-        .merge(Nodes::alone("compact", address, &shown, env, stop).http_routes())
-        .merge(process_routes(about, shown));
+        .merge(Nodes::alone("compact", address, &shown, env, stop).http_routes());
+    let has_data_api = settings.listeners.http_data_api;
+    let router = if has_data_api { router } else { Router::new() }.merge(process_routes(about, shown));
     let serves = Serves {
         bucket: true,
         ..Serves::default()
     };
-    let router = ui::attach(router, serves, settings.tenancy.default_tenant()?);
+    let router = match has_data_api {
+        true => ui::attach(router, serves, settings.tenancy.default_tenant()?),
+        false => router,
+    };
     let front = Front {
         router: tenancy::guard(router, &settings.tenancy, &web, env)?,
         writes: None,

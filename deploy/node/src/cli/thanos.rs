@@ -42,6 +42,9 @@ const SHORT_FLAGS: [(&str, &str); 5] = [
     ("-l", "--selector"),
 ];
 
+/// Native flags with a row, which applies only on a Thanos command line.
+const SHARED_FLAGS: [&str; 2] = ["label", "query.lookback-delta"];
+
 /// A native command line.
 #[derive(Default)]
 pub(super) struct Translated {
@@ -94,7 +97,9 @@ pub(super) fn translate(root: &Command, arguments: Vec<OsString>) -> Result<Tran
     };
     read_flags(&mut line, &words, |flag| row(flag).map(|(_, is_switch)| is_switch))?;
     line.is_thanos |= line.value("compat.thanos") == Some("true");
-    if !line.is_thanos && (line.given.iter()).all(|flag| flag.name == "label" || row(&flag.name).is_none()) {
+    if !line.is_thanos
+        && (line.given.iter()).all(|flag| SHARED_FLAGS.contains(&&*flag.name) || row(&flag.name).is_none())
+    {
         let words = path.iter().chain(&words).map(OsString::from);
         return Ok(Translated {
             arguments: arguments[..1].iter().cloned().chain(words).collect(),

@@ -52,6 +52,7 @@ pub(crate) fn uses(tool: &str, flag: &str) -> bool {
                     "log.",
                     "memory.limit",
                     "http.address",
+                    "http.data-api",
                     "web.config.file",
                     "web.route-prefix",
                     "web.external-url",

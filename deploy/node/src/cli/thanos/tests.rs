@@ -70,6 +70,8 @@ fn flags_are_translated() {
         ("compact --deduplication.func=gaps --deduplication.replica-label=r", "compact --deduplication.func=gaps --deduplication.replica-label=r".into()),
         ("query --query.enforce-tenancy --deduplication.func=chain --query.metadata.default-time-range=1h", format!("query --compat.enforce-tenancy=true --query.dedup=gaps --compat.lookup-range=1h {ANY}")),
         ("query-frontend --query-frontend.org-id-header=X-User --http.address=:1", "query-frontend --http.address=:1 --query-range.align-range-with-step=true --compat.lookup-range=24h".into()),
+        ("query --query.max-concurrent=0 --query.lookback-delta=0s", format!("query {ANY}")),
+        ("compact --web.disable", "compact --http.data-api=false --http.address=0.0.0.0:10902".into()),
         ("tools bucket --objstore.config-file b ls -o wide", "tools bucket ls --objstore.config-file=b --output=table".into()),
         ("tools bucket rewrite --id=01MASTC0JKGJ9H1CPTP6675MBX --no-dry-run --delete-blocks", "tools bucket rewrite --id=01MASTC0JKGJ9H1CPTP6675MBX --no-dry-run --rewrite.semantics=thanos".into()),
         ("tools bucket replicate --objstore-to.config=b --single-run --compaction-min=3", "tools bucket replicate --objstore-to.config=b --compaction=3 --compaction=4".into()),

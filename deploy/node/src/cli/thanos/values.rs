@@ -310,3 +310,18 @@ pub(super) fn cleanup_delay(line: &mut Line, flag: &Flag) -> Result<()> {
     line.unnecessary(flag, REASON);
     Ok(())
 }
+
+pub(super) fn lookback(line: &mut Line, flag: &Flag) -> Result<()> {
+    if !(line.is_thanos && (flag.value.is_empty() || is_zero(&flag.value))) {
+        line.set(&flag.name, &flag.value);
+    }
+    Ok(())
+}
+
+/// It keeps the list of blocks, and so of tenants, from those who can reach the port.
+pub(super) fn disable_web(line: &mut Line, flag: &Flag) -> Result<()> {
+    if flag.value == "true" && !line.is_set("http.data-api") {
+        line.set("http.data-api", "false");
+    }
+    Ok(())
+}
