@@ -47,7 +47,9 @@ enum Change {
     None,
     /// This one, on the tenant label, is added.
     Within(Result<Matcher, SelectError>),
-    /// The same, and the tenant label is neither shown nor matched.
+    /// This one replaces all on the tenant label, as with Thanos's `--query.enforce-tenancy`.
+    Enforced(Matcher),
+    /// This one is added, and the tenant label is neither shown nor matched.
     Hiding(Result<Matcher, SelectError>),
     /// Those on these labels are decided here. Series do not get the labels.
     Selector(Labels),
@@ -70,7 +72,10 @@ impl Narrowed {
     ) -> Self {
         Self {
             inner: source.tenant_at(&Tenant::all(), resolution),
-            change: Change::Within(tenant_matcher(TENANT_LABEL, tenants, unlabelled)),
+            change: match (tenants, unlabelled) {
+                ([tenant], None) => Change::Enforced(Matcher::equal(TENANT_LABEL, tenant.as_str())),
+                _ => Change::Within(tenant_matcher(TENANT_LABEL, tenants, unlabelled)),
+            },
             metadata: tenants.iter().map(|tenant| source.tenant(tenant)).collect(),
         }
     }
@@ -107,6 +112,10 @@ impl Narrowed {
         match &self.change {
             Change::None => {}
             Change::Within(own) => matchers.push(own.clone()?),
+            Change::Enforced(own) => {
+                matchers.retain(|matcher| matcher.name != own.name);
+                matchers.push(own.clone());
+            }
             Change::Hiding(own) => {
                 let hidden = Vec::from_iter(matchers.extract_if(.., |matcher| *matcher.name == *TENANT_LABEL));
                 if !hidden.iter().all(Matcher::matches_empty) {

@@ -136,6 +136,8 @@ fn a_query_without_a_tenant_reads_what_its_credentials_allow() -> Result<()> {
         &[("query", "orders{tenant_id=\"south\"}")],
         json!([]),
     )?;
+    let foreign = [("query", "sum(orders{tenant_id=\"south\"})")];
+    expect(&enforcing, &[north], &foreign, json!([[{}, "10"]]))?;
     let only_store = format!("{{__address__=\"{}\"}}", store.grpc);
     expect(
         &querier,
