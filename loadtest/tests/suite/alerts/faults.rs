@@ -127,8 +127,9 @@ pub(super) fn history(hours: i64) -> History {
     }
 }
 
-/// Overwrites a file of a block with as many zeros.
+/// Overwrites a file of a block with zeros, except for its header.
 pub(super) fn erase(file: &Path) -> Result<()> {
-    let zeros = vec![0; fs::metadata(file)?.len() as usize];
-    Ok(fs::write(file, zeros)?)
+    let mut bytes = fs::read(file)?;
+    bytes[8..].fill(0);
+    Ok(fs::write(file, bytes)?)
 }
