@@ -117,7 +117,7 @@ impl Installation {
         let receivers = ["receiver 0", "receiver 1"].map(|name| nodes[name].grpc.clone());
         let ring = nodes["store"].file("ring.json", json!([{"endpoints": receivers}]))?;
         let total = format!("sum by (tenant_id, site) (orders @ {})", seconds(recent));
-        let rules = json!([{"record": "orders:sum", "expr": total}, {"alert": "Busy", "expr": total, "labels": {"team": "shop"}}]);
+        let rules = json!([{"record": "orders:sum", "expr": total}, {"record": "orders:all", "expr": format!("sum({total})")}, {"alert": "Busy", "expr": total, "labels": {"team": "shop"}}]);
         let rules = nodes["ruler"].file(
             "rules.yml",
             json!({"groups": [{"name": "shop", "interval": "1s", "rules": rules}]}),
@@ -362,7 +362,7 @@ impl Installation {
                 self.recent,
             ),
             instant("history", self.old + HOUR_MS),
-            instant("orders:sum", self.ruled),
+            instant("orders:all", self.ruled),
             (
                 "query_range",
                 with(history, "query", "sum by (tenant_id) (sum_over_time(orders[1h]))"),
@@ -371,8 +371,10 @@ impl Installation {
             ("label/tenant_id/values", everything.clone()),
             ("label/__name__/values", everything.clone()),
         ];
-        // A native querier hides the copy labels of Narthex's components once no Thanos component shows them.
+        // A native querier hides the copy labels of Narthex's components once no Thanos component shows them. From a
+        // Thanos store gateway, it takes the series label `tenant_id` for the tenant (docs/labels.md).
         if server != "native querier" {
+            requests.push(instant("orders:sum", self.ruled));
             let copies = requests
                 .iter()
                 .map(|(route, parameters)| (*route, with(parameters.clone(), "dedup", "false")));
