@@ -29,6 +29,7 @@ fn start(
         labels,
         blocks,
         peers,
+        ..LocalData::default()
     };
     gateway.set_local_data(move |_, _| Some(local.clone()));
     gateway.expect_sync_every(Duration::from_secs(60));
