@@ -34,6 +34,7 @@ async fn source(servers: usize, respond: fn(usize, &str) -> (u16, String)) -> Re
     RemoteQuery {
         servers: RwLock::new(servers.collect()),
         preferred: 0.into(),
+        partial_results: Counter::default(),
         default_tenant: Tenant::default(),
         quota: Quota::new(env.memory(), Consumer::Reads, 0),
     }
