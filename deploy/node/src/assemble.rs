@@ -142,6 +142,7 @@ pub async fn assemble_on_bucket(
         book.follow_file(path.clone(), &files)?;
     }
     let (security, authenticates) = grpc_tls::open(role, settings, &files)?;
+    let security = capnproto::adapt_dialling(security, &settings.capnproto, addresses.grpc.port());
     warn_if_exposed(
         "gRPC",
         addresses.grpc,

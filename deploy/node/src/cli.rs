@@ -12,7 +12,7 @@ use crate::{
     assemble, budget, env, memory,
     ops::{banner, traces},
     server,
-    settings::{self, ServerSettings},
+    settings::{self, ServerSettings, ring::CAPNPROTO_PORT},
     tools::{self, compact::Compact, maintenance::Maintenance},
 };
 use anyhow::{Context, anyhow};
@@ -173,12 +173,28 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
             return start_tool()?.block_on(async { check_config(role, &file) });
         }
     };
-    arguments.warnings.extend(settings.tracing.load()?);
-    let traces = traces::Export::start(&settings.tracing)?;
+    let traces = start_tracing(&mut settings, &mut arguments.warnings)?;
     banner::start_logging_with(&settings, traces.as_ref())?;
     let settings = effective(role, settings, &arguments);
     drop(arguments);
     serve(role, settings)
+}
+
+/// On a Thanos command line, an unusable tracing configuration costs only the traces: 0.1.0 did not read it.
+fn start_tracing(settings: &mut ServerSettings, warnings: &mut Vec<String>) -> anyhow::Result<Option<traces::Export>> {
+    let is_optional = settings.is_thanos() && !settings.tracing.is_on();
+    let started = settings.tracing.load().and_then(|notes| {
+        warnings.extend(notes);
+        traces::Export::start(&settings.tracing)
+    });
+    match started {
+        Err(error) if is_optional => {
+            warnings.push(format!("no traces are sent: {error:#}"));
+            settings.tracing.tracing_endpoint = None;
+            Ok(None)
+        }
+        started => started,
+    }
 }
 
 fn warn(warnings: &[String]) {
@@ -337,20 +353,26 @@ async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyho
     Ok(ExitCode::SUCCESS)
 }
 
-/// A Thanos receiver always listens on port 19391, since its routers choose the protocol. That port has no TLS, so it is
-/// not opened unasked beside a gRPC listener that has.
+/// A Thanos receiver always listens on port 19391, since its routers choose the protocol. That port has neither
+/// TLS nor authentication, so it is not opened unasked beside a listener that may have them.
 fn listen_for_capnproto(role: Role, settings: &ServerSettings) -> anyhow::Result<Option<TcpListener>> {
     const FLAG: &str = "--cluster.capnproto-address";
-    let is_default = role == Role::Receive && settings.is_thanos() && settings.tenancy.grpc_config_file.is_none();
-    match settings.capnproto.cluster_capnproto_address {
-        Some(address) if role.ingests() => listen(address, FLAG).map(Some),
-        None if is_default => {
-            let listener = listen((settings.grpc_address.ip(), 19391).into(), FLAG);
-            Ok(listener
-                .inspect_err(|error| tracing::warn!("Cap'n Proto replication is not accepted: {error}"))
-                .ok())
+    let is_required = settings.capnproto.cluster_capnproto_peers;
+    let protections = [
+        &settings.tenancy.grpc_config_file,
+        &settings.tenancy.web_config_file,
+        &settings.listeners.remote_write_web_config_file,
+    ];
+    let is_default = role == Role::Receive && settings.is_thanos() && protections.iter().all(|file| file.is_none());
+    let default = (is_required || is_default).then(|| (settings.grpc_address.ip(), CAPNPROTO_PORT).into());
+    let address = settings.capnproto.cluster_capnproto_address.or(default);
+    match address.filter(|_| role.ingests()).map(|address| listen(address, FLAG)) {
+        // A line that replicates by gRPC does not depend on the port.
+        Some(Err(error)) if settings.is_thanos() && !is_required => {
+            tracing::warn!("Cap'n Proto replication is not accepted: {error}");
+            Ok(None)
         }
-        _ => Ok(None),
+        listener => listener.transpose(),
     }
 }
 

@@ -170,6 +170,84 @@ fn each_endpoint_has_its_own_tls_and_verification_can_be_skipped() -> Result<()>
 }
 
 #[test]
+fn capnproto_lines_reach_their_peers_by_grpc_and_verify_what_they_can() -> Result<()> {
+    const CAPNPROTO: &str = "--receive.replication-protocol=capnproto";
+    if !installed("Cap'n Proto lines with TLS", &["/usr/bin/openssl"]) {
+        return Ok(());
+    }
+    let authorities = [tempfile::tempdir()?, tempfile::tempdir()?];
+    for dir in &authorities {
+        certificates(dir.path())?;
+    }
+    let tls = |launch: Launch, own: usize, trusted: Option<usize>| {
+        let flag = |name: &str, index: usize, file: &str| {
+            format!(
+                "--grpc-server-tls-{name}={}",
+                authorities[index].path().join(file).display()
+            )
+        };
+        let launch = launch
+            .with(&flag("cert", own, "node.pem"))
+            .with(&flag("key", own, "node.key"));
+        trusted
+            .into_iter()
+            .fold(launch, |launch, index| launch.with(&flag("client-ca", index, "ca.pem")))
+    };
+    // For the ingester and the router: the authority of its certificate, and the one that it trusts.
+    for (ingester_tls, router_tls, status) in [
+        (None, None, 204),
+        (Some((0, None)), None, 204),
+        (Some((0, Some(0))), Some((0, Some(0))), 204),
+        (Some((1, Some(0))), Some((0, Some(0))), 503),
+    ] {
+        let ((ingester, grpc, _dir), (mut router, _, _router_dir)) = (receive()?, receive()?);
+        // The hashring names a Cap'n Proto port, and a host that the certificate lacks. Pods share their ports.
+        router.arguments.retain(|flag| !flag.starts_with("--grpc-address="));
+        let router = (router.with(&format!("--grpc-address={}", grpc.replace("127.0.0.1", "127.0.0.2"))))
+            .with(r#"--receive.hashrings=[{"endpoints": ["localhost:19391"]}]"#)
+            .with(CAPNPROTO);
+        let [_ingester, router] = [(ingester, ingester_tls), (router, router_tls)].map(|(launch, files)| match files {
+            Some((own, trusted)) => tls(launch, own, trusted).start(),
+            None => launch.start(),
+        });
+        let router = router?;
+        eventually(|| Ok(ensure!(push(&router, "routed")? == status, "{}", router.log())))?;
+        eventually(|| {
+            Ok(ensure!(
+                router.log().contains("not trusted") == (status == 503),
+                "{}",
+                router.log()
+            ))
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn flags_that_the_release_ignored_do_not_stop_the_start() -> Result<()> {
+    let taken = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let (mut launch, _, _dir) = receive()?;
+    launch
+        .arguments
+        .retain(|flag| !flag.starts_with("--receive.capnproto-address="));
+    let launch = (launch.with(&format!("--receive.capnproto-address={}", taken.local_addr()?)))
+        .with("--tracing.config={type: OTLP}");
+    let log = launch.start()?.log();
+    assert!(
+        log.contains("is not accepted") && log.contains("no traces are sent"),
+        "{log}"
+    );
+    let log = launch
+        .clone()
+        .with("--tracing.endpoint=http://127.0.0.1:1")
+        .start()?
+        .log();
+    assert!(log.contains("--tracing.endpoint takes precedence"), "{log}");
+    assert!(launch.with("--receive.replication-protocol=capnproto").start().is_err());
+    Ok(())
+}
+
+#[test]
 fn traces_go_to_the_otlp_receiver_of_the_tracing_configuration() -> Result<()> {
     use formats::otlp::{Message as _, messages::collector::trace::v1::ExportTraceServiceRequest};
     let runtime = tokio::runtime::Runtime::new()?;

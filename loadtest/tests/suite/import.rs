@@ -12,7 +12,7 @@ use loadtest::{
 use serde_json::json;
 use std::{
     collections::BTreeMap,
-    os::unix::fs::{MetadataExt as _, chown},
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown},
     path::{Path, PathBuf},
     process::Command,
 };
@@ -169,8 +169,16 @@ fn the_last_hours_continue_the_series_of_a_sidecar_in_files_that_the_service_own
     }
     let blocks = std::fs::read_dir(&bucket)?.flatten().map(|entry| entry.path());
     let new = blocks.filter(|block| block.join("index").exists() && !path.starts_with(block));
-    let owners: Vec<_> = new.map(|block| block.join("index").metadata().unwrap().uid()).collect();
-    assert_eq!(owners, [narthex.data.metadata()?.uid()]);
+    let [new] = &Vec::from_iter(new)[..] else {
+        anyhow::bail!("expected one new block");
+    };
+    assert_eq!(new.join("index").metadata()?.uid(), narthex.data.metadata()?.uid());
+    // A wider range would overlap the sidecar's block, which halts Thanos's compactor.
+    let meta: serde_json::Value = serde_json::from_slice(&std::fs::read(new.join("meta.json"))?)?;
+    assert_eq!(
+        [&meta["minTime"], &meta["maxTime"]],
+        [begin + MINUTE, begin + MINUTE + 1]
+    );
     let series = (
         r#"["logins", "r", "a"]"#.to_owned(),
         vec![(begin, 9.0), (begin + MINUTE, 1.0)],
@@ -186,6 +194,9 @@ fn a_stray_timestamp_costs_one_block_and_a_missing_segment_is_reported() -> Resu
     }
     let (dir, service) = (tempfile::tempdir()?, tempfile::tempdir()?);
     let ((source, begin), narthex) = (prometheus(dir.path())?, Launch::narthex(service.path())?);
+    // As Kubernetes mounts a volume: the service writes through the group.
+    std::fs::create_dir_all(&narthex.data)?;
+    std::fs::set_permissions(&narthex.data, std::fs::Permissions::from_mode(0o2775))?;
     for at in [begin / 1000, begin] {
         let server = source.start()?;
         push(&server, "a", [at], 1.0)?;
@@ -193,6 +204,8 @@ fn a_stray_timestamp_costs_one_block_and_a_missing_segment_is_reported() -> Resu
     }
     let (code, output) = import(&source, &narthex)?;
     assert!(code == 0 && output.contains("2 blocks are in"), "{output}");
+    let bucket = narthex.data.join("bucket").metadata()?;
+    assert!(bucket.uid() != 0 || bucket.mode() & 0o070 == 0o070, "{bucket:?}");
     std::fs::remove_file(source.data.join("wal/00000000"))?;
     let (code, output) = import(&source, &narthex)?;
     assert!(code == 1 && output.contains("segment 00000000 is missing"), "{output}");

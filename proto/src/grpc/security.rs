@@ -71,9 +71,18 @@ pub struct ClientKeys {
     pub server_name: Option<String>,
 }
 
+/// How to find the gRPC listener of peers that were configured for another, unprotected protocol.
+struct Substitution {
+    /// Ports of that protocol.
+    ports: Vec<u16>,
+    grpc_port: u16,
+    /// Tried before plain text, if there are no client keys.
+    tls: Arc<ClientConfig>,
+}
+
 /// How connections between nodes are secured. Clones share it.
 #[derive(Clone, Default)]
-pub struct Security(Arc<RwLock<Keys>>);
+pub struct Security(Arc<RwLock<Keys>>, Option<Arc<Substitution>>);
 
 impl fmt::Debug for Security {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -87,6 +96,13 @@ impl Security {
     /// Connections that come about from now on use these keys.
     pub fn set(&self, keys: Keys) {
         *self.0.write() = keys;
+    }
+
+    /// For peers that were configured for an unprotected protocol on one of `ports`: `grpc_port` is dialled instead.
+    /// Nothing says whether it has TLS, so a client without keys tries `tls` first, and then plain text.
+    #[must_use]
+    pub fn replacing_protocol(self, ports: Vec<u16>, grpc_port: u16, tls: Arc<ClientConfig>) -> Self {
+        Self(self.0, Some(Arc::new(Substitution { ports, grpc_port, tls })))
     }
 
     /// Dials the host and port of an URI.
@@ -103,16 +119,29 @@ impl Security {
     async fn dial(&self, uri: &Uri) -> io::Result<Connection> {
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let port = uri.port_u16().unwrap_or_default();
+        let replaced = self
+            .1
+            .as_ref()
+            .filter(|substitution| substitution.ports.contains(&port));
+        let port = replaced.map_or(port, |substitution| substitution.grpc_port);
         if let Some(dial) = network::installed() {
             if self.0.read().client.is_some() {
                 return Err(io::Error::other("the replacement network has no TLS"));
             }
             return dial(host, port).await.map(Connection::Other);
         }
-        let stream = TcpStream::connect((host.as_str(), port)).await?;
-        stream.set_nodelay(true)?;
-        let Some(ClientKeys { config, server_name }) = self.0.read().client.clone() else {
-            return Ok(Connection::Plain(stream));
+        let stream = connect(&host, port).await?;
+        let client = self.0.read().client.clone();
+        let Some(ClientKeys { config, server_name }) = client else {
+            let (Some(substitution), Ok(name)) = (&self.1, ServerName::try_from(host.clone())) else {
+                return Ok(Connection::Plain(stream));
+            };
+            return Ok(
+                match TlsConnector::from(substitution.tls.clone()).connect(name, stream).await {
+                    Ok(stream) => Connection::Tls(Box::new(stream.into())),
+                    Err(_) => Connection::Plain(connect(&host, port).await?),
+                },
+            );
         };
         let name = ServerName::try_from(server_name.unwrap_or(host));
         let name = name.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
@@ -141,6 +170,12 @@ impl Security {
         let shaken = shaken.buffer_unordered(HANDSHAKES_MAX);
         shaken.flat_map(stream::iter)
     }
+}
+
+async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect((host, port)).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
 }
 
 /// Agrees with a caller on keys; `None` when that cannot be.

@@ -235,7 +235,11 @@ impl Import<'_> {
         let mut symbols = BTreeSet::new();
         series.keys().for_each(|labels| add_symbols(&mut symbols, labels));
         let series: Vec<_> = series.into_iter().collect();
-        let meta = self.meta(new_ulid(range.min, &series), range.min, range.max.saturating_add(1));
+        // The whole window would overlap the next block of these labels, and Thanos's compactor halts on that.
+        let chunks = || series.iter().flat_map(|(_, chunks)| chunks);
+        let oldest = chunks().map(|chunk| chunk.min_time).min().unwrap_or(range.min);
+        let newest = chunks().map(|chunk| chunk.max_time).max().unwrap_or(range.max);
+        let meta = self.meta(new_ulid(range.min, &series), oldest, newest.saturating_add(1));
         let mut writer = BlockWriter::create(Arc::clone(&self.fs), self.folder, meta, symbols)?;
         for (labels, chunks) in &series {
             writer.add_series(labels, chunks)?;

@@ -1,10 +1,32 @@
-//! Wiring of the listener for Cap'n Proto replication.
+//! Wiring for Thanos receivers that replicate with Cap'n Proto: the listener, and how they are dialled.
 
 use super::{Assembly, warn_if_exposed};
+use crate::settings::ring::{CAPNPROTO_PORT, CapnprotoSettings};
 use anyhow::Context as _;
 use model::env::Env;
+use proto::grpc::security::Security;
+use std::sync::Arc;
 use tokio::{net::TcpListener, runtime::Handle};
 use tokio_util::sync::CancellationToken;
+
+/// With Cap'n Proto, Thanos ignores the port of a hashring's address and whether gRPC has TLS. Narthex sends by gRPC, so
+/// it assumes that peers use its own port.
+pub(super) fn adapt_dialling(security: Security, settings: &CapnprotoSettings, grpc_port: u16) -> Security {
+    if !settings.cluster_capnproto_peers {
+        return security;
+    }
+    let own = settings.cluster_capnproto_address.map(|address| address.port());
+    let mut tls = rustls::ClientConfig::builder()
+        .dangerous()
+        .with_custom_certificate_verifier(objstore::accept_any_server())
+        .with_no_client_auth();
+    tls.alpn_protocols = vec![b"h2".to_vec()];
+    security.replacing_protocol(
+        own.into_iter().chain([CAPNPROTO_PORT]).collect(),
+        grpc_port,
+        Arc::new(tls),
+    )
+}
 
 impl Assembly {
     /// Accepts copies from Thanos receivers until `stop`. Call it inside the runtime.

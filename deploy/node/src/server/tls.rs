@@ -4,11 +4,13 @@
 
 pub(crate) mod certificate;
 mod allowed_sans;
+mod any_name;
 mod protections;
 
 pub(crate) use protections::Protections;
 
 use allowed_sans::AllowedSans;
+use any_name::AnyName;
 use anyhow::{Context, anyhow, bail, ensure};
 use config::{Secret, reload};
 use model::env::Env;
@@ -84,6 +86,8 @@ pub struct ClientTls {
     /// Whether the system's authorities are trusted when none is given.
     system_roots: bool,
     insecure_skip_verify: bool,
+    /// Whether only the authority of a server's certificate is verified.
+    ignore_server_name: bool,
 }
 
 /// `text` after a comment line with a digest of the files that it names, so that a change of any is seen. The text
@@ -210,11 +214,12 @@ impl ClientTls {
             .authorities("ca", (&self.ca, &self.ca_file))?
             .unwrap_or_else(RootCertStore::empty);
         if roots.is_empty() {
+            ensure!(!self.ignore_server_name, "ignore_server_name needs a ca_file");
             ensure!(self.system_roots || self.insecure_skip_verify, "ca_file is missing");
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
         let versions = versions(self.min_version, self.max_version)?;
-        let builder = ClientConfig::builder_with_protocol_versions(&versions).with_root_certificates(roots);
+        let builder = ClientConfig::builder_with_protocol_versions(&versions).with_root_certificates(roots.clone());
         let mut config = match pem.identity((&self.cert, &self.cert_file), (&self.key, &self.key_file))? {
             None => builder.with_no_client_auth(),
             Some((certificates, key)) => builder
@@ -226,6 +231,11 @@ impl ClientTls {
             config
                 .dangerous()
                 .set_certificate_verifier(objstore::accept_any_server());
+        } else if self.ignore_server_name {
+            let algorithms = config.crypto_provider().signature_verification_algorithms;
+            config
+                .dangerous()
+                .set_certificate_verifier(Arc::new(AnyName { roots, algorithms }));
         }
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(config)

@@ -19,13 +19,8 @@ pub struct TracingSettings {
     #[arg(long = "tracing.sample-ratio", env = "NARTHEX_TRACING_SAMPLE_RATIO", value_name = "RATIO", default_value_t = 1.0, value_parser = ratio)]
     pub tracing_sample_ratio: f64,
 
-    /// Thanos's tracing configuration, of the type OTLP; it replaces the other tracing flags
-    #[arg(
-        long = "tracing.file",
-        env = "NARTHEX_TRACING_FILE",
-        value_name = "FILE",
-        conflicts_with = "tracing_endpoint"
-    )]
+    /// Thanos's tracing configuration, of the type OTLP, in place of the other tracing flags
+    #[arg(long = "tracing.file", env = "NARTHEX_TRACING_FILE", value_name = "FILE")]
     pub tracing_file: Option<PathBuf>,
 
     /// What only that file can set.
@@ -54,6 +49,11 @@ impl TracingSettings {
         let Some(path) = &self.tracing_file else {
             return Ok(Vec::new());
         };
+        if self.is_on() {
+            return Ok(vec![
+                "the tracing configuration is not read: --tracing.endpoint takes precedence".to_owned(),
+            ]);
+        }
         let text = config::read_stream(path).context("the tracing configuration")?;
         self.read(&text).context("the tracing configuration")
     }

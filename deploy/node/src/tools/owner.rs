@@ -2,6 +2,7 @@
 
 use clap::ArgMatches;
 use config::Node;
+use rustix::{fs::Mode, process::umask};
 use std::{
     ffi::c_int,
     io,
@@ -17,8 +18,13 @@ pub(crate) fn adopt(command: &clap::Command, matches: &ArgMatches) -> Option<Str
     let (dir, user, group) = directories(command, matches).into_iter().find_map(|dir| {
         let dir = std::path::absolute(dir).ok()?;
         let found = dir.ancestors().find_map(|dir| dir.metadata().ok())?;
-        (found.uid() != 0).then(|| (dir, found.uid(), found.gid()))
+        // Kubernetes leaves a volume to root, and lets the service write through the group.
+        let is_shared = found.mode() & 0o022 == 0o020;
+        (found.uid() != 0 || is_shared).then(|| (dir, found.uid(), found.gid()))
     })?;
+    if user == 0 {
+        umask(umask(Mode::RWXO) - Mode::RWXG);
+    }
     let error = create_files_as(user, group).err()?;
     Some(format!(
         "cannot create files as user {user}, the owner of {dir}: {error}; run `chown -R {user}:{group} {dir}` afterwards",

@@ -37,7 +37,6 @@ const UNBOUNDED_TIME: &[&str] = &["0000-01-01T00:00:00Z", "9999-12-31T23:59:59Z"
 
 pub(super) const GRPC_TLS: &str = "grpc.config.file";
 pub(super) const WRITE_TLS: &str = "remote-write.web-config-file";
-pub(super) const CAPNPROTO: &str = "cluster.capnproto-address";
 pub(super) const SERVER: &str = "tls_server_config";
 pub(super) const CLIENT: &str = "tls_config";
 
@@ -93,8 +92,8 @@ pub(super) const ROWS: &[Row] = &[
     Row("receive", "receive.split-tenant-label-name", Rename("tenant.series-label")),
     Row("receive query", "receive.tenant-label-name query.tenant-label-name", Refuse(&["tenant_id"], "the label is always tenant_id; relabel the blocks with `tools bucket upload-blocks --label`")),
     Row("receive", "receive.replica-header", Refuse(&["THANOS-REPLICA"], "replicas are forwarded over gRPC, without a header; remove the flag")),
-    Row("receive", "receive.replication-protocol", Refuse(&["protobuf", "capnproto"], "both are accepted from peers, and copies are sent by gRPC")),
-    Row("receive", "receive.capnproto-address", Rename(CAPNPROTO)),
+    Row("receive", "receive.replication-protocol", Custom("`capnproto` is `--cluster.capnproto-peers`; copies are always sent by gRPC", values::read_elsewhere)),
+    Row("receive", "receive.capnproto-address", Custom("`--cluster.capnproto-address`; beside client certificates, only if the protocol is `capnproto`", values::read_elsewhere)),
     Row("receive", "receive.relabel-config-file", Rename("write.relabel-config-file")),
     Row("receive", "receive.relabel-config", Inline("write.relabel-config-file")),
     Row("receive", "receive.limits-config-file", Rename("limits.file")),

@@ -141,17 +141,32 @@ fn client_certificates_cannot_be_bypassed() {
 
 #[test]
 fn a_receiver_with_a_tls_listener_dials_as_securely_as_thanos() {
-    for (flags, is_plain, skips, has_capnproto) in [
-        ("", true, None, false),
-        ("--remote-write.client-tls-secure", false, Some(false), false),
-        ("--receive.replication-protocol=capnproto", false, Some(true), true),
+    let receive = |flags: &[&str]| {
+        let common = "receive --grpc-server-tls-cert=/c --receive.hashrings-file=h --receive.capnproto-address=[::1]:1";
+        let line = native(&[&[common], flags].concat().join(" "));
+        (file(&line, "--grpc.config.file="), line.contains("capnproto-address"))
+    };
+    let (mutual, capnproto) = (
+        "--grpc-server-tls-client-ca=/a",
+        "--receive.replication-protocol=capnproto",
+    );
+    for (flags, is_plain, is_open) in [
+        (&[][..], true, true),
+        (&["--remote-write.client-tls-secure"], false, true),
+        (&[capnproto], true, true),
+        (&[mutual], true, false),
+        (&[mutual, "--cluster.capnproto-address=[::1]:2"], true, true),
+        (&[mutual, capnproto], false, true),
     ] {
-        let line = native(format!("receive --grpc-server-tls-cert=/c --receive.hashrings-file=h {flags}").trim());
-        let config = file(&line, "--grpc.config.file=");
-        assert_eq!(config["plain_text_client"], is_plain, "{flags}");
-        assert_eq!(config["tls_config"]["insecure_skip_verify"].as_bool(), skips, "{flags}");
-        assert_eq!(line.contains("capnproto-address"), has_capnproto, "{flags}");
+        let (config, has_port) = receive(flags);
+        assert_eq!(
+            (&config["plain_text_client"], has_port),
+            (&json!(is_plain), is_open),
+            "{flags:?}"
+        );
+        assert_ne!(config["tls_config"]["insecure_skip_verify"], true, "{flags:?}");
     }
+    assert_eq!(receive(&[mutual, capnproto]).0["tls_config"]["ca_file"], "/a");
 }
 
 #[test]

@@ -2,9 +2,9 @@
 
 use super::{
     line::Line,
-    table::{CAPNPROTO, CLIENT, GRPC_TLS, SERVER, WRITE_TLS},
+    table::{CLIENT, GRPC_TLS, SERVER, WRITE_TLS},
 };
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -38,7 +38,8 @@ impl Sections {
         let (grpc, write) = (self.server(GRPC_TLS), self.server(WRITE_TLS));
         let mut client = self.0.remove(&(GRPC_TLS, CLIENT)).map(with_min_version);
         let is_receiver = line.name == "receive";
-        let is_capnproto = line.value("receive.replication-protocol") == Some("capnproto");
+        let authenticating = grpc.as_ref().filter(|server| server["client_ca_file"].is_string());
+        let is_capnproto = is_receiver && capnproto(line, authenticating.is_some() || line.is_set(GRPC_TLS))?;
         if line.value("remote-write.client-tls-secure") == Some("true") {
             let client = client.get_or_insert_with(|| with_min_version(json!({})));
             client["system_roots"] = true.into();
@@ -48,9 +49,13 @@ impl Sections {
                 client.is_none(),
                 "the --remote-write.client-* flags need --remote-write.client-tls-secure"
             );
-            // Cap'n Proto reaches peers whose gRPC port has TLS, without verifying them. Here gRPC takes its place.
-            client = grpc.as_ref().filter(|_| is_capnproto).map(|server| {
-                json!({"cert_file": server["cert_file"], "key_file": server["key_file"], "insecure_skip_verify": true})
+            // gRPC takes the place of Cap'n Proto, which needs no client settings. Charts give all receivers one
+            // certificate from the clients' authority, without the names of their pods.
+            client = authenticating.filter(|_| is_capnproto).map(|server| {
+                json!({
+                    "cert_file": server["cert_file"], "key_file": server["key_file"],
+                    "ca_file": server["client_ca_file"], "ignore_server_name": true,
+                })
             });
         }
         if client.is_some() || grpc.is_some() {
@@ -61,10 +66,6 @@ impl Sections {
             )?;
         }
         endpoint_defaults(line)?;
-        // Cap'n Proto has no TLS, so beside a listener with TLS it is served only where the line asks for it.
-        if is_capnproto && grpc.is_some() && !line.is_set(CAPNPROTO) {
-            line.set(CAPNPROTO, "0.0.0.0:19391");
-        }
         // In Thanos, --http.config does not cover the remote write listener.
         if write.is_some() || (is_receiver && line.value("http.config").is_some() && !line.is_set(WRITE_TLS)) {
             ensure!(
@@ -83,6 +84,38 @@ impl Sections {
         }
         Ok(())
     }
+}
+
+/// Translates a receiver's Cap'n Proto flags, and returns whether that is its replication protocol. The port has no
+/// authentication, and charts always name it, so its address alone does not open it beside a protected gRPC listener.
+fn capnproto(line: &mut Line, is_protected: bool) -> Result<bool> {
+    const ADDRESS: &str = "cluster.capnproto-address";
+    const PEERS: &str = "cluster.capnproto-peers";
+    let is_chosen = match line.value("receive.replication-protocol") {
+        None | Some("protobuf") => false,
+        Some("capnproto") => true,
+        Some(_) => bail!("--receive.replication-protocol must be protobuf or capnproto"),
+    };
+    if is_chosen && !line.is_set(PEERS) {
+        line.set(PEERS, "true");
+    }
+    if is_chosen && is_protected {
+        let note =
+            "--receive.replication-protocol=capnproto opens a port that takes writes without a client certificate";
+        line.notes.push(note.to_owned());
+    }
+    match line.value("receive.capnproto-address").map(str::to_owned) {
+        Some(_) if line.is_set(ADDRESS) => line
+            .notes
+            .push(format!("--{ADDRESS} overrides --receive.capnproto-address")),
+        Some(address) if is_protected && !is_chosen => line.notes.push(format!(
+            "the Cap'n Proto port stays closed, since it would bypass the TLS settings of gRPC; if Thanos routers \
+             need it, add --{ADDRESS}={address}"
+        )),
+        Some(address) => line.set(ADDRESS, &address),
+        None => {}
+    }
+    Ok(is_chosen)
 }
 
 /// What the `--endpoint.tls` flags cannot say goes into an endpoint file, whose defaults apply to all endpoints.
