@@ -24,7 +24,7 @@ use std::{ffi::OsString, io, net::SocketAddr, panic, process::ExitCode, sync::On
 use tokio::{
     net::{TcpListener, TcpSocket},
     runtime::{Builder, Runtime},
-    signal::unix::{SignalKind, signal},
+    signal::unix::{Signal, SignalKind, signal},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -296,6 +296,7 @@ fn start_queries() -> anyhow::Result<Runtime> {
 
 /// Serves until SIGTERM or SIGINT.
 async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyhow::Result<ExitCode> {
+    let hangup = listen_for_hangup()?;
     let (mut env, stop) = (budget::attach(env, &settings)?, CancellationToken::new());
     let bucket = stateless::adapt(role, &mut settings, &mut env);
     // Only under Thanos's controllers is a short hashring a stage of a normal start.
@@ -332,7 +333,7 @@ async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyho
         true => welcome.replacen(&role.to_string(), "rule (ruler)", 1),
         false => welcome,
     });
-    stop_on_signal(stop.clone(), assembly.ruler.clone())?;
+    stop_on_signal(stop.clone(), hangup, assembly.ruler.clone())?;
     // The main thread allocates almost nothing once the server runs.
     memory::collect(true);
     server::serve_rpc(
@@ -382,25 +383,27 @@ async fn run_compactor(compact: Compact) -> anyhow::Result<ExitCode> {
     if !compact.wait {
         return compact.pass.run(storage::compact::Scope::All, &env).await;
     }
+    let hangup = listen_for_hangup()?;
     let (settings, stop) = (&compact.pass.settings, CancellationToken::new());
     let bucket = compact.pass.open_bucket(&env)?;
     let listener = listen(settings.http_address, "--http.address")?;
     let address = listener.local_addr().context("read the listening address")?;
     let (front, web) = assemble::assemble_compactor(settings, bucket.store, address, &env, &stop)?;
     tracing::info!(bucket = bucket.shown, %address, "compactor started");
-    stop_on_signal(stop.clone(), None)?;
+    stop_on_signal(stop.clone(), hangup, None)?;
     server::serve(listener, front.below_prefix(&settings.listeners), web, env, stop).await;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Serves until SIGTERM or SIGINT.
 async fn run_frontend(settings: ServerSettings) -> anyhow::Result<ExitCode> {
+    let hangup = listen_for_hangup()?;
     let env = budget::attach(env::real(tokio::runtime::Handle::current()), &settings)?;
     let stop = CancellationToken::new();
     let listener = listen(settings.http_address, "--http.address")?;
     let address = listener.local_addr().context("read the listening address")?;
     let (front, web) = assemble::assemble_frontend(&settings, address, &env, &stop)?;
-    stop_on_signal(stop.clone(), None)?;
+    stop_on_signal(stop.clone(), hangup, None)?;
     server::serve(listener, front.below_prefix(&settings.listeners), web, env, stop).await;
     Ok(ExitCode::SUCCESS)
 }
@@ -434,12 +437,20 @@ fn listen(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
     })
 }
 
+/// Call it before a start that may take long: a reloader's SIGHUP then waits instead of ending the process.
+fn listen_for_hangup() -> anyhow::Result<Signal> {
+    signal(SignalKind::hangup()).context("listen for SIGHUP")
+}
+
 /// Cancels `stop` at the first SIGTERM or SIGINT; a second one ends the process at once, which is as safe. SIGHUP
 /// reloads the rule files.
-fn stop_on_signal(stop: CancellationToken, ruler: Option<std::sync::Arc<rules::ruler::Ruler>>) -> anyhow::Result<()> {
+fn stop_on_signal(
+    stop: CancellationToken,
+    mut hangup: Signal,
+    ruler: Option<std::sync::Arc<rules::ruler::Ruler>>,
+) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("listen for SIGINT")?;
-    let mut hangup = signal(SignalKind::hangup()).context("listen for SIGHUP")?;
     #[expect(
         clippy::disallowed_methods,
         reason = "signals belong to the process, not to the simulated part"

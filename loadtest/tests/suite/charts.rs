@@ -248,6 +248,41 @@ fn flags_that_the_release_ignored_do_not_stop_the_start() -> Result<()> {
 }
 
 #[test]
+fn a_sighup_during_the_start_is_handled_afterwards() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (pipe, log) = (dir.path().join("bucket.yml"), dir.path().join("log"));
+    ensure!(Command::new("mkfifo").arg(&pipe).status()?.success());
+    let launch = Launch::narthex(dir.path())?.with(&format!("--objstore.config-file={}", pipe.display()));
+    let mut command = Command::new(&launch.binary);
+    let mut child = command
+        .args(&launch.arguments)
+        .stdout(std::process::Stdio::null())
+        .stderr(std::fs::File::create(&log)?)
+        .spawn()?;
+    let mut signal_and_resume = || {
+        // The start waits for the pipe's content.
+        let mut pipe = std::fs::File::create(&pipe)?;
+        ensure!(
+            Command::new("sh")
+                .arg("-c")
+                .arg(format!("kill -HUP {}", child.id()))
+                .status()?
+                .success()
+        );
+        let config = json!({"type": "FILESYSTEM", "config": {"directory": dir.path().join("bucket")}});
+        serde_json::to_writer(&mut pipe, &config)?;
+        drop(pipe);
+        eventually(|| Ok(ensure!(std::fs::read_to_string(&log)?.contains("SIGHUP reloads"))))?;
+        anyhow::Ok(child.try_wait()?)
+    };
+    let exit = signal_and_resume();
+    child.kill()?;
+    child.wait()?;
+    assert_eq!(exit?, None);
+    Ok(())
+}
+
+#[test]
 fn traces_go_to_the_otlp_receiver_of_the_tracing_configuration() -> Result<()> {
     use formats::otlp::{Message as _, messages::collector::trace::v1::ExportTraceServiceRequest};
     let runtime = tokio::runtime::Runtime::new()?;

@@ -19,11 +19,12 @@ pub(super) async fn run(settings: ServerSettings) -> anyhow::Result<ExitCode> {
         http: http.local_addr()?,
         grpc: grpc.local_addr()?,
     };
+    let hangup = super::listen_for_hangup()?;
     let (assembly, unsafe_setup) = assemble::assemble_sidecar(&settings, addresses, &env, &stop)?;
     let bucket = Some(&*assembly.bucket_shown).filter(|shown| !shown.is_empty());
     let bucket = bucket.unwrap_or("none; blocks are not uploaded");
     tracing::info!(http = %addresses.http, grpc = %addresses.grpc, bucket, "sidecar started");
-    stop_on_signal(stop.clone(), None)?;
+    stop_on_signal(stop.clone(), hangup, None)?;
     server::serve_rpc(
         grpc,
         assembly.readiness(),
