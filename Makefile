@@ -105,7 +105,7 @@ speed: ## what single parts cost: chunks, commit, replay, cut, memory through a 
 differential: build ## thousands of generated queries to Narthex and to each installed Prometheus (NARTHEX_PEERS names a folder of newer ones)
 	$(CARGO) test --release -p loadtest --test suite differential:: -- --ignored --nocapture --test-threads 1
 
-interop: build ## Narthex with real Thanos components (NARTHEX_PEERS names a folder with thanos and prometheus-3.14; see docs/thanos.md)
+interop: peers build ## Narthex with real Thanos components (NARTHEX_PEERS names a folder with thanos and prometheus-3.14; see docs/thanos.md)
 	$(CARGO) test --release -p loadtest --test suite interop:: -- --include-ignored --test-threads 2
 
 fuzz: ## queries mutilated by the hundred thousand; where cargo-fuzz is, also five minutes with coverage to guide it

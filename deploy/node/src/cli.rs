@@ -3,6 +3,7 @@
 mod arguments;
 #[cfg(test)]
 mod docs_tests;
+mod lineage;
 mod sidecar;
 mod thanos;
 mod service;
@@ -113,14 +114,21 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
             .warnings
             .extend(tools::owner::adopt(&command, &arguments.matches));
     }
+    let fits_both = arguments.fits_both;
+    if fits_both && !matches!(arguments.matches.subcommand_name(), Some("tools" | "compact" | "store")) {
+        arguments.warnings.push(lineage::WARNING.to_owned());
+    }
     let start_tool = || {
         banner::start_tool_logging();
         warn(&arguments.warnings);
         runtime()
     };
     if let Some(tool) = Maintenance::chosen(&arguments.matches) {
-        let (tool, runtime) = (tool.unwrap_or_else(|error| error.exit()), start_tool()?);
+        let (mut tool, runtime) = (tool.unwrap_or_else(|error| error.exit()), start_tool()?);
         let env = env::real(runtime.handle().clone());
+        if fits_both && let Maintenance::Downsample(pass) | Maintenance::Retention(pass) = &mut tool {
+            runtime.block_on(lineage::follow_bucket(&mut pass.settings, &env))?;
+        }
         return match &arguments.service {
             Some(repeated) => runtime.block_on(service::run(&arguments.matches, repeated, &env)),
             None => runtime.block_on(tool.run(&env)),
@@ -141,7 +149,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
         Some(Command::Compact(compact)) => {
             banner::start_logging(&compact.pass.settings)?;
             warn(&arguments.warnings);
-            return runtime()?.block_on(run_compactor(*compact));
+            return runtime()?.block_on(run_compactor(*compact, fits_both));
         }
         Some(Command::Rule(mut settings)) => {
             settings.rules.is_separate_role = true;
@@ -177,7 +185,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
     banner::start_logging_with(&settings, traces.as_ref())?;
     let settings = effective(role, settings, &arguments);
     drop(arguments);
-    serve(role, settings)
+    serve(role, settings, fits_both)
 }
 
 /// On a Thanos command line, an unusable tracing configuration costs only the traces: 0.1.0 did not read it.
@@ -230,10 +238,17 @@ fn effective(role: Role, mut settings: ServerSettings, arguments: &Arguments) ->
 }
 
 /// Serves. Where writes are taken, queries have threads of their own: requests to write would wait behind them otherwise.
-fn serve(role: Role, settings: ServerSettings) -> anyhow::Result<ExitCode> {
+fn serve(role: Role, mut settings: ServerSettings, fits_both: bool) -> anyhow::Result<ExitCode> {
     if !role.ingests() {
         let runtime = runtime()?;
         let env = env::real(runtime.handle().clone());
+        // A store gateway starts without its bucket too.
+        if fits_both
+            && role == Role::Store
+            && let Err(error) = runtime.block_on(lineage::follow_bucket(&mut settings, &env))
+        {
+            tracing::warn!(cause = error.root_cause().to_string(), "{}", lineage::WARNING);
+        }
         return runtime.block_on(run_server(role, settings, env));
     }
     let runtime = runtime()?;
@@ -378,8 +393,11 @@ fn listen_for_capnproto(role: Role, settings: &ServerSettings) -> anyhow::Result
 }
 
 /// Runs one pass, or with `--wait` keeps running until SIGTERM or SIGINT.
-async fn run_compactor(compact: Compact) -> anyhow::Result<ExitCode> {
+async fn run_compactor(mut compact: Compact, fits_both: bool) -> anyhow::Result<ExitCode> {
     let env = budget::attach(env::real(tokio::runtime::Handle::current()), &compact.pass.settings)?;
+    if fits_both {
+        lineage::follow_bucket(&mut compact.pass.settings, &env).await?;
+    }
     if !compact.wait {
         return compact.pass.run(storage::compact::Scope::All, &env).await;
     }

@@ -5,13 +5,13 @@ use crate::interop::{
     fleet::{Node, TIMEOUT, bucket, eventually},
     swap::{data, send},
 };
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use loadtest::{api::seconds, clock::now_ms, process::narthex_binary};
 use serde_json::{Value, json};
 use std::{
     io::{BufRead as _, BufReader},
     net::TcpListener,
-    path::Path,
+    path::{Path, PathBuf},
     process::Command,
 };
 
@@ -121,6 +121,10 @@ fn a_query_without_a_tenant_reads_what_its_credentials_allow() -> Result<()> {
     }
     let refused = data(&querier.launch.url, &[two, default], "query", &sum).unwrap_err();
     assert!(refused.to_string().starts_with("403"), "{refused}");
+    // Only Thanos's frontend, which always adds a request id, sends the default tenant as a placeholder.
+    let metadata = |headers: Pairs| data(&querier.launch.url, headers, "metadata", &[]);
+    assert!(metadata(&[two, default]).unwrap_err().to_string().starts_with("403"));
+    metadata(&[two, default, ("X-Request-ID", "1")])?;
     let labels =
         json!({"__name__": "orders", "job": "shop", "receive_replica": "r0", "tenant_id": "north", "zones": "a,\"b"});
     expect(
@@ -199,23 +203,64 @@ fn rulers_and_compactors_keep_the_labels_of_thanos() -> Result<()> {
     }
     cut(&ruler)?;
     expect(&queriers[0], &[], &everything, recorded)?;
-    let (before, count) = stored_labels(dir.path())?;
+    let (before, mut count) = stored_labels(dir.path())?;
     assert_eq!(
         before,
         json!([{"receive_replica": "r0", "tenant_id": "default-tenant"}, {"replica": "A"}])
     );
     let mut compactor = Node::narthex(Some("compact"))?;
-    let data_dir = format!("--data-dir={}", compactor.launch.data.display());
-    compactor.launch.arguments =
-        Vec::from(["compact", &bucket, &data_dir, "--consistency-delay=0s"].map(str::to_owned));
-    let mut process = compactor.launch.spawn()?;
-    ensure!(process.wait_end(TIMEOUT)?.success(), "{}", process.log_tail());
-    let (after, with_merged) = stored_labels(dir.path())?;
-    assert!(
-        with_merged > count && after == before,
-        "{with_merged} blocks with {after}"
-    );
-    Ok(())
+    let work = compactor.launch.data.display().to_string();
+    (compactor.launch.environment).push(("NARTHEX_DATA_DIR".to_owned(), work.clone()));
+    let mut keeps_labels = |words: &[&str]| {
+        compactor.launch.arguments = Vec::from_iter(words.iter().map(ToString::to_string).chain([bucket.clone()]));
+        let mut process = compactor.launch.spawn()?;
+        ensure!(process.wait_end(TIMEOUT)?.success(), "{}", process.log_tail());
+        let (after, with_new) = stored_labels(dir.path())?;
+        ensure!(
+            with_new > count && after == before,
+            "{words:?}: {with_new} blocks with {after}"
+        );
+        count = with_new;
+        Ok(())
+    };
+    keeps_labels(&["compact", &format!("--data-dir={work}"), "--consistency-delay=0s"])?;
+
+    // Lines that fit both programs follow the bucket.
+    let blocks = || {
+        anyhow::Ok(Vec::from_iter(
+            std::fs::read_dir(dir.path())?.flatten().map(|entry| entry.path()),
+        ))
+    };
+    let known = blocks()?;
+    let earlier = Vec::from_iter((0..6).map(|window| old - 480 * HOUR_MS + window * 2 * HOUR_MS));
+    send(&receiver.write, None, "orders", 5.0, &earlier)?;
+    send(&receiver.write, None, "returns", 1.0, &earlier)?;
+    cut(&receiver)?;
+    let is_new = |path: &&PathBuf| {
+        let meta = std::fs::read_to_string(path.join("meta.json"));
+        !known.contains(path) && meta.is_ok_and(|meta| meta.contains("receive_replica"))
+    };
+    let id = blocks()?
+        .iter()
+        .find(is_new)
+        .and_then(|path| path.file_name())
+        .map(|id| format!("--id={}", id.display()));
+    let delete = format!("--rewrite.to-delete-config={}", json!([{"matchers": "returns"}]));
+    let id = id.context("no new block")?;
+    keeps_labels(&["tools", "bucket", "rewrite", &id, &delete, "--no-dry-run"])?;
+    keeps_labels(&["compact", "--consistency-delay=0s"])?;
+    let mut store = Node::narthex(Some("store"))?;
+    let variables = [
+        ("NARTHEX_HTTP_ADDRESS", store.launch.url.authority.clone()),
+        ("NARTHEX_GRPC_ADDRESS", store.grpc.clone()),
+        ("NARTHEX_DATA_DIR", store.launch.data.display().to_string()),
+    ];
+    (store.launch.environment).extend(variables.map(|(name, value)| (name.to_owned(), value)));
+    store.launch.arguments.truncate(1);
+    let store = store.start(&[&bucket])?;
+    let copies = [("query", "count by (receive_replica) (last_over_time(orders[30d]))")];
+    let querier = start("query", &[&store.endpoint()])?;
+    expect(&querier, &[], &copies, json!([[{"receive_replica": "r0"}, "1"]]))
 }
 
 #[test]

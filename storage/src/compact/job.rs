@@ -10,7 +10,7 @@ use super::{
     error::CompactError,
     input::{Filter, Input, LocalBlock},
     plan::{Candidate, Job, Kind},
-    provenance::Provenance,
+    provenance::{Provenance, is_of_thanos},
     reason::{Cause, EMPTIED, EMPTIED_BY_REWRITE, REPLACED_BY, details},
     replicas::{keep_series_labels, learn_bases},
     revision::{add_revision, is_revision},
@@ -290,7 +290,12 @@ impl JobRun<'_> {
             Kind::Downsample(_) | Kind::Rewrite => &[],
         };
         let meta = BlockMeta::new(result.ulid, result.min_time, result.max_time);
-        let mut meta = inputs[0].stream(replica_labels).label(meta);
+        let mut stream = inputs[0].stream(replica_labels);
+        // Thanos's readers would show a block without its copy labels as other series.
+        if is_manual && self.catalog.described().any(|(_, meta)| is_of_thanos(meta)) {
+            stream = stream.with_copy_labels(inputs[0].meta, replica_labels);
+        }
+        let mut meta = stream.label(meta);
         if !replica_labels.is_empty() && !self.settings.deduplicates_series_labels {
             keep_series_labels(&mut meta, replica_labels);
         }
@@ -316,6 +321,7 @@ impl JobRun<'_> {
             compactor: self.compactor.to_owned(),
             nominal: result.nominal,
             sections: result.sections,
+            as_thanos: self.settings.keeps_copy_labels,
             ..Provenance::default()
         };
         self.record_filters(&mut meta, provenance);

@@ -39,6 +39,7 @@ pub use job::Outcome;
 pub use manual::{BlockEditor, Repair, Rewrite, Semantics, verify_local};
 pub use overview::{BlockOverview, Overview, Timeline};
 pub use pass::{Progress, Report};
+pub use provenance::block_of_thanos;
 pub use recovery::missing_successors;
 pub use retention::{Periods, Retention, SeriesRule};
 pub use settings::{CompactorSettings, Deduplication, ReplicaMerge, Scope};

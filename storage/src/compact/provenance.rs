@@ -2,12 +2,18 @@
 //! inherited by another compactor's work.
 
 use super::{plan::Section, revision::is_manual_revision};
-use crate::block::BlockMeta;
+use crate::{
+    block::BlockMeta,
+    bucket::{BucketError, ObjectStore, list_blocks, read_meta},
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use ulid::Ulid;
 
 const KEY: &str = "narthex";
+
+/// [`block_of_thanos`] reads this many of the newest blocks, and as many of the oldest.
+const SAMPLED_BLOCKS: usize = 32;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -24,6 +30,9 @@ pub(super) struct Provenance {
     /// The time ranges that a downsampled block was merged from.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) sections: Vec<Section>,
+    /// Whether the compactor stood in for Thanos's. This outlasts the blocks that Thanos wrote.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) as_thanos: bool,
 }
 
 impl Provenance {
@@ -46,4 +55,35 @@ impl Provenance {
     pub(super) fn store(&self, meta: &mut BlockMeta) {
         meta.unknown.insert(KEY.to_owned(), serde_json::json!(self));
     }
+}
+
+/// Whether Thanos wrote the block, or a compactor that replaces Thanos's.
+pub(super) fn is_of_thanos(meta: &BlockMeta) -> bool {
+    // Narthex states the version of Thanos's section. Thanos leaves it out.
+    meta.thanos.as_ref().is_some_and(|thanos| thanos.version == 0) || Provenance::of(meta).as_thanos
+}
+
+/// A block among the newest and oldest that Thanos wrote, or a compactor that replaces Thanos's.
+pub async fn block_of_thanos(store: &dyn ObjectStore) -> Result<Option<Ulid>, BucketError> {
+    let blocks = list_blocks(store).await?;
+    let mut complete = blocks.values().filter(|block| block.is_complete());
+    let mut sample = Vec::from_iter(complete.by_ref().rev().take(SAMPLED_BLOCKS).map(|block| block.ulid));
+    sample.extend(complete.take(SAMPLED_BLOCKS).map(|block| block.ulid));
+    let metas = futures::future::join_all(sample.into_iter().map(|ulid| read_meta(store, ulid))).await;
+    let mut failure = None;
+    for meta in metas {
+        match meta {
+            Ok(meta) if is_of_thanos(&meta) => return Ok(Some(meta.ulid)),
+            Ok(_)
+            | Err(
+                BucketError::Invalid { .. }
+                | BucketError::Store {
+                    error: object_store::Error::NotFound { .. },
+                    ..
+                },
+            ) => {}
+            Err(error) => failure = Some(error),
+        }
+    }
+    failure.map_or(Ok(None), Err)
 }

@@ -29,6 +29,7 @@ use futures::{
     future::{BoxFuture, select},
 };
 use model::{
+    external::TENANT_LABEL,
     matcher::{Matcher, Pace},
     select::{
         BucketView, Catalog, FirstTexts, IdentifiedSet, LabelList, Origin, Resolution, Select, SelectError,
@@ -294,11 +295,18 @@ impl TenantBlocks {
     }
 
     /// Finds the series and where their chunks are; they come by labels, with identities if there is a `key` to make them with.
-    async fn find(&self, request: SelectRequest, key: Option<u64>) -> Result<RemoteSet, SelectError> {
+    async fn find(&self, mut request: SelectRequest, key: Option<u64>) -> Result<RemoteSet, SelectError> {
         let resolution = self.resolution_for(&request);
+        // As in Thanos, these match the label of a block and never that of a series.
+        let on_tenant = Vec::from_iter(request.blocks.extract_if(.., |matcher| *matcher.name == *TENANT_LABEL));
+        let has_tenant = |block: &Arc<RemoteBlock>| {
+            (on_tenant.iter()).all(|matcher| matcher.matches(block.visible.get(TENANT_LABEL).unwrap_or("")))
+        };
         let choose = |state: &State| {
             if request.blocks.is_empty() {
-                return state.chosen(&self.tenant, request.range, resolution);
+                let mut chosen = state.chosen(&self.tenant, request.range, resolution);
+                chosen.blocks.retain(has_tenant);
+                return chosen;
             }
             // A caller that names blocks makes the choice itself.
             let mut blocks = match request.origin() {
@@ -307,7 +315,7 @@ impl TenantBlocks {
                 Some(_) => state.overlapping(&self.tenant, with_neighbours(request.range, RESOLUTION_1H)),
             };
             blocks.retain(|block| block.meta().resolution() <= resolution.max_ms());
-            blocks.retain(|block| request.asks_bucket_block(&block.lineage.block.id));
+            blocks.retain(|block| has_tenant(block) && request.asks_bucket_block(&block.lineage.block.id));
             let skipped = |block: &Arc<RemoteBlock>| (block.ulid(), skipped_by(&request, &block.lineage.block.id));
             let skipped = blocks.iter().map(skipped).collect();
             Chosen { blocks, skipped }

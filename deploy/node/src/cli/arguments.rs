@@ -22,6 +22,8 @@ pub(super) struct Arguments {
     pub(super) warnings: Vec<String>,
     /// Set for a bucket tool that runs as a service in Thanos.
     pub(super) service: Option<thanos::Service>,
+    /// Whether Thanos accepts the command line too.
+    pub(super) fits_both: bool,
 }
 
 /// Usage errors and requests for help are returned as [`clap::Error`].
@@ -31,6 +33,7 @@ pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Resul
         arguments,
         notes: mut warnings,
         service,
+        fits_both,
     } = thanos::translate(&command, arguments)?;
     let arguments = settings::merge(&command, arguments, &mut warnings)?;
     let matches = command.try_get_matches_from_mut(arguments).map_err(redact)?;
@@ -66,6 +69,7 @@ pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Resul
         given,
         warnings,
         service,
+        fits_both,
     })
 }
 

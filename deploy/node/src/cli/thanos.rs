@@ -2,6 +2,7 @@
 //! mixed.
 
 mod line;
+mod common;
 mod values;
 mod table;
 mod tls;
@@ -53,6 +54,8 @@ pub(super) struct Translated {
     pub(super) notes: Vec<String>,
     /// For a bucket tool that runs as a service in Thanos.
     pub(super) service: Option<Service>,
+    /// Whether it is valid for both programs, and was read as native.
+    pub(super) fits_both: bool,
 }
 
 /// How a bucket tool is repeated.
@@ -97,12 +100,14 @@ pub(super) fn translate(root: &Command, arguments: Vec<OsString>) -> Result<Tran
     };
     read_flags(&mut line, &words, |flag| row(flag).map(|(_, is_switch)| is_switch))?;
     line.is_thanos |= line.value("compat.thanos") == Some("true");
+    let fits_both = common::fits_both(&line);
     if !line.is_thanos
         && (line.given.iter()).all(|flag| SHARED_FLAGS.contains(&&*flag.name) || row(&flag.name).is_none())
     {
         let words = path.iter().chain(&words).map(OsString::from);
         return Ok(Translated {
             arguments: arguments[..1].iter().cloned().chain(words).collect(),
+            fits_both,
             ..Translated::default()
         });
     }
@@ -130,6 +135,7 @@ pub(super) fn translate(root: &Command, arguments: Vec<OsString>) -> Result<Tran
         arguments: arguments[..1].iter().cloned().chain(words).collect(),
         notes: line.notes,
         service,
+        fits_both,
     })
 }
 
@@ -261,6 +267,10 @@ fn keep_meaning(name: &str, line: &mut Line) {
                 line.set(flag, value);
             }
         }
+    }
+    // The successor of a marked block may belong to a Thanos store gateway, which looks for it only every 15 minutes.
+    if name == "store" && !line.is_set("config.file") && !line.is_set("store.ignore-deletion-marks-delay") {
+        line.set("store.ignore-deletion-marks-delay", "24h");
     }
     if name == "query-frontend" && !line.is_set("config.file") {
         for (flag, value) in [

@@ -177,6 +177,16 @@ impl CompactSettings {
     }
 }
 
+impl CompactSettings {
+    /// Gives `--deduplication.replica-label` the meaning that it has in Thanos.
+    pub(crate) fn deduplicate_as_thanos(&mut self) {
+        if !self.deduplication_replica_labels.is_empty() {
+            self.deduplication_func.get_or_insert(ReplicaFunc::Chain);
+            self.deduplication_external_only = true;
+        }
+    }
+}
+
 impl ServerSettings {
     /// The settings of a compactor that works in this process's data directory.
     pub(crate) fn compactor(&self, env: &Env) -> anyhow::Result<CompactorSettings> {

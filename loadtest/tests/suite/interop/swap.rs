@@ -37,6 +37,11 @@ const GUIDE: [&str; 10] = [
     "frontend",
 ];
 
+/// The components that queriers read.
+const ENDPOINTS: std::ops::Range<usize> = 1..7;
+
+const FAILURE: &str = "failure";
+
 /// Each with the value of its series.
 const TENANTS: [(Option<&str>, f64); 3] = [(None, 1.0), (Some("north"), 10.0), (Some("south"), 100.0)];
 
@@ -122,7 +127,7 @@ impl Installation {
             "rules.yml",
             json!({"groups": [{"name": "shop", "interval": "1s", "rules": rules}]}),
         )?;
-        let endpoints = GUIDE[1..7].iter().map(|name| nodes[name].endpoint());
+        let endpoints = GUIDE[ENDPOINTS].iter().map(|name| nodes[name].endpoint());
         let reading = Vec::from_iter(endpoints.chain(REPLICA_LABELS.map(str::to_owned)));
         let querier = nodes["querier"].launch.url.authority.clone();
         let mut add = |name, flags: &[&str]| {
@@ -305,7 +310,7 @@ impl Installation {
     }
 
     /// The answers about fixed times, and about what was written or evaluated since `since`.
-    fn answers(&self, since: i64) -> Result<Answers> {
+    fn answers(&self, since: i64) -> Answers {
         let mut answers = Answers::new();
         let user = [("X-Grafana-User", "kim@example.org")];
         let (north, south) = ([("THANOS-TENANT", "north")], [("THANOS-TENANT", "south")]);
@@ -322,15 +327,16 @@ impl Installation {
             for (route, parameters) in self.requests(name) {
                 let parameters = Vec::from_iter(parameters.iter().map(|(name, value)| (*name, &**value)));
                 let key = format!("{name} {headers:?} {route} {parameters:?}");
-                let answer = data(&launch.url, headers, route, &parameters).context(key.clone())?;
-                answers.insert(key, answer);
+                answers.insert(
+                    key,
+                    data(&launch.url, headers, route, &parameters).unwrap_or_else(failure),
+                );
             }
-            answers.insert(
-                format!("{name} {headers:?} since the swap"),
-                fresh(launch, headers, since)?,
-            );
+            let fresh = fresh(launch, headers, since).unwrap_or_else(failure);
+            answers.insert(format!("{name} {headers:?} since the swap"), fresh);
         }
-        let groups = data(&self.nodes["frontend"].launch.url, &[], "rules", &[])?["groups"].take();
+        let listing = data(&self.nodes["frontend"].launch.url, &[], "rules", &[]);
+        let groups = listing.unwrap_or_else(failure)["groups"].take();
         let rules = groups
             .as_array()
             .into_iter()
@@ -340,7 +346,7 @@ impl Installation {
         let mut rules = Vec::from_iter(rules.map(|rule| json!([rule["name"], rule["labels"]])));
         rules.sort_by_key(Value::to_string);
         answers.insert("rules".to_owned(), rules.into());
-        Ok(answers)
+        answers
     }
 
     fn requests(&self, server: &str) -> Vec<(&'static str, Vec<(&'static str, String)>)> {
@@ -363,6 +369,8 @@ impl Installation {
             ),
             instant("history", self.old + HOUR_MS),
             instant("orders:all", self.ruled),
+            instant("orders:sum", self.ruled),
+            instant("sum(orders:sum{tenant_id!=\"south\"})", self.ruled),
             (
                 "query_range",
                 with(history, "query", "sum by (tenant_id) (sum_over_time(orders[1h]))"),
@@ -371,10 +379,8 @@ impl Installation {
             ("label/tenant_id/values", everything.clone()),
             ("label/__name__/values", everything.clone()),
         ];
-        // A native querier hides the copy labels of Narthex's components once no Thanos component shows them. From a
-        // Thanos store gateway, it takes the series label `tenant_id` for the tenant (docs/labels.md).
+        // A native querier hides the copy labels of Narthex's components once no Thanos component shows them.
         if server != "native querier" {
-            requests.push(instant("orders:sum", self.ruled));
             let copies = requests
                 .iter()
                 .map(|(route, parameters)| (*route, with(parameters.clone(), "dedup", "false")));
@@ -388,26 +394,71 @@ impl Installation {
         requests
     }
 
-    /// Writes new samples and waits for the `recorded` answers. Thanos needs seconds to notice a new process or block.
+    /// When a querier last reached each of its endpoints; those that it could not reach are left out.
+    fn probes(&self, querier: &str) -> Result<BTreeMap<String, Value>> {
+        let kinds = data(&self.nodes[querier].launch.url, &[], "stores", &[])?;
+        let endpoints = kinds.as_object().into_iter().flat_map(|kinds| kinds.values());
+        let endpoints = endpoints.filter_map(Value::as_array).flatten();
+        let reached = endpoints.filter(|endpoint| endpoint["lastError"].is_null());
+        Ok(reached
+            .map(|endpoint| (endpoint["name"].to_string(), endpoint["lastCheck"].clone()))
+            .collect())
+    }
+
+    /// Writes new samples and waits for the `recorded` answers. Meanwhile a request may fail or warn, but one wrong
+    /// answer about a fixed time fails the test. Only a Thanos querier is excused until it has probed its endpoints
+    /// again, because it silently skips those that were down at its last probe.
     fn check(&self, recorded: &Answers) -> Result<()> {
+        let mut excused = BTreeMap::new();
+        for name in ["querier", "enforcing querier"] {
+            if self.nodes[name].launch.binary == self.thanos {
+                excused.insert(name, self.probes(name)?);
+            }
+        }
+        let mut wrong = Vec::new();
         eventually(|| {
+            excused.retain(|name, before| {
+                let is_new = |(address, at): &(String, Value)| before.get(address) != Some(at);
+                self.probes(name).unwrap_or_default().into_iter().filter(is_new).count() < ENDPOINTS.len()
+            });
+            // The first round starts at once, and the ruler evaluates every second.
             let since = now_ms();
             self.write("live", &[since])?;
-            // The ruler evaluates every second.
-            std::thread::sleep(std::time::Duration::from_millis(1500));
-            let answers = self.answers(since)?;
-            let changed = recorded.iter().filter(|(key, answer)| answers[*key] != **answer);
-            let changed = changed.map(|(key, answer)| format!("{key}\n  was {answer}\n  is  {}", answers[key]));
-            let changed = Vec::from_iter(changed);
+            let mut changed = Vec::new();
+            for pause in [0, 1500] {
+                std::thread::sleep(std::time::Duration::from_millis(pause));
+                changed.clear();
+                for (key, answer) in self
+                    .answers(since)
+                    .iter()
+                    .filter(|(key, answer)| recorded[*key] != **answer)
+                {
+                    let text = format!("{key}\n  was {}\n  is  {answer}", recorded[key]);
+                    let server = key.replacen("frontend", "querier", 1);
+                    let may_lag = key == "rules" || key.ends_with("since the swap");
+                    if !may_lag && answer.get(FAILURE).is_none() && !excused.keys().any(|name| server.starts_with(name))
+                    {
+                        wrong.push(text.clone());
+                    }
+                    changed.push(text);
+                }
+            }
             ensure!(
-                changed.is_empty(),
+                changed.is_empty() || !wrong.is_empty(),
                 "{} answers changed:\n{}",
                 changed.len(),
                 changed.join("\n")
             );
             Ok(())
-        })
+        })?;
+        ensure!(wrong.is_empty(), "wrong without a warning:\n{}", wrong.join("\n"));
+        Ok(())
     }
+}
+
+/// What stands for the answer of a request that failed or warned.
+fn failure(error: anyhow::Error) -> Value {
+    json!({FAILURE: format!("{error:#}")})
 }
 
 fn minutes(first: i64, count: i64) -> Vec<i64> {
@@ -435,7 +486,9 @@ fn swap_and_return(order: &[&'static str]) -> Result<()> {
         let since = now_ms();
         installation.write("live", &[since])?;
         std::thread::sleep(std::time::Duration::from_millis(1500));
-        recorded = installation.answers(since)?;
+        recorded = installation.answers(since);
+        let failed = recorded.iter().find(|(_, answer)| answer.get(FAILURE).is_some());
+        ensure!(failed.is_none() && recorded["rules"] != json!([]), "{failed:?}");
         for (name, count) in [("querier", 7), ("enforcing querier", 2), ("native querier", 5)] {
             let fresh = &recorded[&format!("{name} [] since the swap")];
             ensure!(fresh.as_array().map(Vec::len) == Some(count), "{name}: {fresh}");

@@ -1,7 +1,7 @@
 //! Reads an endpoint that keeps tenants apart in another way than the read does.
 
 use super::Endpoint;
-use crate::narrowed::Narrowed;
+use crate::narrowed::{ByBlockLabel, Narrowed};
 use model::{
     external::{COPY_LABELS, TENANT_LABEL},
     label::Labels,
@@ -23,6 +23,15 @@ impl Endpoint {
             true => &self.shared.settings.default_tenant,
             false => tenant,
         }
+    }
+
+    /// Whether it is a store gateway with blocks that have the tenant label, and others that do not.
+    fn has_both_kinds_of_blocks(&self) -> bool {
+        let has_both = |info: &Arc<EndpointInfo>| {
+            let labelled = info.label_sets.iter().filter(|set| set.get(TENANT_LABEL).is_some());
+            info.component == "store" && (1..info.label_sets.len()).contains(&labelled.count())
+        };
+        self.shared.health.read().info.as_ref().is_some_and(has_both)
     }
 
     /// Whether it is no ring member and announces receivers' streams with their copy labels, as Thanos does.
@@ -53,14 +62,23 @@ impl SelectTenants for Adapted {
 
     fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
         let (endpoint, default) = (&self.0, &self.0.shared.settings.default_tenant);
-        if tenant.is_all() && endpoint.is_thanos() {
-            let all = endpoint.tenant_at(tenant, resolution);
-            Arc::new(Narrowed::with_metadata(all, endpoint.tenant(default)))
-        } else if !tenant.is_all() && self.must_show_copies() {
-            Arc::new(Narrowed::hiding(endpoint, (tenant, default), resolution))
-        } else {
-            endpoint.tenant_at(tenant, resolution)
+        let all = || endpoint.tenant_at(&Tenant::all(), resolution);
+        let labelled: Arc<dyn Select> = match (tenant.is_all(), endpoint.is_thanos()) {
+            (true, true) => return Arc::new(Narrowed::with_metadata(all(), endpoint.tenant(default))),
+            (false, true) => endpoint.tenant_at(tenant, resolution),
+            (false, false) if self.must_show_copies() => {
+                Arc::new(Narrowed::hiding(endpoint, (tenant, default), resolution))
+            }
+            (_, false) => return endpoint.tenant_at(tenant, resolution),
+        };
+        if !endpoint.has_both_kinds_of_blocks() {
+            return labelled;
         }
+        Arc::new(ByBlockLabel {
+            tenant: tenant.clone(),
+            labelled,
+            unlabelled: (tenant == default).then(all),
+        })
     }
 
     fn tenants(&self) -> Vec<Tenant> {

@@ -109,6 +109,7 @@ pub(super) const ROWS: &[Row] = &[
         receive-forward-timeout receive-forward-max-backoff receive.artificial-max-delay receive.lazy-retrieval-max-buffered-responses \
         tsdb.allow-overlapping-blocks? tsdb.out-of-order.cap-max tsdb.write-queue-size tsdb.memory-snapshot-on-shutdown? \
         tsdb.head.expanded-postings-cache-size tsdb.block.expanded-postings-cache-size", TUNING),
+    Row("receive rule sidecar", "shipper.skip-corrupted-blocks?", Unnecessary("uploads go on past a damaged block")),
     Row("receive rule", "label", Custom("The same; a quoted value may hold commas and Go's escapes", |line, flag| values::label(line, flag, "label"))),
     Row("receive rule", "tsdb.retention", Custom("`--retention` without a bucket; with one, the bucket is served", values::local_retention)),
     Row("receive rule", "tsdb.block-duration tsdb.min-block-duration tsdb.max-block-duration", Unnecessary("blocks span two hours")),
@@ -138,11 +139,12 @@ pub(super) const ROWS: &[Row] = &[
     Row("query", "query.metadata.default-time-range", Rename("compat.lookup-range")),
     Row("query", "selector-label", Custom("`--compat.selector-label`", |line, flag| values::label(line, flag, "compat.selector-label"))),
     Row("query", "query.active-query-path", Unnecessary("running queries are listed by the API")),
+    Row("query", "query.dynamic-lookback-delta?", Unnecessary("downsampled series are read for as long as they had samples, so the lookback never grows")),
     Row("query", "query.default-step", Rename("compat.default-step")),
     Row("query", "alert.query-url", UI),
     Row("query", "endpoint.sd-config-reload-interval store.sd-interval store.sd-dns-interval", RELOADS),
     Row("query", "query.promql-engine query.mode query.disable-fallback? query.partition-label query.distributed-with-overlapping-interval? \
-        query.dynamic-lookback-delta? query.max-concurrent-select query.conn-metric.label query.lazy-retrieval-max-buffered-responses \
+        query.max-concurrent-select query.conn-metric.label query.lazy-retrieval-max-buffered-responses \
         query.telemetry.request-duration-seconds-quantiles query.telemetry.request-samples-quantiles \
         query.telemetry.request-series-seconds-quantiles grpc-compression grpc.proxy-strategy store.sd-dns-resolver \
         store.unhealthy-timeout endpoint.info-timeout", TUNING),
@@ -172,7 +174,7 @@ pub(super) const ROWS: &[Row] = &[
     Row("compact", "debug.halt-on-error? debug.accept-malformed-index? compact.skip-block-with-out-of-order-chunks?", Unnecessary("a damaged block is quarantined and kept, and the compactor goes on")),
     Row("compact", "debug.max-compaction-level", Refuse(&["4"], "exclude blocks with `tools bucket mark --marker no-compact`")),
     Row("compact ls replicate", "min-time max-time", Refuse(UNBOUNDED_TIME, "select blocks by their labels or ids instead")),
-    Row("compact", "compact.concurrency compact.blocks-fetch-concurrency compact.cleanup-interval compact.progress-interval \
+    Row("compact", "compact.concurrency compact.block-max-index-size compact.blocks-fetch-concurrency compact.cleanup-interval compact.progress-interval \
         block-viewer.global.sync-block-interval block-viewer.global.sync-block-timeout", TUNING),
 
     Row("rule", "data-dir", Custom("`--import.thanos-dir`, with `--data.dir` below it", values::tsdb_dir)),
@@ -196,7 +198,7 @@ pub(super) const ROWS: &[Row] = &[
     Row("sidecar", "shipper.allow-out-of-order-uploads?", Unnecessary("a damaged block never holds up newer ones")),
 
     Row("query-frontend", "query-frontend.tenant-header", Rename("tenant.header")),
-    Row("query-frontend", "query-frontend.org-id-header", Unnecessary("it names a caller in the slow query log, not a tenant; for that, see --query-frontend.tenant-header")),
+    Row("query-frontend", "query-frontend.org-id-header", Custom("Unnecessary: it names a caller in the slow query log, not a tenant. `X-Scope-OrgID` still names one, and logs a warning", values::org_id_header)),
     Row("query-frontend", "query-frontend.default-tenant-id", Rename("tenant.default")),
     Row("query-frontend", "query-frontend.tenant-certificate-field", Rename("tenant.certificate-field")),
     Row("query-frontend", "query-frontend.log-queries-longer-than", Custom("`--query.log-queries-longer-than`, unless it is 0; a negative value is 1ms", values::slow_queries)),
@@ -207,7 +209,8 @@ pub(super) const ROWS: &[Row] = &[
     Row("query-frontend", "labels.default-time-range", Rename("compat.lookup-range")),
     Row("query-frontend", "labels.split-interval labels.max-retries-per-request labels.max-query-parallelism \
         labels.response-cache-max-freshness labels.response-cache-config[-file]", Unnecessary("lookups are neither split nor cached")),
-    Row("query-frontend", "query-range.request-downsampled? query-range.min-split-interval query-range.max-split-interval \
+    Row("query-frontend", "query-range.request-downsampled?", Unnecessary("a Narthex querier falls back to coarser data by itself; replace Thanos's queriers first")),
+    Row("query-frontend", "query-range.min-split-interval query-range.max-split-interval \
         query-range.horizontal-shards query.max-retries-per-request cache-compression-type query-frontend.compress-responses? \
         query-frontend.force-query-stats? query-frontend.vertical-shards query-frontend.slow-query-logs-user-header", TUNING),
 

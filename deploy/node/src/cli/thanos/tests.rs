@@ -60,8 +60,8 @@ fn flags_are_translated() {
         ("--log.level debug query --store a:1 --no-query.partial-response", format!("query --log.level=debug --endpoint=a:1 --query.partial-response=false {ANY}")),
         ("query --log.format=logfmt --http.address=127.0.0.1:1", "query --log.format=text --http.address=127.0.0.1:1".into()),
         ("query --enable-feature=query-pushdown,promql-at-modifier --grpc-client-tls-ca=", format!("query --enable-feature=promql-at-modifier {ANY}")),
-        ("store --data-dir d --min-time=-2w --max-time=9999-12-31T23:59:59Z --consistency-delay 5m", format!("store --data.dir=d --store.min-time=-2w --store.consistency-delay=5m {ANY}")),
-        ("store --store.limits.request-samples=121 --store.limits.request-series=0", format!("store --store.chunks-max=2 {ANY}")),
+        ("store --data-dir d --min-time=-2w --max-time=9999-12-31T23:59:59Z --consistency-delay 5m", format!("store --data.dir=d --store.min-time=-2w --store.consistency-delay=5m --store.ignore-deletion-marks-delay=24h {ANY}")),
+        ("store --store.limits.request-samples=121 --store.limits.request-series=0", format!("store --store.chunks-max=2 --store.ignore-deletion-marks-delay=24h {ANY}")),
         ("rule --data-dir=d --tsdb.retention=2d", format!("rule --import.thanos-dir=d --data.dir=d/_narthex/data --retention=2d {ANY}")),
         ("rule --tsdb.retention=2d --objstore.config-file=b", format!("rule --objstore.config-file=b {ANY}")),
         ("compact -w --no-downsampling.disable --web.external-prefix=c", "compact --wait --downsampling.disable=false --web.external-url=/c --web.route-prefix=/ --http.address=0.0.0.0:10902".into()),
@@ -105,6 +105,23 @@ fn native_lines_keep_their_meaning_and_defaults() {
             (translated.arguments, translated.notes, translated.service),
             (words(line), Vec::new(), None)
         );
+    }
+}
+
+#[test]
+fn lines_that_fit_both_programs_are_recognised() {
+    for (line, fits_both) in [
+        ("compact --wait --objstore.config-file=b", true),
+        ("store --objstore.config-file b --log.format=json", true),
+        ("query --endpoint=a:1 --query.replica-label=r", true),
+        ("tools bucket downsample --objstore.config-file=b", true),
+        ("query --endpoint=a:1 --compat.thanos=false", false),
+        ("query --endpoint=a:1 --http-address=:1", false),
+        ("query --objstore.config-file=b", false),
+        ("store --objstore.config-file=b --data.dir=d", false),
+        ("receive --objstore.config-file=b", false),
+    ] {
+        assert_eq!(translated(line).unwrap().fits_both, fits_both, "{line}");
     }
 }
 

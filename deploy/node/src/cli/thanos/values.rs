@@ -325,3 +325,15 @@ pub(super) fn disable_web(line: &mut Line, flag: &Flag) -> Result<()> {
     }
     Ok(())
 }
+
+pub(super) fn org_id_header(line: &mut Line, flag: &Flag) -> Result<()> {
+    let is_org = |name: &str| name.eq_ignore_ascii_case("X-Scope-OrgID");
+    if is_org(&flag.value) && !line.value("query-frontend.tenant-header").is_some_and(is_org) {
+        let note = "unlike in Thanos, a query with X-Scope-OrgID reads only the tenant of that name; \
+            remove the header from clients that should read all tenants";
+        line.notes.push(note.to_owned());
+    }
+    let reason = "it names a caller in the slow query log, not a tenant; for that, see --query-frontend.tenant-header";
+    line.unnecessary(flag, reason);
+    Ok(())
+}

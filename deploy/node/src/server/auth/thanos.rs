@@ -20,7 +20,7 @@ pub(crate) enum ThanosReads {
     Forwarded,
 }
 
-/// Thanos's query frontend passes these on without `X-Scope-OrgID`.
+/// Thanos's query frontend passes these on without `X-Scope-OrgID`, but always with `X-Request-ID`.
 const PASSED_ON: [&str; 5] = ["/query_exemplars", "/metadata", "/rules", "/alerts", "/targets"];
 
 impl ThanosReads {
@@ -28,7 +28,8 @@ impl ThanosReads {
     /// `X-Scope-OrgID` with the client's tenant, a placeholder or the name of a user.
     pub(super) fn remove_placeholders(self, tenancy: &Tenancy, request: &mut Request) {
         let [thanos, org] = TENANT_HEADERS;
-        let is_passed_on = PASSED_ON.iter().any(|route| request.uri().path().ends_with(route));
+        let is_passed_on = PASSED_ON.iter().any(|route| request.uri().path().ends_with(route))
+            && request.headers().contains_key("x-request-id");
         let headers = request.headers_mut();
         let Some(named) = headers.get(thanos).filter(|_| self != Self::Forwarded) else {
             return;
