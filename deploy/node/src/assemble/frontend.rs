@@ -5,6 +5,7 @@ use crate::{
     ops::{
         metrics,
         ui::{self, Serves},
+        views::nodes::Nodes,
     },
     server::{Front, auth::Web, tenancy},
     settings::ServerSettings,
@@ -56,8 +57,10 @@ pub(crate) fn assemble_frontend(
         queries: true,
         ..Serves::default()
     };
+    let shown = metrics::Shown::of(registry, settings);
+    let health = Nodes::alone("query-frontend", address, &shown, env, stop).http_routes();
     let router = ui::attach(
-        api.merge(process_routes(about, metrics::Shown::of(registry, settings))),
+        api.merge(health).merge(process_routes(about, shown)),
         serves,
         settings.tenancy.default_tenant()?,
     );
