@@ -102,6 +102,9 @@ impl Metrics {
                     | Error::NotModified { .. }
                     | Error::AlreadyExists { .. }
                     | Error::Precondition { .. }
+                    // The response to a probe for conditional writes.
+                    | Error::NotImplemented { .. }
+                    | Error::NotSupported { .. }
             )
         );
         if !answered {
@@ -315,5 +318,17 @@ mod tests {
             assert!(text.contains(line), "{line} is not in\n{text}");
         }
         assert!(!text.contains("failures_total{operation=\"get\"}"), "{text}");
+    }
+
+    #[test]
+    fn an_unsupported_option_is_no_failure() {
+        let mut registry = Registry::default();
+        let metrics = Metrics::new(TestClock::with(0, Sleep::Forever), &mut registry);
+        let error = Error::NotImplemented {
+            operation: "conditional put".into(),
+            implementer: "a directory".into(),
+        };
+        metrics.ended("put", Duration::ZERO, Some(&error));
+        assert!(!shown(&registry).contains("failures_total{"));
     }
 }
