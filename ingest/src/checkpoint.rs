@@ -255,7 +255,7 @@ fn fill(core: &Core, number: u64, safe: &[Arc<LocalBlock>], file: &mut dyn File)
     };
     let mut writer = ImageWriter::new(file, &header)?;
     // What was set aside before is in the head again, or lost.
-    let aside = core.blocks.quarantined()?;
+    let aside = core.blocks.quarantine.blocks()?;
     write_summary(core, safe, &aside, &mut writer)?;
     let marks: HashSet<u32> = safe.iter().map(|block| block.mark).collect();
     for (position, shard) in core.head.shards().iter().enumerate() {

@@ -174,7 +174,8 @@ impl Ingester {
         })?;
         spill::clean(&*env.fs, &dir).map_err(io)?;
         let metrics = Arc::new(Metrics::new(registry));
-        let blocks = LocalBlocks::open(&env, dir.join("blocks"), metrics.blocks_unshipped.clone()).map_err(io)?;
+        let (unshipped, quarantined) = (metrics.blocks_unshipped.clone(), metrics.blocks_quarantined.clone());
+        let blocks = LocalBlocks::open(&env, dir.join("blocks"), unshipped, quarantined).map_err(io)?;
         env.fs.sync_dir(&dir).map_err(io)?;
         let replica = match &settings.replica {
             Some(name) => name.clone(),

@@ -555,6 +555,7 @@ impl Maintenance {
             cut::forget(&core, &safe);
             core.late_memory.recount(&core.head);
             core.blocks.close_unused();
+            core.blocks.quarantine.refresh();
             series_gc::drop_idle_series(&core, is_first || !safe.is_empty());
             core.ended_history.settle(&core);
             spill::spill(&core);

@@ -45,6 +45,7 @@ pub(crate) struct Metrics {
     pub(crate) blocks_shipped: Counter,
     pub(crate) ship_failures: Counter,
     pub(crate) blocks_unshipped: Gauge,
+    pub(crate) blocks_quarantined: Gauge,
     pub(crate) images: Counter,
     pub(crate) image_failures: Counter,
     pub(crate) spilled_bytes: Counter,
@@ -101,6 +102,7 @@ impl Metrics {
             blocks_shipped: make.counter("blocks_shipped", "Blocks uploaded and verified"),
             ship_failures: make.counter("ship_failures", "Uploads that failed"),
             blocks_unshipped: make.gauge("blocks_unshipped", "Local blocks that are not in the bucket yet"),
+            blocks_quarantined: make.gauge("blocks_quarantined", "Damaged local blocks in the quarantine directory"),
             images: make.counter("images", "Head checkpoints written"),
             image_failures: make.counter("image_failures", "Head checkpoints that could not be written"),
             spilled_bytes: make.counter(

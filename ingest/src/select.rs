@@ -68,6 +68,7 @@ impl SelectTenants for AllTenants {
         let in_head = index.tenants().iter().filter(|tenant| tenant.postings.len() > 0);
         let mut tenants: BTreeSet<Tenant> = in_head.map(|tenant| tenant.tenant.clone()).collect();
         tenants.extend(self.0.blocks.all().into_iter().map(|block| block.tenant.clone()));
+        tenants.extend(self.0.blocks.quarantine.tenants());
         tenants.into_iter().collect()
     }
 }
@@ -105,9 +106,10 @@ impl TenantSelect {
             }
         }
         // Series of a block come sorted; to join them with those of the head, the head's must be sorted as well.
-        let sorted = request.sorted || !blocks.is_empty();
+        let lost = self.core.blocks.quarantine.warnings(&self.tenant, request.range);
+        let sorted = request.sorted || !blocks.is_empty() || !lost.is_empty();
         let head = HeadSeries::new(&self.core, &self.tenant, &request, &pin, sorted).await?;
-        ordered::merge(head, &blocks, &request).await
+        ordered::merge(head, &blocks, &request, lost).await
     }
 
     /// Whether the head may have samples of that time that are in no block. Names and values are those of all series of a source that does.
@@ -129,7 +131,8 @@ impl TenantSelect {
         pin: &Arc<Pin>,
     ) -> Result<IdentityJoin, SelectError> {
         let head = HeadSeries::identified(&self.core, &self.tenant, request, pin, key).await?;
-        IdentityJoin::new(head, blocks, request, key).await
+        let lost = self.core.blocks.quarantine.warnings(&self.tenant, request.range);
+        IdentityJoin::new(head, blocks, request, key, lost).await
     }
 
     async fn names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Result<LabelList, SelectError> {
@@ -145,7 +148,7 @@ impl TenantSelect {
             let mut names = postings.flat_map(|postings| postings.names_among(&slots));
             names.try_for_each(|name| items.add(index.text(name)))?;
         }
-        let mut warnings = Vec::new();
+        let mut warnings = self.core.blocks.quarantine.warnings(&self.tenant, range);
         for local in self.core.blocks.served(&self.tenant, range) {
             match local.block.label_names(matchers.clone(), range, limit).await {
                 Ok(list) => list.items.iter().try_for_each(|item| items.add(item))?,
@@ -173,7 +176,7 @@ impl TenantSelect {
             let among = (matchers.is_empty(), &emptied);
             selection.values(head, &name, among, |value| items.add(value)).await?;
         }
-        let mut warnings = Vec::new();
+        let mut warnings = self.core.blocks.quarantine.warnings(&self.tenant, range);
         for local in self.core.blocks.served(&self.tenant, range) {
             let list = local.block.label_values(name.clone(), matchers.clone(), range, limit);
             match list.await {

@@ -168,6 +168,7 @@ pub(crate) struct ReplicationMetrics {
     pub(crate) pushes: Counter,
     pub(crate) successes: Counter,
     pub(crate) failures: Counter,
+    pub(crate) skipped: Counter,
     pub(crate) hedges: Counter,
     pub(crate) substitutes: Counter,
     pub(crate) quorums_missed: Counter,
@@ -180,6 +181,7 @@ impl ReplicationMetrics {
             pushes: Counter::default(),
             successes: Counter::default(),
             failures: Counter::default(),
+            skipped: Counter::default(),
             hedges: Counter::default(),
             substitutes: Counter::default(),
             quorums_missed: Counter::default(),
@@ -200,6 +202,11 @@ impl ReplicationMetrics {
             "push_failures",
             "Sub-batches that an owner failed to process",
             metrics.failures.clone(),
+        );
+        registry.register(
+            "pushes_skipped",
+            "Sub-batches not sent because their owner was known to be down",
+            metrics.skipped.clone(),
         );
         registry.register(
             "hedges",

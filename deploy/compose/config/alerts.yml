@@ -26,6 +26,8 @@ groups:
           / sum by (job, instance) (rate(narthex_receiver_write_requests_total[5m])) > 0.05
           or sum by (job, instance) (rate(narthex_grpc_requests_total{method="RemoteWrite", code=~"Unknown|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
           / sum by (job, instance) (rate(narthex_grpc_requests_total{method="RemoteWrite"}[5m])) > 0.05
+          or sum by (job, instance) (rate(narthex_capnproto_requests_total{result="unavailable"}[5m]))
+          / sum by (job, instance) (rate(narthex_capnproto_requests_total[5m])) > 0.05
         for: 10m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} fails more than 5% of writes", runbook: "docs/runbook.md#narthexwritesfailing"}
@@ -111,6 +113,11 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} cannot write blocks", runbook: "docs/runbook.md#narthexblockcutfailing"}
+      - alert: NarthexLocalBlocksQuarantined
+        expr: narthex_ingest_blocks_quarantined > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has damaged blocks on its disk", runbook: "docs/runbook.md#narthexlocalblocksquarantined"}
       - alert: NarthexBucketSyncFailing
         expr: sum by (job, instance) (increase(narthex_storage_gateway_sync_failures_total[10m])) > 0
         for: 15m

@@ -168,7 +168,7 @@ impl<'a> Rebuild<'a> {
             }
         }
         // One that was set aside before the image was written is named by it.
-        self.is_one_missing = self.core.blocks.is_one_missing(&absorbed)?;
+        self.is_one_missing = self.core.blocks.find_quarantined_in_wal(&absorbed)?;
         Ok(())
     }
 

@@ -38,19 +38,20 @@ pub(super) struct IdentityJoin {
 }
 
 impl IdentityJoin {
-    /// The series of `head` and `blocks`, identified with `key`.
+    /// The series of `head` and `blocks`, identified with `key`, and with these `warnings` to begin with.
     pub(super) async fn new(
         head: HeadSeries,
         blocks: &[Arc<LocalBlock>],
         request: &SelectRequest,
         key: u64,
+        mut warnings: Vec<String>,
     ) -> Result<Self, SelectError> {
         // A limit counts joined series, and which of a block's go into them is not known before.
         let inner = SelectRequest {
             limit: 0,
             ..request.clone()
         };
-        let (mut sets, mut ulids, mut warnings) = (Vec::with_capacity(blocks.len()), Vec::new(), Vec::new());
+        let (mut sets, mut ulids) = (Vec::with_capacity(blocks.len()), Vec::new());
         for local in blocks {
             let block = local.readable();
             let Some(set) = block.select_identified(&inner, key) else {

@@ -8,17 +8,18 @@ use std::sync::Arc;
 use storage::merge::{MergedSet, OnFailure};
 use tokio::task::yield_now;
 
-/// The series of `blocks` and of the head, which must be sorted if there are blocks.
+/// The series of `blocks` and of the head, which must be sorted if there are blocks or `warnings`.
 pub(super) async fn merge(
     head: HeadSeries,
     blocks: &[Arc<LocalBlock>],
     request: &SelectRequest,
+    warnings: Vec<String>,
 ) -> Result<Box<dyn SeriesSet>, SelectError> {
     let left = if request.limit == 0 { usize::MAX } else { request.limit };
-    if blocks.is_empty() {
+    if blocks.is_empty() && warnings.is_empty() {
         return Ok(Box::new(HeadSet { head, left }));
     }
-    let (mut sets, mut ulids, mut skipped) = (Vec::new(), Vec::new(), SkipDamaged(Vec::new()));
+    let (mut sets, mut ulids, mut skipped) = (Vec::new(), Vec::new(), SkipDamaged(warnings));
     for local in blocks {
         let mut inner = request.clone();
         // The limit counts merged series, so it cannot be applied per block.

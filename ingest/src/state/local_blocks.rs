@@ -4,6 +4,7 @@
 
 mod readers;
 mod lazy;
+mod quarantine;
 
 pub(crate) use lazy::{LazyBlock, RESTORED_HINT, Summary, UPLOADED_AS_HINT};
 pub(crate) use readers::Pin;
@@ -23,6 +24,7 @@ use model::{
 };
 use parking_lot::RwLock;
 use prometheus_client::metrics::gauge::Gauge;
+use quarantine::Quarantine;
 use readers::Readers;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -42,7 +44,6 @@ use storage::{
 use ulid::Ulid;
 
 const SHIPPED_FILE: &str = "shipped.json";
-const QUARANTINE_DIR: &str = "quarantine";
 
 /// What is remembered about shipped blocks that are still local.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -282,11 +283,12 @@ pub(crate) struct LocalBlocks {
     /// Whether a block was set aside of which only the write-ahead log has the samples.
     needs_log: AtomicBool,
     dropped_until: Mutex<Option<Timestamp>>,
+    pub(crate) quarantine: Quarantine,
 }
 
 impl LocalBlocks {
     /// Opens the blocks in `folder`, made when missing. What a crash left half done goes; a block that cannot be read is set aside.
-    pub(crate) fn open(env: &Env, folder: PathBuf, unshipped: Gauge) -> io::Result<Self> {
+    pub(crate) fn open(env: &Env, folder: PathBuf, unshipped: Gauge, quarantined: Gauge) -> io::Result<Self> {
         let fs = Arc::clone(&env.fs);
         fs.create_dir(&folder)?;
         for name in remove_leftovers(&*fs, &folder)? {
@@ -297,6 +299,7 @@ impl LocalBlocks {
         fs.sync_dir(&folder)?;
         let blocks = Self {
             open: OpenBlocks::new(Arc::clone(&fs), folder.clone(), Arc::clone(env.memory())),
+            quarantine: Quarantine::open(Arc::clone(&fs), &folder, quarantined)?,
             fs,
             folder,
             blocks: RwLock::default(),
@@ -328,7 +331,13 @@ impl LocalBlocks {
                         state.forgotten = true;
                     });
                 }
-                Err(error) => blocks.set_aside(ulid, &error.to_string()),
+                Err(error) => {
+                    // The replay finds out whether the WAL has its samples.
+                    if !shipped.blocks.contains_key(&ulid) {
+                        blocks.quarantine.mark_lost(ulid);
+                    }
+                    blocks.set_aside(ulid, &error.to_string());
+                }
             }
         }
         // The samples of an uploaded block that is gone are older than the block.
@@ -574,19 +583,13 @@ impl LocalBlocks {
             .find(|local| local.ulid == ulid)
             .cloned();
         if let Some(local) = listed {
+            if local.state().is_only_copy() {
+                self.quarantine.mark_lost(ulid);
+            }
             self.announce_drop(local.state().shipped.map(|_| local.range().max));
             self.blocks.write().remove(&local);
         }
-        let quarantine = self.folder.join(QUARANTINE_DIR);
-        let moved = self.fs.create_dir(&quarantine).and_then(|()| {
-            self.fs.rename(&self.dir(ulid), &quarantine.join(ulid.to_string()))?;
-            self.fs.sync_dir(&quarantine)?;
-            self.fs.sync_dir(&self.folder)?;
-            file::replace(&*self.fs, &quarantine.join(format!("{ulid}.reason")), reason.as_bytes())
-        });
-        if let Err(error) = moved {
-            tracing::error!(%ulid, %error, "cannot move the block to the quarantine directory");
-        }
+        self.quarantine.add(ulid, reason);
     }
 
     /// From now on the write-ahead log is kept as it is: the next start reads from it what a block had that was set aside.
@@ -599,25 +602,14 @@ impl LocalBlocks {
         self.needs_log.load(Ordering::Relaxed)
     }
 
-    /// Blocks that were set aside, now or earlier.
-    pub(crate) fn quarantined(&self) -> io::Result<Vec<Ulid>> {
-        let entries = match self.fs.list(&self.folder.join(QUARANTINE_DIR)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries?,
+    /// Whether the WAL may have samples of a quarantined block; it has none of the `absorbed`. Such blocks are not lost.
+    pub(crate) fn find_quarantined_in_wal(&self, absorbed: &HashSet<Ulid>) -> io::Result<bool> {
+        let is_in_wal = |ulid: Ulid| {
+            let meta = self.quarantine.meta(ulid);
+            !absorbed.contains(&ulid) && !meta.is_some_and(|meta| is_absorbed(&Summary::of(&meta), absorbed))
         };
-        let blocks = entries.iter().filter(|entry| entry.is_dir);
-        Ok(blocks.filter_map(|entry| Ulid::from_string(&entry.name).ok()).collect())
-    }
-
-    /// Whether the log may have samples of a block that was set aside, now or earlier; it has none of the `absorbed`.
-    pub(crate) fn is_one_missing(&self, absorbed: &HashSet<Ulid>) -> io::Result<bool> {
-        let is_missing = |ulid: &Ulid| {
-            let path = self.folder.join(QUARANTINE_DIR).join(ulid.to_string()).join(META_FILE);
-            let read = self.fs.read(&path).map_err(|error| error.to_string());
-            let meta = read.and_then(|bytes| BlockMeta::from_json(&bytes));
-            !absorbed.contains(ulid) && !meta.is_ok_and(|meta| is_absorbed(&Summary::of(&meta), absorbed))
-        };
-        Ok(self.quarantined()?.iter().any(is_missing))
+        self.quarantine.unmark(is_in_wal);
+        Ok(self.quarantine.blocks()?.into_iter().any(is_in_wal))
     }
 
     fn read_shipped(&self) -> io::Result<ShippedFile> {

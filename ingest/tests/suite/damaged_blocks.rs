@@ -207,6 +207,44 @@ async fn the_log_keeps_what_a_block_that_waits_has_lost() {
 }
 
 #[tokio::test]
+async fn reads_warn_of_a_quarantined_only_copy_until_it_is_removed() {
+    for (is_only_copy, file) in [(true, "index"), (true, "meta.json"), (false, "index")] {
+        let dir = tempfile::tempdir().unwrap();
+        let (world, mut ingester, block) = waiting(dir.path(), is_only_copy).await;
+        for start in 0..2 {
+            ingester.shutdown().await;
+            drop(ingester);
+            if start == 0 {
+                let damaged = fs::File::options().write(true).open(block.join(file));
+                damaged.unwrap().write_all_at(&[0; 8], 0).unwrap();
+            }
+            ingester = world.open().await;
+            assert!(set_aside(dir.path(), &block));
+            for sorted in [true, false] {
+                let (found, warnings) = answer(&ingester, sorted).await.unwrap();
+                assert_eq!(found.is_empty(), is_only_copy);
+                assert_eq!(warnings.len(), usize::from(is_only_copy), "{warnings:?}");
+                assert!(warnings.iter().all(|warning| warning.contains(name(&block))));
+            }
+            let warns = async |tenant: Tenant, range| {
+                let names = ingester.tenant(&tenant).label_names(Vec::new(), range, 0).await;
+                !names.unwrap().warnings.is_empty()
+            };
+            assert_eq!(warns(Tenant::default(), TimeRange::ALL).await, is_only_copy);
+            assert!(!warns(Tenant::default(), TimeRange::new(NOW + 180 * MINUTE, i64::MAX)).await);
+            let of_other = warns(Tenant::new("other").unwrap(), TimeRange::ALL).await;
+            assert_eq!(of_other, file == "meta.json");
+            // The next start finds a checkpoint that names the block.
+            let _ = ingester.cut_now().await;
+        }
+        let (from, to) = (dir.path().join("blocks/quarantine"), dir.path().join("removed"));
+        Disk.rename(&from, &to).unwrap();
+        let _ = ingester.cut_now().await;
+        assert_eq!(answer(&ingester, false).await.unwrap().1, [""; 0]);
+    }
+}
+
+#[tokio::test]
 async fn a_wrong_byte_costs_a_block_that_was_written_anew_no_more_than_a_chunk() {
     let dir = tempfile::tempdir().unwrap();
     let (world, ingester, _) = waiting(dir.path(), true).await;

@@ -41,7 +41,9 @@ scenarios! {
     writes::invalid_files: "NarthexReloadFailed ThanosReceiveConfigReloadFailure ThanosReceiveLimitsConfigReloadFailure
         ThanosReceiveHighHashringFileRefreshFailures",
     writes::failing_uploads: "NarthexBlocksNotUploaded ThanosReceiveNoUpload",
-    ring::lost_members: "NarthexPeerUnreachable NarthexUnderReplicated NarthexNoWriteQuorum NarthexRingHasNoLeader",
+    writes::damaged_local_block: "NarthexLocalBlocksQuarantined",
+    ring::lost_members: "NarthexPeerUnreachable NarthexUnderReplicated NarthexNoWriteQuorum NarthexRingHasNoLeader
+        ThanosReceiveHighForwardRequestFailures",
     ring::member_with_full_disk: "NarthexConsensusStopped NarthexDeletionFailing
         ThanosReceiveHighForwardRequestFailures",
     ring::wrong_processes: "NarthexDuplicateMember NarthexWrongNodeAtAddress",
@@ -59,6 +61,7 @@ scenarios! {
         ThanosCompactBucketHighOperationFailures ThanosCompactMultipleRunning",
     bucket::failing_replication: "ThanosBucketReplicateErrorRate",
     queries::lost_endpoint: "NarthexEndpointDown ThanosQueryGrpcClientErrorRate ThanosRuleHighRuleEvaluationWarnings",
+    queries::frontend_without_querier: "NarthexQueriesFailing",
     queries::no_name_server: "NarthexDnsFailing ThanosQueryHighDNSFailures ThanosRuleQueryHighDNSFailures
         ThanosRuleAlertmanagerHighDNSFailures",
     queries::sidecar_faults: "NarthexSidecarLostPrometheus ThanosSidecarNoConnectionToStartedPrometheus

@@ -15,6 +15,7 @@ mod features;
 mod frontend;
 mod first_minutes;
 mod full_disk;
+mod health;
 mod history;
 mod import;
 mod interop;

@@ -40,6 +40,9 @@ use std::{
     time::Duration,
 };
 
+/// So many series of a batch are checked for owners that are down, for a metric.
+const SKIP_SAMPLE: usize = 64;
+
 /// What became of a part.
 struct Answer {
     part: Arc<Part>,
@@ -140,6 +143,9 @@ impl<'a> Round<'a> {
     /// Takes the batch to its owners and waits for enough of them.
     pub(super) async fn run(mut self) -> Result<WriteOutcome, PushError> {
         let parts = self.plan();
+        if self.usable.contains(&false) {
+            self.count_skipped();
+        }
         let hopeless = (0..self.batch.series.len() as u32).find(|series| !self.ballot.has_hope(*series));
         if hopeless.is_some() {
             return Err(self.unavailable());
@@ -235,6 +241,15 @@ impl<'a> Round<'a> {
             self.shared.has_missed.store(true, Ordering::Relaxed);
         }
         parts
+    }
+
+    /// Counts the owners that get no part because they are down.
+    #[cold]
+    fn count_skipped(&self) {
+        let hashes = self.hashes.iter().filter(|hash| **hash != 0).take(SKIP_SAMPLE);
+        let owners = hashes.flat_map(|hash| self.placement.owners(*hash).to_vec());
+        let down: HashSet<NodeIndex> = owners.filter(|owner| !self.usable[*owner as usize]).collect();
+        self.shared.metrics.skipped.inc_by(down.len() as u64);
     }
 
     fn launch(&mut self, part: Part) {

@@ -353,6 +353,7 @@ async fn one_dead_node_of_three_costs_nothing() {
         assert_eq!(outcome, WriteOutcome::default());
     }
     cluster.settled(30 + 4 * 20);
+    assert_eq!(cluster.replicator.shared.metrics.skipped.get(), 4);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -21,6 +21,17 @@ pub(super) fn lost_endpoint(rig: &Rig) -> Result<()> {
     rig.fires(alerts, || receiver.kill())
 }
 
+pub(super) fn frontend_without_querier(rig: &Rig) -> Result<()> {
+    let querier = Launch::narthex(&rig.home()?)?.start()?;
+    let downstream = format!(
+        "--query-frontend.downstream-url=http://{}",
+        querier.launch().url.authority
+    );
+    let frontend = rig.node("query-frontend", &[&downstream])?;
+    rig.keep_getting(&frontend, "/api/v1/query?query=m");
+    rig.fires("NarthexQueriesFailing", || querier.kill())
+}
+
 /// Nothing listens at the name server's address in the namespace of `make alerts`.
 pub(super) fn no_name_server(rig: &Rig) -> Result<()> {
     let _querier = rig.fires("NarthexDnsFailing ThanosQueryHighDNSFailures", || {

@@ -106,6 +106,9 @@ impl Rig {
         if role == "compact" {
             launch.arguments.retain(|flag| !flag.starts_with("--grpc.address"));
         }
+        if role == "query-frontend" {
+            (launch.arguments).retain(|flag| !flag.starts_with("--grpc.address") && !flag.starts_with("--data.dir"));
+        }
         Ok(flags.iter().copied().fold(launch, Launch::with))
     }
 

@@ -45,7 +45,8 @@ pub(super) fn lost_members(rig: &Rig) -> Result<()> {
     let third = rig.watch(joiner(rig, &bucket, &first)?.start()?)?;
     wait_for_three_voters(rig)?;
     rig.keep_writing(&first);
-    rig.fires("NarthexPeerUnreachable NarthexUnderReplicated", || third.kill())?;
+    let alerts = "NarthexPeerUnreachable NarthexUnderReplicated ThanosReceiveHighForwardRequestFailures";
+    rig.fires(alerts, || third.kill())?;
     rig.fires("NarthexNoWriteQuorum NarthexRingHasNoLeader", || second.kill())
 }
 

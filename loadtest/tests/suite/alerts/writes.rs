@@ -1,7 +1,7 @@
 //! Faults of a single receiver.
 
 use super::{
-    faults::{Bucket, Delay, Disk},
+    faults::{Bucket, Delay, Disk, erase},
     rig::{Rig, post, write},
 };
 use anyhow::{Result, ensure};
@@ -83,4 +83,21 @@ pub(super) fn failing_uploads(rig: &Rig) -> Result<()> {
         ensure!(write(&node.launch().write_url(), "m", 0..10)?.status == 204);
         Ok(post(&node.launch().url, "/api/v1/admin/cut", "").map(drop)?)
     })
+}
+
+pub(super) fn damaged_local_block(rig: &Rig) -> Result<()> {
+    let launch = rig.launch("receive", &["--web.enable-admin-api"])?;
+    let receiver = rig.watch(launch.start()?)?;
+    write(&launch.write_url(), "m", 0..10)?;
+    post(&launch.url, "/api/v1/admin/cut", "")?;
+    rig.fires("NarthexLocalBlocksQuarantined", || {
+        receiver.kill()?;
+        let blocks = Bucket {
+            dir: launch.data.join("blocks"),
+            flag: String::new(),
+        };
+        erase(&blocks.blocks()?[0].join("index"))?;
+        launch.start()
+    })
+    .map(drop)
 }

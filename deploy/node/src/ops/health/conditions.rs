@@ -47,7 +47,9 @@ pub(crate) const CONDITIONS: &[Condition] = &[
             / sum by (job, instance) (rate(narthex_receiver_write_requests_total[5m])) > 0.05\n\
             or sum by (job, instance) (rate(narthex_grpc_requests_total{method=\"RemoteWrite\", \
             code=~\"Unknown|Internal|Unavailable|DataLoss|DeadlineExceeded\"}[5m]))\n\
-            / sum by (job, instance) (rate(narthex_grpc_requests_total{method=\"RemoteWrite\"}[5m])) > 0.05",
+            / sum by (job, instance) (rate(narthex_grpc_requests_total{method=\"RemoteWrite\"}[5m])) > 0.05\n\
+            or sum by (job, instance) (rate(narthex_capnproto_requests_total{result=\"unavailable\"}[5m]))\n\
+            / sum by (job, instance) (rate(narthex_capnproto_requests_total[5m])) > 0.05",
         hold: "10m",
         severity: Critical,
         overview: AtOnce,
@@ -224,6 +226,18 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "{{ $labels.instance }} cannot write blocks",
         runbook: "The samples stay in memory and in the WAL, and both grow. The log has the cause, usually a full\n\
             disk.",
+    },
+    Condition {
+        name: "NarthexLocalBlocksQuarantined",
+        expr: "narthex_ingest_blocks_quarantined > 0",
+        hold: "5m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} has damaged blocks on its disk",
+        runbook: "Check the disk. The blocks are in `blocks/quarantine` of the data directory, each with a `.reason` file.\n\
+            Their samples are read from the bucket or the WAL, unless a block was damaged before its upload: its\n\
+            `.reason` or a `.lost` file then says so, and only other ring members have those samples. Remove the\n\
+            directory to end the alert, and the warning that queries carry for a `.lost` block.",
     },
     Condition {
         name: "NarthexBucketSyncFailing",

@@ -45,6 +45,13 @@ fn a_counter_is_a_problem_from_its_first_value_until_its_range_has_passed() {
 }
 
 #[test]
+fn only_unavailable_capnproto_writes_count_as_failed() {
+    let writes = |result: &str| format!("narthex_capnproto_requests_total{{result=\"{result}\"}} 5\n");
+    assert_eq!(alerts_after(&[&writes("unavailable")]), ["NarthexWritesFailing"]);
+    assert_eq!(alerts_after(&[&writes("conflict")]), [""; 0]);
+}
+
+#[test]
 fn a_series_that_has_ended_is_no_problem() {
     let down = "narthex_querier_endpoint_up{endpoint=\"a:1\"} 0\n";
     assert_eq!(problems_after(&[down])[0].text, "it cannot read from the endpoint a:1.");

@@ -344,7 +344,8 @@ impl Translation {
             ),
             (
                 labels(&[("result", "error")]),
-                count("narthex_receiver_replication_push_failures_total"),
+                count("narthex_receiver_replication_push_failures_total")
+                    + count("narthex_receiver_replication_pushes_skipped_total"),
             ),
         ];
         self.counter("thanos_receive_replications_total", results.clone());

@@ -111,7 +111,7 @@ pub(super) const ALERTS: [Row; 48] = [
         Works,
         "http_requests_total",
         "NarthexWritesFailing",
-        "All write protocols count. A rate limit responds with 503.",
+        "All write protocols over HTTP count. A rate limit responds with 503.",
     ),
     (
         "ThanosReceiveHttpRequestLatencyHigh",
@@ -133,7 +133,7 @@ pub(super) const ALERTS: [Row; 48] = [
         Works,
         "thanos_receive_forward_requests_total",
         "NarthexPeerUnreachable",
-        "Pushes to the node's own head count too, and a peer that is known to be down gets none.",
+        "Pushes to the node's own head count too, and so do those skipped because a peer is down.",
     ),
     (
         "ThanosReceiveHighHashringFileRefreshFailures",

@@ -31,6 +31,8 @@ narthex_ingest_series 1
 narthex_ingest_blocks_shipped_total 0
 narthex_ring_replication_factor 3
 narthex_ring_nodes 5
+narthex_receiver_replication_push_failures_total 2
+narthex_receiver_replication_pushes_skipped_total 7
 narthex_config_last_reload_successful{file="ring file"} 0
 narthex_config_last_reload_successful{file="limits"} 1
 narthex_config_checks_total{file="ring file",result="failure"} 2
@@ -70,6 +72,7 @@ fn values_and_labels_have_the_meaning_of_thanos() {
         thanos_compact_halted 1
         thanos_compact_group_compactions_total 0
         thanos_compact_group_compactions_failures_total 2
+        thanos_receive_forward_requests_total{result="error"} 9
         thanos_receive_config_last_reload_successful 0
         thanos_receive_hashrings_file_refreshes_total 10
         thanos_receive_hashrings_file_errors_total 2

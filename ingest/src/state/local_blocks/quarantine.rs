@@ -1,0 +1,165 @@
+//! The directory of local blocks that cannot be used.
+//!
+//! A block that was the only copy of its samples gets the file `ULID.lost`. Reads of its time range carry a warning until
+//! the operator removes the block.
+
+use model::{
+    env::Fs,
+    tenant::Tenant,
+    time::{TimeRange, Timestamp},
+};
+use parking_lot::RwLock;
+use prometheus_client::metrics::gauge::Gauge;
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+use storage::{
+    block::{BlockMeta, META_FILE},
+    file,
+};
+use ulid::Ulid;
+
+const QUARANTINE_DIR: &str = "quarantine";
+
+/// What reads lack because of one block.
+struct Loss {
+    /// `None` if it is unknown.
+    tenant: Option<Tenant>,
+    range: TimeRange,
+}
+
+impl Loss {
+    fn new(ulid: Ulid, meta: Option<&BlockMeta>) -> Self {
+        let written = Timestamp::try_from(ulid.timestamp_ms()).unwrap_or(Timestamp::MAX);
+        let range = meta.map(|meta| TimeRange::new(meta.min_time, meta.max_time.saturating_sub(1)));
+        Self {
+            tenant: meta.and_then(super::tenant_of),
+            range: range.unwrap_or(TimeRange::new(Timestamp::MIN, written)),
+        }
+    }
+}
+
+pub(crate) struct Quarantine {
+    fs: Arc<dyn Fs>,
+    /// The directory of the usable blocks.
+    parent: PathBuf,
+    dir: PathBuf,
+    count: Gauge,
+    lost: RwLock<BTreeMap<Ulid, Loss>>,
+}
+
+impl Quarantine {
+    pub(super) fn open(fs: Arc<dyn Fs>, parent: &Path, count: Gauge) -> io::Result<Self> {
+        let this = Self {
+            fs,
+            parent: parent.to_owned(),
+            dir: parent.join(QUARANTINE_DIR),
+            count,
+            lost: RwLock::default(),
+        };
+        let blocks = this.blocks()?;
+        this.count.set(blocks.len() as i64);
+        for ulid in blocks {
+            if this.fs.size(&this.marker(ulid)).is_ok() {
+                this.lost
+                    .write()
+                    .insert(ulid, Loss::new(ulid, this.meta(ulid).as_ref()));
+            }
+        }
+        Ok(this)
+    }
+
+    fn marker(&self, ulid: Ulid) -> PathBuf {
+        self.dir.join(format!("{ulid}.lost"))
+    }
+
+    /// The description of a quarantined block, if it is readable.
+    pub(super) fn meta(&self, ulid: Ulid) -> Option<BlockMeta> {
+        let read = |dir: &PathBuf| self.fs.read(&dir.join(ulid.to_string()).join(META_FILE)).ok();
+        BlockMeta::from_json(&[&self.dir, &self.parent].into_iter().find_map(read)?).ok()
+    }
+
+    /// The blocks in the directory.
+    pub(crate) fn blocks(&self) -> io::Result<Vec<Ulid>> {
+        let entries = match self.fs.list(&self.dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries?,
+        };
+        let blocks = entries.iter().filter(|entry| entry.is_dir);
+        Ok(blocks.filter_map(|entry| Ulid::from_string(&entry.name).ok()).collect())
+    }
+
+    /// Records that no other copy has the samples of a block. Call it before [`Self::add`], so that no crash hides a loss.
+    pub(super) fn mark_lost(&self, ulid: Ulid) {
+        let loss = Loss::new(ulid, self.meta(ulid).as_ref());
+        self.lost.write().insert(ulid, loss);
+        let written = (self.fs.create_dir(&self.dir)).and_then(|()| file::replace(&*self.fs, &self.marker(ulid), b""));
+        if let Err(error) = written {
+            tracing::error!(%ulid, %error, "cannot record that a quarantined block was not uploaded");
+        }
+    }
+
+    /// Takes back [`Self::mark_lost`] for the blocks whose samples are in the WAL.
+    pub(super) fn unmark(&self, is_in_wal: impl Fn(Ulid) -> bool) {
+        let mut lost = self.lost.write();
+        for (ulid, _) in lost.extract_if(.., |ulid, _| is_in_wal(*ulid)) {
+            if let Err(error) = (self.fs.remove_file(&self.marker(ulid))).and_then(|()| self.fs.sync_dir(&self.dir)) {
+                tracing::warn!(%ulid, %error, "cannot record that the WAL has the samples of a quarantined block");
+            }
+        }
+    }
+
+    /// Moves a block here, with the reason beside it.
+    pub(super) fn add(&self, ulid: Ulid, reason: &str) {
+        let name = ulid.to_string();
+        let moved = self.fs.create_dir(&self.dir).and_then(|()| {
+            self.fs.rename(&self.parent.join(&name), &self.dir.join(&name))?;
+            self.fs.sync_dir(&self.dir)?;
+            self.fs.sync_dir(&self.parent)?;
+            file::replace(&*self.fs, &self.dir.join(format!("{ulid}.reason")), reason.as_bytes())
+        });
+        if let Err(error) = moved {
+            tracing::error!(%ulid, %error, "cannot move the block to the quarantine directory");
+        }
+        self.count.inc();
+    }
+
+    /// Forgets the blocks that the operator has removed.
+    pub(crate) fn refresh(&self) {
+        if self.count.get() == 0 {
+            return;
+        }
+        let Ok(mut blocks) = self.blocks() else { return };
+        let marked = Vec::from_iter(self.lost.read().keys().copied());
+        for ulid in marked {
+            // It may have stayed where it was.
+            if !blocks.contains(&ulid) {
+                match self.fs.list(&self.parent.join(ulid.to_string())) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => drop(self.lost.write().remove(&ulid)),
+                    _ => blocks.push(ulid),
+                }
+            }
+        }
+        self.count.set(blocks.len() as i64);
+    }
+
+    /// The tenants that are known to have lost a block.
+    pub(crate) fn tenants(&self) -> Vec<Tenant> {
+        (self.lost.read().values())
+            .filter_map(|loss| loss.tenant.clone())
+            .collect()
+    }
+
+    /// What a read of `tenant` over `range` may lack.
+    pub(crate) fn warnings(&self, tenant: &Tenant, range: TimeRange) -> Vec<String> {
+        let lost = self.lost.read();
+        let is_read = |loss: &Loss| loss.range.overlaps(range) && loss.tenant.as_ref().is_none_or(|own| own == tenant);
+        let warning = |ulid| format!("local block {ulid} was damaged before its upload; its samples may be missing");
+        (lost.iter().filter(|(_, loss)| is_read(loss)))
+            .map(|(ulid, _)| warning(ulid))
+            .collect()
+    }
+}
