@@ -3,6 +3,7 @@
 mod expression;
 mod pace;
 mod re2;
+mod wildcard;
 
 pub use expression::{Capturing, TooCostly};
 pub use pace::{Pace, compiles_quickly};
@@ -153,7 +154,7 @@ impl Matcher {
         match &self.expression {
             None => Some(slice::from_ref(&self.value)),
             Some(Expression::Texts(texts)) => Some(texts),
-            Some(Expression::Automaton(_)) => None,
+            Some(Expression::Automaton(_) | Expression::Wildcards(_)) => None,
         }
     }
 
@@ -161,6 +162,7 @@ impl Matcher {
     fn automaton_bytes(&self) -> usize {
         match &self.expression {
             Some(Expression::Automaton(automaton)) => automaton.size,
+            Some(Expression::Wildcards(_)) => expression::SIZE_MIN,
             _ => 0,
         }
     }
@@ -169,6 +171,7 @@ impl Matcher {
     pub fn translated(&self) -> Option<&str> {
         match &self.expression {
             Some(Expression::Automaton(automaton)) => Some(automaton.translated()),
+            Some(Expression::Wildcards(wildcards)) => Some(&wildcards.translated),
             _ => None,
         }
     }

@@ -27,7 +27,7 @@ pub(crate) struct Repair {
 }
 
 impl Repair {
-    fn merge(&mut self, other: Repair) {
+    pub(crate) fn merge(&mut self, other: Repair) {
         self.times = (self.times.0.min(other.times.0), self.times.1.max(other.times.1));
         self.bounds = (self.bounds.0.min(other.bounds.0), self.bounds.1.max(other.bounds.1));
         self.difference = self.difference.max(other.difference);

@@ -6,6 +6,7 @@
 use super::{
     REGEX_BYTES_MAX, RegexError,
     re2::{self, LIST_BYTES_MAX},
+    wildcard::Wildcards,
 };
 use crate::quota::{self, Hold, Refusal};
 use parking_lot::Mutex;
@@ -25,7 +26,7 @@ const COMBINATIONS_MAX: usize = 256;
 const ROOM_MIN: usize = 64 << 10;
 
 /// Compiled sizes in bytes that are tried, each twice the one before, so that what an automaton takes is roughly known.
-const SIZE_MIN: usize = 8 << 10;
+pub(super) const SIZE_MIN: usize = 8 << 10;
 
 /// Compiled size of a character in a list of host names whose dots stand for any character.
 const BYTES_PER_CHARACTER: usize = 128;
@@ -58,6 +59,7 @@ static NEXT_TURN: AtomicUsize = AtomicUsize::new(0);
 pub(super) enum Expression {
     /// Matches these values alone; sorted and distinct.
     Texts(Arc<[Arc<str>]>),
+    Wildcards(Arc<Wildcards>),
     Automaton(Arc<Automaton>),
 }
 
@@ -123,6 +125,10 @@ impl Expression {
             return Ok(Self::texts(texts));
         }
         let translated = re2::translate(pattern, re2::Anchoring::AfterParsing)?;
+        if let Some(mut wildcards) = Wildcards::new(pattern, &translated) {
+            wildcards.charge().map_err(refused)?;
+            return Ok(Self::Wildcards(Arc::new(wildcards)));
+        }
         let turn = || LONG_TURNS[NEXT_TURN.fetch_add(1, Relaxed) % LONG_TURNS.len()].lock();
         let _turn = (pattern.len() > LONG_BYTES_MIN).then(turn);
         let _parsing = hold_for_parsing(pattern)?;
@@ -147,6 +153,7 @@ impl Expression {
     pub(super) fn is_match(&self, value: &str) -> bool {
         match self {
             Self::Texts(texts) => texts.binary_search_by(|text| (**text).cmp(value)).is_ok(),
+            Self::Wildcards(wildcards) => wildcards.is_match(value),
             Self::Automaton(automaton) => automaton.regex.is_match(value),
         }
     }

@@ -111,14 +111,16 @@ pub(crate) fn fraction(lower: f64, upper: f64, buckets: &mut Vec<Bucket>) -> f64
 
 /// Sorts buckets and joins those with the same bound. `false` when the highest is not infinite, so that nothing can be said.
 fn arrange(buckets: &mut Vec<Bucket>) -> bool {
-    buckets.sort_by(|a, b| a.upper.total_cmp(&b.upper));
-    buckets.dedup_by(|bucket, kept| {
-        let same = bucket.upper == kept.upper;
-        if same {
-            kept.count += bucket.count;
-        }
-        same
-    });
+    if !buckets.is_sorted_by(|a, b| a.upper < b.upper) {
+        buckets.sort_by(|a, b| a.upper.total_cmp(&b.upper));
+        buckets.dedup_by(|bucket, kept| {
+            let same = bucket.upper == kept.upper;
+            if same {
+                kept.count += bucket.count;
+            }
+            same
+        });
+    }
     buckets.last().is_some_and(|bucket| bucket.upper == f64::INFINITY)
 }
 
@@ -128,6 +130,11 @@ fn make_monotonic(buckets: &mut [Bucket]) -> Option<Forced> {
     let mut before = buckets[0].count;
     for bucket in &mut buckets[1..] {
         let count = bucket.count;
+        // The usual case, decided without a division.
+        if count - before > 2.0 * TOLERANCE * (count.abs() + before.abs()).max(f64::MIN_POSITIVE) {
+            before = count;
+            continue;
+        }
         if count == before {
             continue;
         }

@@ -1,7 +1,7 @@
 //! Functions of one number, as Go's `math` package computes them where results could differ.
 
 use crate::ast::Function;
-use model::time::Date;
+use model::{cpu::on_this, time::Date};
 
 /// The function of a lone float that `function` stands for.
 pub(crate) fn of_one(function: Function) -> Option<fn(f64) -> f64> {
@@ -124,8 +124,8 @@ pub(crate) fn round(value: f64, to: f64) -> f64 {
     (value * inverse + 0.5).floor() / inverse
 }
 
-/// The φ-quantile of `values`, which are sorted in place. NaN ranks lowest.
-pub(crate) fn quantile(phi: f64, values: &mut [f64]) -> f64 {
+/// The φ-quantile of `values`. NaN ranks lowest.
+pub(crate) fn quantile(phi: f64, values: &[f64]) -> f64 {
     if values.is_empty() || phi.is_nan() {
         return f64::NAN;
     }
@@ -135,12 +135,49 @@ pub(crate) fn quantile(phi: f64, values: &mut [f64]) -> f64 {
     if phi > 1.0 {
         return f64::INFINITY;
     }
-    values.sort_unstable_by(|a, b| b.is_nan().cmp(&a.is_nan()).then(a.total_cmp(b)));
     let rank = phi * (values.len() as f64 - 1.0);
     let lower = rank.floor().max(0.0) as usize;
     let upper = (lower + 1).min(values.len() - 1);
     let weight = rank - rank.floor();
-    values[lower] * (1.0 - weight) + values[upper] * weight
+    let [below, above] = keys_at(values, [lower, upper]).map(|key| f64::from_bits(flipped(key) as u64));
+    below * (1.0 - weight) + above * weight
+}
+
+/// Converts between the bits of a float and an integer of the same order.
+#[inline(always)]
+fn flipped(bits: i64) -> i64 {
+    bits ^ ((bits >> 63) as u64 >> 1) as i64
+}
+
+/// The sort keys that `values` have at two equal or adjacent positions of their order.
+fn keys_at(values: &[f64], [lower, upper]: [usize; 2]) -> [i64; 2] {
+    /// Up to this length, comparing all pairs without branches is faster than a selection.
+    const SHORT: usize = 32;
+    let key = |value: &f64| match value.is_nan() {
+        true => i64::MIN,
+        false => flipped(value.to_bits() as i64),
+    };
+    if values.len() > SHORT {
+        let mut keys: Vec<i64> = values.iter().map(key).collect();
+        let (_, &mut below, rest) = keys.select_nth_unstable(lower);
+        return [below, rest.iter().copied().min().unwrap_or(below)];
+    }
+    on_this(
+        #[inline(always)]
+        || {
+            let (mut keys, mut ranks) = ([i64::MAX; SHORT], [0_i64; SHORT]);
+            keys.iter_mut().zip(values).for_each(|(slot, value)| *slot = key(value));
+            for other in &keys[..values.len()] {
+                (ranks.iter_mut().zip(&keys)).for_each(|(rank, key)| *rank += i64::from(other < key));
+            }
+            let mut found = [i64::MIN; 2];
+            for (&key, &rank) in keys.iter().zip(&ranks) {
+                found[0] = found[0].max(if rank <= lower as i64 { key } else { i64::MIN });
+                found[1] = found[1].max(if rank <= upper as i64 { key } else { i64::MIN });
+            }
+            found
+        },
+    )
 }
 
 #[cfg(test)]
@@ -184,7 +221,7 @@ mod tests {
     #[test]
     fn quantiles_lie_between_ranks() {
         let check = |phi: f64, values: &[f64], expected: f64| {
-            let found = quantile(phi, &mut values.to_vec());
+            let found = quantile(phi, values);
             assert!(
                 found == expected || (found - expected).abs() < 1e-12 || (found.is_nan() && expected.is_nan()),
                 "{phi} of {values:?}: {found}"
@@ -198,6 +235,20 @@ mod tests {
         check(-0.1, &[1.0], f64::NEG_INFINITY);
         check(1.1, &[1.0], f64::INFINITY);
         check(0.5, &[], f64::NAN);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn quantiles_equal_those_of_the_sorted_values(picks in proptest::collection::vec(0..9_usize, 1..70), percent in 0..=100) {
+            let pool = [f64::NAN, f64::NEG_INFINITY, -2.5, -0.0, 0.0, 1e-300, 1.0, 7.0, f64::INFINITY];
+            let (phi, mut sorted) = (f64::from(percent) / 100.0, picks.clone());
+            sorted.sort_unstable();
+            let rank = phi * (picks.len() - 1) as f64;
+            let [below, above] = [0, 1].map(|next| pool[sorted[(rank as usize + next).min(picks.len() - 1)]]);
+            let expected = below * (1.0 - rank.fract()) + above * rank.fract();
+            let found = quantile(phi, &Vec::from_iter(picks.iter().map(|pick| pool[*pick])));
+            proptest::prop_assert_eq!(found.to_string(), expected.to_string());
+        }
     }
 
     #[test]

@@ -371,7 +371,7 @@ pub(crate) fn quantile_of(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<
         notes.add(Note::InvalidQuantile(phi.into()));
     }
     let values = floats_only(window, notes)?;
-    float(quantile(phi, &mut values.to_vec()))
+    float(quantile(phi, values))
 }
 
 /// Variance of the floats.
@@ -407,9 +407,9 @@ pub(crate) fn median_deviation(window: &Window<'_>, notes: &mut Notes<'_>) -> Op
     if values.iter().any(|value| value.is_nan()) {
         return float(f64::NAN);
     }
-    let median = quantile(0.5, &mut values);
+    let median = quantile(0.5, &values);
     values.iter_mut().for_each(|value| *value = (*value - median).abs());
-    float(quantile(0.5, &mut values))
+    float(quantile(0.5, &values))
 }
 
 fn float(value: f64) -> Option<Point> {

@@ -109,13 +109,10 @@ impl Accumulator {
                     }
                 }
             }
-            Self::Count(counts, _) => {
-                if cells.plain_floats().is_some() {
-                    counts[cells.steps()].iter_mut().for_each(|count| *count += 1);
-                } else {
-                    cells.floats().for_each(|(step, _)| counts[step] += 1);
-                }
-            }
+            Self::Count(counts, _) => on_this(
+                #[inline(always)]
+                || cells.count_into(counts),
+            ),
             Self::Extreme(best, greatest) => {
                 for (step, value) in cells.floats() {
                     keep_better(&mut best[step], value, *greatest);

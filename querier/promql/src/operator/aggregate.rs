@@ -247,7 +247,7 @@ fn quantiles(columns: &[&Column], phi: &Scalars, grid: Grid) -> Cells {
             Cell::Absent | Cell::Histogram(_) => None,
         }));
         if !values.is_empty() {
-            cells.push_float(step, quantile(phi.at(step), &mut values));
+            cells.push_float(step, quantile(phi.at(step), &values));
         }
     }
     cells

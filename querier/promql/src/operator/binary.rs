@@ -115,6 +115,27 @@ fn owned(histogram: Histogram) -> Point {
     Point::Histogram(Arc::new(histogram))
 }
 
+/// Keeps the floats for which a comparison with `scalars` holds. There are no histograms.
+fn filter(cells: &mut Cells, op: BinaryOp, scalars: &Scalars, swapped: bool) {
+    let holds = |value, scalar| compare(op, value, scalar) == Some(true);
+    let holds = |value, scalar| {
+        if swapped {
+            holds(scalar, value)
+        } else {
+            holds(value, scalar)
+        }
+    };
+    let Scalars::Constant(scalar) = *scalars else {
+        return cells.retain_floats(|step, value| holds(value, scalars.at(step)));
+    };
+    // The outcome for each order of the operands, so that the loop has no branches and is vectorised.
+    let [less, equal, greater, unordered] = [-1.0, 0.0, 1.0, f64::NAN].map(|value| holds(value, 0.0));
+    cells.retain_floats(|_, value| {
+        let ordered = (less & (value < scalar)) | (equal & (value == scalar)) | (greater & (value > scalar));
+        ordered | (unordered & (value.is_nan() | scalar.is_nan()))
+    });
+}
+
 impl Evaluator<'_> {
     pub(super) fn binary(&mut self, binary: &Binary, span: Span, grid: Grid) -> Result<Matrix, QueryError> {
         match binary.types {
@@ -164,11 +185,7 @@ impl Evaluator<'_> {
                 continue;
             }
             if op.is_comparison() && !binary.return_bool && !column.cells.has_histograms() {
-                let holds = |left, right| compare(op, left, right) == Some(true);
-                column.cells.retain_floats(|step, value| match swapped {
-                    false => holds(value, scalars.at(step)),
-                    true => holds(scalars.at(step), value),
-                });
+                filter(&mut column.cells, op, scalars, swapped);
                 continue;
             }
             let mut cells = Cells::default();

@@ -8,6 +8,7 @@
 use crate::{operator::budget::Charge, query::QueryError, value::Point};
 use hashbrown::{HashMap, hash_map::Entry};
 use model::{
+    cpu::on_this,
     histogram::Histogram,
     label::{Labels, METRIC_NAME},
     quota::Hold,
@@ -109,7 +110,9 @@ impl Cells {
     /// Adds floats at `step` and the steps after it, which lie behind all steps so far. None of them may be a signalling NaN.
     #[inline(always)]
     pub(crate) fn extend_floats(&mut self, step: usize, values: impl Iterator<Item = f64>) {
-        self.pad_to(step);
+        if step != self.first + self.values.len() {
+            self.pad_to(step);
+        }
         self.values.extend(values);
         if !self.histograms.is_empty() {
             self.histograms.resize(self.values.len(), None);
@@ -201,6 +204,14 @@ impl Cells {
         self.values.iter().map(move |&value| present(value).then_some(value))
     }
 
+    /// Adds 1 to the count of each step that has a float. `counts` begins at step 0.
+    #[inline(always)]
+    pub(crate) fn count_into<T: From<bool> + std::ops::AddAssign>(&self, counts: &mut [T]) {
+        for (count, value) in counts[self.steps()].iter_mut().zip(&self.values) {
+            *count += T::from(value.to_bits() != ABSENT && value.to_bits() != HISTOGRAM);
+        }
+    }
+
     /// The present floats with their steps, ascending.
     #[inline]
     pub(crate) fn floats(&self) -> impl Iterator<Item = (usize, f64)> {
@@ -237,13 +248,14 @@ impl Cells {
     /// Keeps the floats for which `keep` holds. There are no histograms.
     pub(crate) fn retain_floats(&mut self, keep: impl Fn(usize, f64) -> bool) {
         let absent = f64::from_bits(ABSENT);
-        for (index, value) in self.values.iter_mut().enumerate() {
-            *value = if keep(self.first + index, *value) {
-                *value
-            } else {
-                absent
-            };
-        }
+        on_this(
+            #[inline(always)]
+            || {
+                for (step, value) in (self.first..).zip(&mut self.values) {
+                    *value = if keep(step, *value) { *value } else { absent };
+                }
+            },
+        );
         let is_present = |value: &f64| value.to_bits() != ABSENT;
         self.values
             .truncate(self.values.iter().rposition(is_present).map_or(0, |last| last + 1));
@@ -283,11 +295,11 @@ impl Cells {
 
     /// How many samples the cells count as, see [`histogram_samples`].
     pub(crate) fn samples(&self) -> usize {
-        if let Some(floats) = self.plain_floats() {
-            return floats.len();
-        }
         if self.histograms.is_empty() {
-            return self.floats().count();
+            return on_this(
+                #[inline(always)]
+                || self.values.iter().filter(|value| value.to_bits() != ABSENT).count(),
+            );
         }
         self.iter().map(|(_, cell)| cell_samples(cell)).sum()
     }

@@ -40,7 +40,7 @@ enum Question {
 struct Classic<'a> {
     /// Labels of its series without `le`.
     labels: Labels,
-    /// Upper bounds and their series.
+    /// Upper bounds, ascending, and their series.
     buckets: Vec<(f64, &'a Column)>,
 }
 
@@ -221,6 +221,9 @@ impl Evaluator<'_> {
             }
             classics[place].buckets.push((upper, column));
         }
+        for classic in &mut classics {
+            classic.buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
+        }
         Ok(classics)
     }
 }
@@ -332,6 +335,7 @@ fn classic_answers(
         .max()
         .unwrap_or(0);
     let mut buckets: Vec<Bucket> = Vec::with_capacity(classic.buckets.len());
+    let mut repairs: Option<Repair> = None;
     for step in first..end {
         buckets.clear();
         buckets.extend(
@@ -351,12 +355,16 @@ fn classic_answers(
                 let (value, forced) = bucket::quantile(phi.at(step), &mut buckets);
                 if let Some(forced) = forced {
                     let at = grid.at(step);
-                    notes.add_repair(Repair {
+                    let repair = Repair {
                         times: (at, at),
                         bounds: (forced.lowest, forced.highest),
                         difference: forced.difference,
                         count: 1,
-                    });
+                    };
+                    match &mut repairs {
+                        Some(earlier) => earlier.merge(repair),
+                        None => repairs = Some(repair),
+                    }
                 }
                 value
             }
@@ -364,6 +372,7 @@ fn classic_answers(
         };
         answers.steps.push((step, value));
     }
+    repairs.into_iter().for_each(|repair| notes.add_repair(repair));
     answers
 }
 

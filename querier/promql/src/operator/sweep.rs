@@ -15,9 +15,13 @@ use crate::{
     plan::{Grid, Shift},
 };
 use model::{cpu::on_this, time::Timestamp};
+use std::ops::Range;
 
 /// The most sample times that are kept for comparison with the next series.
 const KEPT_TIMES_MAX: usize = 1 << 16;
+
+/// Runs that are shorter on average cost more than a lookup for each window.
+const RUN_WINDOWS_MIN: usize = 16;
 
 /// A series of floats, ascending by time.
 #[derive(Debug, Clone, Copy)]
@@ -85,9 +89,16 @@ impl Ask {
 pub(crate) struct Pace {
     ask: Option<Ask>,
     times: Vec<Timestamp>,
+    /// For each step, the first sample of its window and the one after the last.
+    bounds: Vec<(usize, usize)>,
     /// Windows with a result, ascending by step.
     runs: Vec<Run>,
-    /// By what to multiply increases, one for each window of `runs`; empty when nothing is extrapolated.
+    /// Replaces `runs` if they would be short: the steps with a result. Scrapes that are late at times move across the
+    /// edges of windows.
+    scattered: Range<usize>,
+    /// [`Run::far`] of all `scattered` windows.
+    is_far: bool,
+    /// By what to multiply increases, one for each window with a result; empty when nothing is extrapolated.
     factors: Vec<f64>,
     looked: Looked,
 }
@@ -136,6 +147,9 @@ impl Pace {
         if self.ask != Some(ask) || self.times != series.times {
             self.begin(series.times, ask);
         }
+        if !self.scattered.is_empty() {
+            return (self.gather(series, ask), self.looked);
+        }
         let Series { values, .. } = series;
         let windows = match (self.runs.first(), self.runs.last()) {
             (Some(first), Some(last)) => last.step + last.count - first.step,
@@ -167,21 +181,15 @@ impl Pace {
         self.times.extend_from_slice(self.ask.map_or(&[], |_| times));
         self.runs.clear();
         self.factors.clear();
-        self.looked = Looked::default();
-        let (mut from, mut to, mut seen, mut stride) = (0, 0, 0, 0);
+        self.scattered = 0..0;
+        let breaks = self.find_bounds(times, ask);
+        if breaks > 4 && breaks * RUN_WINDOWS_MIN > ask.grid.count && self.scatter(times, ask) {
+            return;
+        }
         let mut known: Option<(Layout, f64)> = None;
         for step in 0..ask.grid.count {
-            let end = ask.end(step);
-            let start = end.saturating_sub(ask.range_ms);
-            // Windows move forward only.
-            stride = count_until(&times[to..], end, stride);
-            to += stride;
-            from += count_until(&times[from..to], start, stride);
-            let count = to - from;
-            self.looked.read += (to - seen.max(from)) as u64;
-            seen = to;
-            self.looked.samples += count as u64;
-            self.looked.most = self.looked.most.max(count);
+            let ((from, to), end) = (self.bounds[step], ask.end(step));
+            let (start, count) = (end.saturating_sub(ask.range_ms), to - from);
             if count < ask.samples_min() {
                 continue;
             }
@@ -206,6 +214,90 @@ impl Pace {
                 far,
             });
         }
+    }
+
+    /// Fills `bounds` and `looked`. Returns how many windows moved by another distance than the one before.
+    fn find_bounds(&mut self, times: &[Timestamp], ask: Ask) -> usize {
+        let (mut from, mut to, mut moved, mut breaks) = (0, 0, (0, 0), 0);
+        let mut looked = Looked::default();
+        self.bounds.clear();
+        self.bounds.extend((0..ask.grid.count).map(|step| {
+            let (end, seen) = (ask.end(step), to);
+            // Windows move forward only.
+            let added = count_until(&times[to..], end, moved.1);
+            let left = count_until(&times[from..], end.saturating_sub(ask.range_ms).min(end), added);
+            breaks += usize::from((left != moved.0) | (added != moved.1));
+            (from, to, moved) = (from + left, to + added, (left, added));
+            looked.read += (to - seen.max(from)) as u64;
+            looked.samples += (to - from) as u64;
+            looked.most = looked.most.max(to - from);
+            (from, to)
+        }));
+        self.looked = looked;
+        breaks
+    }
+
+    /// Prepares [`Self::gather`], if it supports the function and no window between two results is without one.
+    fn scatter(&mut self, times: &[Timestamp], ask: Ask) -> bool {
+        let has_result = |(from, to): &(usize, usize)| to - from >= ask.samples_min();
+        let first = self.bounds.iter().position(has_result).unwrap_or(0);
+        let steps = first..self.bounds.iter().rposition(has_result).map_or(0, |last| last + 1);
+        if !self.bounds[steps.clone()].iter().all(has_result) {
+            return false;
+        }
+        match ask.sweep {
+            Sweep::Last | Sweep::First => {}
+            Sweep::Count | Sweep::Present | Sweep::Folded(_) => return false,
+            Sweep::Extrapolated(flavour) => self.factors.extend(steps.clone().map(|step| {
+                let ((from, to), end) = (self.bounds[step], ask.end(step));
+                let edges = (end.saturating_sub(ask.range_ms), end);
+                extent(&times[from..to], None).factor(edges, ask.range_ms as f64 / 1000.0, flavour)
+            })),
+        }
+        let is_far = |step: usize| {
+            let ((from, to), end) = (self.bounds[step], ask.end(step));
+            let layout = Layout::new(&times[from..to], end.saturating_sub(ask.range_ms), end);
+            layout.before <= layout.between
+        };
+        self.is_far = self.factors.is_empty() || steps.clone().all(is_far);
+        self.scattered = steps;
+        true
+    }
+
+    /// The results of the `scattered` steps.
+    fn gather(&self, series: Series<'_>, ask: Ask) -> Cells {
+        let (values, first_step) = (series.values, self.scattered.start);
+        let bounds = &self.bounds[self.scattered.clone()];
+        let mut cells = Cells::with_capacity(bounds.len());
+        let Sweep::Extrapolated(flavour) = ask.sweep else {
+            let pick = |&(from, to): &(usize, usize)| values[if ask.sweep == Sweep::First { from } else { to - 1 }];
+            cells.extend_floats(first_step, bounds.iter().map(pick));
+            return cells;
+        };
+        let resets = match flavour.counter {
+            true => on_this(
+                #[inline(always)]
+                || resets(values),
+            ),
+            false => Vec::new(),
+        };
+        if !flavour.counter || self.is_far && resets.is_empty() {
+            let mut is_above_zero = true;
+            let result = |(&(from, to), factor): (&(usize, usize), &f64)| {
+                let increase = values[to - 1] - values[from];
+                is_above_zero &= values[from] >= increase;
+                increase * factor
+            };
+            cells.extend_floats(first_step, bounds.iter().zip(&self.factors).map(result));
+            if !flavour.counter || is_above_zero {
+                return cells;
+            }
+            cells.clear();
+        }
+        let windows = (first_step..).zip(bounds).map(|(step, &(from, to))| (step, from, to));
+        let windows = (windows, self.is_far);
+        Self::extrapolate_each(windows, series, &self.factors, &resets, flavour, ask, &mut cells);
+        cells
     }
 
     /// Adds a window, to the last run if it goes on with it.
@@ -251,14 +343,14 @@ impl Pace {
             factors = rest;
             let plain = !flavour.counter || run.far && resets.is_empty();
             if !plain || !extrapolate_run(run, values, mine, flavour, cells) {
-                Self::extrapolate_each(run, series, mine, &resets, flavour, ask, cells);
+                Self::extrapolate_each((run.windows(), run.far), series, mine, &resets, flavour, ask, cells);
             }
         }
     }
 
     /// The same window by window, for counters that were reset or are near zero.
     fn extrapolate_each(
-        run: &Run,
+        (windows, is_far): (impl Iterator<Item = (usize, usize, usize)>, bool),
         Series { times, values }: Series<'_>,
         factors: &[f64],
         resets: &[usize],
@@ -267,14 +359,14 @@ impl Pace {
         cells: &mut Cells,
     ) {
         let mut resets = resets;
-        for ((step, from, to), &factor) in run.windows().zip(factors) {
+        for ((step, from, to), &factor) in windows.zip(factors) {
             let (first, last) = (values[from], values[to - 1]);
             let behind = resets.iter().take_while(|&&index| index <= from).count();
             resets = &resets[behind..];
             let lost = resets.iter().take_while(|&&index| index < to);
             let increase = lost.fold(last - first, |increase, &index| increase + values[index - 1]);
             // A counter that is far above zero is not drawn down to it.
-            if !flavour.counter || run.far && first >= increase {
+            if !flavour.counter || is_far && first >= increase {
                 cells.push_float(step, increase * factor);
                 continue;
             }
@@ -291,6 +383,10 @@ impl Pace {
 /// How many of `times` are at most `bound`. With evenly spaced samples that is `guess`, and no scan is needed.
 #[inline(always)]
 fn count_until(times: &[Timestamp], bound: Timestamp, guess: usize) -> usize {
+    // Without a branch on the count, which is unpredictable if samples lie near the edges.
+    if let Some(&[a, b, c, _]) = times.first_chunk().filter(|[_, _, _, d]| *d > bound) {
+        return usize::from(a <= bound) + usize::from(b <= bound) + usize::from(c <= bound);
+    }
     match times.get(guess.wrapping_sub(1)..=guess) {
         Some(&[last, next]) if last <= bound && next > bound => guess,
         _ => times.iter().take_while(|&&time| time <= bound).count(),
@@ -446,11 +542,13 @@ mod tests {
     proptest! {
         #[test]
         fn all_at_once_is_the_same_as_one_by_one(
-            gaps in prop::collection::vec(prop_oneof![Just(15_000i64), 1i64..60_000], 0..60),
+            gaps in prop::collection::vec(prop_oneof![Just(15_000i64), 14_998i64..15_003, 1i64..60_000], 0..60),
             steps in prop::collection::vec(-5i64..50, 60),
             begin in 0.0f64..1e4,
             (step_ms, range_ms) in (prop_oneof![Just(15_000i64), Just(30_000), 0i64..40_000], prop_oneof![Just(60_000i64), 1i64..200_000]),
         ) {
+            // Half of the series have no resets.
+            let steps: Vec<i64> = steps.iter().map(|step| if gaps.len() % 2 == 0 { step.abs() } else { *step }).collect();
             let mut pace = Pace::default();
             let mut buffer = SampleBuffer::default();
             let (mut at, mut value) = (1_000_000, begin);
