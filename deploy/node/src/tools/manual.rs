@@ -1,8 +1,9 @@
 //! Prints the man page and shell completions, for packages.
 
+use anyhow::Context as _;
 use clap::{Command, Subcommand};
 use clap_complete::Shell;
-use std::{io::Write as _, process::ExitCode};
+use std::{io::Write as _, path::PathBuf, process::ExitCode};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Manual {
@@ -11,8 +12,12 @@ pub(crate) enum Manual {
         /// The shell
         shell: Shell,
     },
-    /// Print the man page
-    Man,
+    /// Print the man page, or write those of all commands
+    Man {
+        /// Write a page for each command into this directory
+        #[arg(long, value_name = "DIR")]
+        output_dir: Option<PathBuf>,
+    },
 }
 
 impl Manual {
@@ -20,7 +25,11 @@ impl Manual {
         let mut text = Vec::new();
         match self {
             Self::Completions { shell } => clap_complete::generate(*shell, &mut command, "narthex", &mut text),
-            Self::Man => clap_mangen::Man::new(command).render(&mut text)?,
+            Self::Man { output_dir: None } => clap_mangen::Man::new(command).render(&mut text)?,
+            Self::Man { output_dir: Some(dir) } => {
+                clap_mangen::generate_to(command, dir)
+                    .with_context(|| format!("write man pages to {}", dir.display()))?;
+            }
         }
         std::io::stdout().write_all(&text)?;
         Ok(ExitCode::SUCCESS)

@@ -32,6 +32,10 @@ fn serves(root: &Path, unit: &str) -> Result<()> {
     let mut client = Client::new(&launch.url, &[], Duration::from_secs(60));
     assert_eq!(client.post("/api/v1/import/prometheus", "", b"hello 7")?.status, 204);
     assert_eq!(server.api().instant("hello", now_ms())?.series[0].samples[0].1, 7.0);
+    let reload = unit.lines().find_map(|line| line.strip_prefix("ExecReload="));
+    let mut shell = Command::new("sh");
+    run((shell.args(["-c", reload.context("no ExecReload")?])).env("MAINPID", server.pid().to_string()))?;
+    assert_eq!(server.api().instant("hello", now_ms())?.series.len(), 1);
     ensure!(root.join("var/lib/narthex").is_dir());
     Ok(())
 }
@@ -63,6 +67,25 @@ fn the_tarball_and_the_debian_package_take_a_push_and_serve_a_query() -> Result<
         man.contains(".TH narthex 1") && man.contains("NARTHEX_DATA_DIR"),
         "{man}"
     );
+    // Every page that another one refers to is there.
+    let all = run(Command::new("sh")
+        .args(["-c", "zcat *.gz"])
+        .current_dir(root.join("usr/share/man/man1")))?;
+    let pages = Vec::from_iter(
+        all.lines()
+            .filter(|line| line.starts_with("narthex\\-") && line.ends_with("(1)")),
+    );
+    ensure!(pages.len() > 20, "{pages:?}");
+    for page in pages {
+        let file = page.replace('\\', "").replace("(1)", ".1.gz");
+        ensure!(
+            root.join("usr/share/man/man1").join(&file).is_file(),
+            "{file} is missing"
+        );
+    }
+    for file in ["alerts.yml", "dashboard.json"] {
+        ensure!(root.join("usr/share/narthex").join(file).is_file(), "{file} is missing");
+    }
     let complete = "source \"$0\"; COMP_WORDS=(narthex --data.d); COMP_CWORD=1; _narthex narthex --data.d narthex; echo $COMPREPLY";
     let script = root.join("usr/share/bash-completion/completions/narthex");
     assert_eq!(
