@@ -57,7 +57,7 @@ upgrade: build ## a rolling upgrade under load from the released version, which 
 	NARTHEX_RELEASED_BIN=$(abspath $(TARGET)/released/target/release/narthex) \
 		$(CARGO) test --release -p loadtest --test suite cluster::upgrade:: -- --include-ignored --nocapture
 
-compose: ## both stacks of deploy/compose in a docker daemon, with a receiver killed under load (root; builds images where no registry is reachable)
+compose: ## both stacks of deploy/compose under Docker or podman, with a receiver killed under load (root; builds images where no registry is reachable)
 	./deploy/compose/try
 
 s3s: ## install s3s-fs, a third S3 server for the tests of buckets; not part of `make test`, since it takes minutes to build
