@@ -13,6 +13,7 @@ COPY --from=ui /ui/dist /ui
 ENV NARTHEX_UI_DIST=/ui
 RUN cargo build --profile dist --locked -p node \
     && mkdir -p /image/etc/ssl/certs /image/data /image/tmp \
+    && chmod 1777 /image/data /image/tmp \
     && cp target/dist/narthex /image/narthex \
     && ldd /image/narthex | grep -o '/[^ ]*' | xargs -I LIB cp --parents -L LIB /image \
     && cp -L /etc/ssl/certs/ca-certificates.crt /image/etc/ssl/certs/ \

@@ -151,33 +151,47 @@ fn flipped(bits: i64) -> i64 {
 
 /// The sort keys that `values` have at two equal or adjacent positions of their order.
 fn keys_at(values: &[f64], [lower, upper]: [usize; 2]) -> [i64; 2] {
-    /// Up to this length, comparing all pairs without branches is faster than a selection.
-    const SHORT: usize = 32;
-    let key = |value: &f64| match value.is_nan() {
-        true => i64::MIN,
-        false => flipped(value.to_bits() as i64),
-    };
-    if values.len() > SHORT {
-        let mut keys: Vec<i64> = values.iter().map(key).collect();
-        let (_, &mut below, rest) = keys.select_nth_unstable(lower);
-        return [below, rest.iter().copied().min().unwrap_or(below)];
-    }
     on_this(
         #[inline(always)]
-        || {
-            let (mut keys, mut ranks) = ([i64::MAX; SHORT], [0_i64; SHORT]);
-            keys.iter_mut().zip(values).for_each(|(slot, value)| *slot = key(value));
-            for other in &keys[..values.len()] {
-                (ranks.iter_mut().zip(&keys)).for_each(|(rank, key)| *rank += i64::from(other < key));
+        || match values.len() {
+            ..=8 => keys_by_rank::<8>(values, [lower, upper]),
+            9..=20 => keys_by_rank::<20>(values, [lower, upper]),
+            21..=32 => keys_by_rank::<32>(values, [lower, upper]),
+            _ => {
+                let mut keys: Vec<i64> = values.iter().map(sort_key).collect();
+                let (_, &mut below, rest) = keys.select_nth_unstable(lower);
+                [
+                    below,
+                    rest.iter().copied().min().filter(|_| upper > lower).unwrap_or(below),
+                ]
             }
-            let mut found = [i64::MIN; 2];
-            for (&key, &rank) in keys.iter().zip(&ranks) {
-                found[0] = found[0].max(if rank <= lower as i64 { key } else { i64::MIN });
-                found[1] = found[1].max(if rank <= upper as i64 { key } else { i64::MIN });
-            }
-            found
         },
     )
+}
+
+#[inline(always)]
+fn sort_key(value: &f64) -> i64 {
+    match value.is_nan() {
+        true => i64::MIN,
+        false => flipped(value.to_bits() as i64),
+    }
+}
+
+/// [`keys_at`] for at most `N` values. Comparing all pairs without branches is faster than a selection among so few.
+#[inline(always)]
+fn keys_by_rank<const N: usize>(values: &[f64], positions: [usize; 2]) -> [i64; 2] {
+    let (mut keys, mut ranks) = ([i64::MAX; N], [0_i64; N]);
+    (keys.iter_mut().zip(values)).for_each(|(slot, value)| *slot = sort_key(value));
+    for other in &keys[..values.len()] {
+        (ranks.iter_mut().zip(&keys)).for_each(|(rank, key)| *rank += i64::from(other < key));
+    }
+    let mut found = [i64::MIN; 2];
+    for (&key, &rank) in keys.iter().zip(&ranks) {
+        for (found, position) in found.iter_mut().zip(positions) {
+            *found = (*found).max(if rank <= position as i64 { key } else { i64::MIN });
+        }
+    }
+    found
 }
 
 #[cfg(test)]

@@ -273,6 +273,11 @@ impl Cells {
         let (mine, theirs) = (self.steps(), other.steps());
         let (first, end) = (mine.start.max(theirs.start), mine.end.min(theirs.end));
         let mut cells = Cells::with_capacity(end.saturating_sub(first));
+        if let Some((left, right)) = self.plain_floats().zip(other.plain_floats()).filter(|_| first < end) {
+            let pairs = left[first - self.first..].iter().zip(&right[first - other.first..]);
+            cells.extend_floats(first, pairs.map(|(left, right)| combine(*left, *right)));
+            return cells;
+        }
         for step in first..end {
             let (left, right) = (self.values[step - self.first], other.values[step - other.first]);
             if left.to_bits() != ABSENT && right.to_bits() != ABSENT {
@@ -353,8 +358,8 @@ impl Matrix {
     pub(crate) fn presence(&self, count: usize) -> Vec<bool> {
         let mut present = vec![false; count];
         for column in &self.columns {
-            for (step, _) in column.cells.iter() {
-                present[step] = true;
+            for (present, value) in present[column.cells.steps()].iter_mut().zip(&column.cells.values) {
+                *present |= value.to_bits() != ABSENT;
             }
         }
         present

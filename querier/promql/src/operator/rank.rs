@@ -225,8 +225,13 @@ fn best_in_order(
     chosen: &mut [Vec<usize>],
 ) {
     let mut best: Vec<Vec<(f64, usize)>> = vec![Vec::new(); grid.count];
+    // By step, the value of the worst candidate once there are enough. Most series fail that comparison.
+    let mut bars = vec![f64::NAN; grid.count];
     for &member in &group.members {
         for (step, value) in matrix.columns[member].cells.floats() {
+            if (greatest && value < bars[step]) || (!greatest && value > bars[step]) {
+                continue;
+            }
             let (best, count) = (&mut best[step], counts.at(step));
             if count < 1.0 {
                 continue;
@@ -241,6 +246,9 @@ fn best_in_order(
             }
             let place = best.partition_point(|&known| !is_better(known));
             best.insert(place, (value, member));
+            if best.len() as f64 >= count.floor() {
+                bars[step] = best[best.len() - 1].0;
+            }
         }
     }
     for (step, best) in best.into_iter().enumerate() {

@@ -23,6 +23,9 @@ const KEPT_TIMES_MAX: usize = 1 << 16;
 /// Runs that are shorter on average cost more than a lookup for each window.
 const RUN_WINDOWS_MIN: usize = 16;
 
+/// The size of the cache of factors, each of which takes several divisions.
+const KNOWN_LAYOUTS: usize = 512;
+
 /// A series of floats, ascending by time.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Series<'a> {
@@ -98,6 +101,8 @@ pub(crate) struct Pace {
     scattered: Range<usize>,
     /// [`Run::far`] of all `scattered` windows.
     is_far: bool,
+    /// Factors that were computed for `ask`, by [`Layout::slot`].
+    known: Vec<(Layout, f64)>,
     /// By what to multiply increases, one for each window with a result; empty when nothing is extrapolated.
     factors: Vec<f64>,
     looked: Looked,
@@ -175,6 +180,9 @@ impl Pace {
 
     /// Finds the windows among samples at `times`.
     fn begin(&mut self, times: &[Timestamp], ask: Ask) {
+        if self.ask != Some(ask) {
+            self.known.clear();
+        }
         // Finding the windows of a very long series again costs less than copying and comparing its times.
         self.ask = (times.len() <= KEPT_TIMES_MAX).then_some(ask);
         self.times.clear();
@@ -245,21 +253,26 @@ impl Pace {
         if !self.bounds[steps.clone()].iter().all(has_result) {
             return false;
         }
+        self.is_far = true;
         match ask.sweep {
             Sweep::Last | Sweep::First => {}
             Sweep::Count | Sweep::Present | Sweep::Folded(_) => return false,
-            Sweep::Extrapolated(flavour) => self.factors.extend(steps.clone().map(|step| {
-                let ((from, to), end) = (self.bounds[step], ask.end(step));
-                let edges = (end.saturating_sub(ask.range_ms), end);
-                extent(&times[from..to], None).factor(edges, ask.range_ms as f64 / 1000.0, flavour)
-            })),
+            Sweep::Extrapolated(flavour) => {
+                self.known.resize(KNOWN_LAYOUTS, (Layout::default(), 0.0));
+                for step in steps.clone() {
+                    let ((from, to), end) = (self.bounds[step], ask.end(step));
+                    let (times, start) = (&times[from..to], end.saturating_sub(ask.range_ms));
+                    let layout = Layout::new(times, start, end);
+                    let known = &mut self.known[layout.slot()];
+                    if known.0 != layout {
+                        let factor = extent(times, None).factor((start, end), ask.range_ms as f64 / 1000.0, flavour);
+                        *known = (layout, factor);
+                    }
+                    self.factors.push(known.1);
+                    self.is_far &= layout.before <= layout.between;
+                }
+            }
         }
-        let is_far = |step: usize| {
-            let ((from, to), end) = (self.bounds[step], ask.end(step));
-            let layout = Layout::new(&times[from..to], end.saturating_sub(ask.range_ms), end);
-            layout.before <= layout.between
-        };
-        self.is_far = self.factors.is_empty() || steps.clone().all(is_far);
         self.scattered = steps;
         true
     }
@@ -426,7 +439,7 @@ fn extrapolate_run(run: &Run, values: &[f64], factors: &[f64], flavour: Flavour,
 }
 
 /// How samples lie in a window.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Layout {
     before: i64,
     between: i64,
@@ -435,6 +448,11 @@ struct Layout {
 }
 
 impl Layout {
+    fn slot(&self) -> usize {
+        let mixed = ((self.before as u64) << 32 ^ self.after as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        (mixed >> (64 - KNOWN_LAYOUTS.ilog2())) as usize
+    }
+
     fn new(times: &[Timestamp], start: Timestamp, end: Timestamp) -> Self {
         let (first, last) = (times[0], times[times.len() - 1]);
         Self {
