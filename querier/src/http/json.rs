@@ -58,7 +58,7 @@ impl Json {
     /// Appends a string, quoted and with the escapes that JSON demands: labels are written so.
     #[inline]
     pub(crate) fn label_string(&mut self, text: &str) -> &mut Self {
-        self.escaped(text, |byte| byte < b' ' || byte == b'"' || byte == b'\\')
+        self.escaped(text, needs_escape)
     }
 
     fn escaped(&mut self, text: &str, special: impl Fn(u8) -> bool) -> &mut Self {
@@ -124,11 +124,22 @@ impl Json {
     /// Appends labels as an object.
     pub(crate) fn labels(&mut self, labels: &Labels) -> &mut Self {
         self.raw("{");
+        // One vectorised pass over all names and values.
+        let is_plain = !labels.raw().0.bytes().fold(false, |any, byte| any | needs_escape(byte));
         for (name, value) in labels.iter() {
-            self.comma().label_string(name).raw(":").label_string(value);
+            match is_plain {
+                true => self.comma().raw("\"").raw(name).raw("\":\"").raw(value).raw("\""),
+                false => self.comma().label_string(name).raw(":").label_string(value),
+            };
         }
         self.raw("}")
     }
+}
+
+/// Whether JSON demands an escape for this byte of a string.
+#[inline]
+fn needs_escape(byte: u8) -> bool {
+    (byte < b' ') | (byte == b'"') | (byte == b'\\')
 }
 
 #[cfg(test)]

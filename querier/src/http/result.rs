@@ -9,7 +9,7 @@ use model::{
     histogram::Histogram,
     time::Timestamp,
 };
-use promql::format::number::{write_fixed, write_short_timestamp};
+use promql::format::number::{write_fixed, write_short_timestamp, write_value};
 use promql::value::{MatrixSeries, Point, Value, VectorSample};
 use std::{sync::Arc, vec};
 
@@ -26,7 +26,7 @@ pub(super) struct ValueWriter {
 
 enum Rest {
     Vector(vec::IntoIter<VectorSample>),
-    Matrix(vec::IntoIter<MatrixSeries>),
+    Matrix(vec::IntoIter<MatrixSeries>, Steps),
     Done,
 }
 
@@ -48,7 +48,7 @@ impl ValueWriter {
                 Rest::Done
             }
             Value::Vector(samples) => Rest::Vector(samples.into_iter()),
-            Value::Matrix(series) => Rest::Matrix(series.into_iter()),
+            Value::Matrix(series) => Rest::Matrix(series.into_iter(), Steps::default()),
         };
         Self {
             rest,
@@ -70,7 +70,7 @@ impl ValueWriter {
                 Rest::Vector(samples) => samples
                     .next()
                     .map(|sample| write_sample(json, &sample, self.has_layouts)),
-                Rest::Matrix(series) => series.next().map(|series| write_series(json, &series)),
+                Rest::Matrix(series, steps) => series.next().map(|series| write_series(json, &series, steps)),
                 Rest::Done => None,
             };
             if more.is_none() {
@@ -95,7 +95,7 @@ impl ValueWriter {
     fn has_next(&self) -> bool {
         match &self.rest {
             Rest::Vector(samples) => samples.len() > 0,
-            Rest::Matrix(series) => series.len() > 0,
+            Rest::Matrix(series, _) => series.len() > 0,
             Rest::Done => false,
         }
     }
@@ -128,17 +128,48 @@ fn write_sample(json: &mut Json, sample: &VectorSample, has_layout: bool) {
     json.raw("}");
 }
 
-fn write_series(json: &mut Json, series: &MatrixSeries) {
+/// The text `[timestamp,"` of the first steps of a matrix, ascending. The series of a range query share their steps.
+#[derive(Default)]
+struct Steps(Vec<(Timestamp, [u8; 31], u8)>);
+
+impl Steps {
+    const COUNT_MAX: usize = 2048;
+
+    fn write_floats(&mut self, json: &mut Json, floats: &[(Timestamp, f64)]) {
+        let mut index = self.0.partition_point(|step| step.0 < floats[0].0);
+        for &(at, value) in floats {
+            while self.0.get(index).is_some_and(|step| step.0 < at) {
+                index += 1;
+            }
+            let start = json.out.len();
+            match self.0.get(index) {
+                // A copy of fixed size needs no call.
+                Some((step, text, len)) if *step == at => {
+                    json.out.extend_from_slice(text);
+                    json.out.truncate(start + usize::from(*len));
+                }
+                next => {
+                    let written = &json.raw("[").timestamp(at).raw(",\"").out[start..];
+                    if next.is_none() && self.0.len() < Self::COUNT_MAX {
+                        let mut text = [0; 31];
+                        text[..written.len()].copy_from_slice(written);
+                        self.0.push((at, text, written.len() as u8));
+                    }
+                }
+            }
+            write_value(&mut json.out, value);
+            json.raw("\"],");
+        }
+        json.out.pop();
+    }
+}
+
+fn write_series(json: &mut Json, series: &MatrixSeries, steps: &mut Steps) {
     give_way();
     json.raw("{\"metric\":").labels(&series.labels);
     if !series.floats.is_empty() {
         json.raw(",\"values\":[");
-        for (index, (at, value)) in series.floats.iter().enumerate() {
-            if index > 0 {
-                json.raw(",");
-            }
-            write_float(json, *at, *value);
-        }
+        steps.write_floats(json, &series.floats);
         json.raw("]");
     }
     if !series.histograms.is_empty() {
@@ -209,6 +240,26 @@ mod tests {
         while writer.write(&mut json) {}
         assert!(writer.finished());
         String::from_utf8(json.out).unwrap()
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn series_with_different_steps_keep_their_own(all in proptest::collection::vec(proptest::collection::btree_set(0..14_usize, 1..9), 1..6)) {
+            let time = |index: &usize| [i64::MIN, -1500].get(*index).copied().unwrap_or(*index as i64 * 250);
+            let series = |steps: &std::collections::BTreeSet<usize>| MatrixSeries {
+                labels: labels("1"),
+                floats: steps.iter().map(|index| (time(index), *index as f64)).collect(),
+                histograms: Vec::new(),
+            };
+            let written = text(Value::Matrix(all.iter().map(series).collect()));
+            proptest::prop_assert_eq!(written.matches("values").count(), all.len());
+            for (steps, found) in all.iter().zip(written.split("\"values\":").skip(1)) {
+                let mut json = Json::new();
+                steps.iter().for_each(|index| write_float(json.comma(), time(index), *index as f64));
+                let expected = format!("[{}]}}", String::from_utf8(json.out).unwrap());
+                proptest::prop_assert!(found.starts_with(&expected), "{found} for {expected}");
+            }
+        }
     }
 
     #[test]
