@@ -406,7 +406,7 @@ mod tests {
         ] {
             let texts = match Expression::new(pattern).unwrap() {
                 Expression::Texts(texts) => Some(texts.len()),
-                Expression::Automaton(_) => None,
+                Expression::Automaton(_) | Expression::Wildcards(_) => None,
             };
             assert_eq!(texts, expected, "{:.40}", pattern);
         }
