@@ -60,11 +60,13 @@ fn receivers_become_ready_before_a_controller_lists_them() -> Result<()> {
     let ring = json!([{"hashring": "default", "endpoints": [nodes[0].1, nodes[1].1]}]);
     std::fs::write(&file, ring.to_string())?;
     let second = start(&nodes[1])?;
-    eventually(|| Ok(ensure!(push(&first, "late")? == 204)))?;
     eventually(|| {
-        Ok(ensure!(
-            names(second.launch())? == ("late".to_owned(), "null".to_owned())
-        ))
+        ensure!(push(&first, "late")? == 204);
+        Ok(())
+    })?;
+    eventually(|| {
+        ensure!(names(second.launch())? == ("late".to_owned(), "null".to_owned()));
+        Ok(())
     })?;
     second.kill()?;
     assert_eq!(push(&first, "alone")?, 503);
@@ -88,7 +90,10 @@ fn a_router_and_a_store_run_without_a_writable_directory() -> Result<()> {
         .environment
         .push(("NARTHEX_DATA_DIR".to_owned(), UNWRITABLE.to_owned()));
     let router = router.start()?;
-    eventually(|| Ok(ensure!(push(&router, "routed")? == 204)))?;
+    eventually(|| {
+        ensure!(push(&router, "routed")? == 204);
+        Ok(())
+    })?;
     // It has no disk, so it must not acknowledge what the hashring sends back to it.
     let mut client = loadtest::http::Client::new(&router.launch().url, &[], TIMEOUT);
     assert_eq!(
@@ -145,10 +150,11 @@ fn each_endpoint_has_its_own_tls_and_verification_can_be_skipped() -> Result<()>
         querier.file("endpoints.yml", config(tls))?;
         eventually(|| {
             let (found, warnings) = names(&querier.launch)?;
-            Ok(ensure!(
+            ensure!(
                 warnings.contains(warning) && found.contains('a') == (warning == "null"),
                 "{found} {warnings}"
-            ))
+            );
+            Ok(())
         })?;
     }
 
@@ -166,7 +172,10 @@ fn each_endpoint_has_its_own_tls_and_verification_can_be_skipped() -> Result<()>
     .with("--remote-write.client-tls-secure")
     .with("--remote-write.client-tls-skip-verify")
     .start()?;
-    eventually(|| Ok(ensure!(push(&router, "c")? == 204)))
+    eventually(|| {
+        ensure!(push(&router, "c")? == 204);
+        Ok(())
+    })
 }
 
 #[test]
@@ -211,13 +220,17 @@ fn capnproto_lines_reach_their_peers_by_grpc_and_verify_what_they_can() -> Resul
             None => launch.start(),
         });
         let router = router?;
-        eventually(|| Ok(ensure!(push(&router, "routed")? == status, "{}", router.log())))?;
         eventually(|| {
-            Ok(ensure!(
+            ensure!(push(&router, "routed")? == status, "{}", router.log());
+            Ok(())
+        })?;
+        eventually(|| {
+            ensure!(
                 router.log().contains("not trusted") == (status == 503),
                 "{}",
                 router.log()
-            ))
+            );
+            Ok(())
         })?;
     }
     Ok(())
@@ -272,7 +285,10 @@ fn a_sighup_during_the_start_is_handled_afterwards() -> Result<()> {
         let config = json!({"type": "FILESYSTEM", "config": {"directory": dir.path().join("bucket")}});
         serde_json::to_writer(&mut pipe, &config)?;
         drop(pipe);
-        eventually(|| Ok(ensure!(std::fs::read_to_string(&log)?.contains("SIGHUP reloads"))))?;
+        eventually(|| {
+            ensure!(std::fs::read_to_string(&log)?.contains("SIGHUP reloads"));
+            Ok(())
+        })?;
         anyhow::Ok(child.try_wait()?)
     };
     let exit = signal_and_resume();

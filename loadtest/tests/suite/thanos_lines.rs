@@ -165,7 +165,12 @@ fn a_query_without_a_tenant_reads_what_its_credentials_allow() -> Result<()> {
     };
     assert_eq!(first(&[all])?, Value::Null);
     send(&receiver.write, Some("west"), "orders", 5.0, &[now - 26 * HOUR_MS])?;
-    eventually(|| first(&[all]).and_then(|sum| Ok(ensure!(sum == "5", "{sum}"))))?;
+    eventually(|| {
+        first(&[all]).and_then(|sum| {
+            ensure!(sum == "5", "{sum}");
+            Ok(())
+        })
+    })?;
     assert_eq!(first(&[all, default])?, Value::Null);
     let recent = [("match[]", "orders{tenant_id=\"west\"}")];
     assert_eq!(data(&frontend.launch.url, &[all], "series", &recent)?, json!([]));

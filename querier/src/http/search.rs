@@ -84,7 +84,7 @@ async fn answer(
         batch => batch.unwrap_or(RESULTS).min(LINE_RESULTS_MAX),
     };
     let with_score = asked.flag("include_score", false)?;
-    let select = asked.select(&querier)?;
+    let select = asked.select(querier)?;
     let permit = querier.enter_lookup(&asked.tenant).await?;
     let work = async {
         let mut results = question.ask(&*select).await?;

@@ -107,7 +107,10 @@ fn a_thanos_router_writes_to_narthex_with_capnproto() -> Result<()> {
     assert!(push(1.0)? >= 500);
     let server = narthex.launch.start()?;
     shop.check(&narthex)?;
-    eventually(|| Ok(ensure!(push(1.0)? == 200)))?;
+    eventually(|| {
+        ensure!(push(1.0)? == 200);
+        Ok(())
+    })?;
     assert!(!server.log().contains("closed a Cap'n Proto"), "{}", server.log());
     ensure!(server.terminate(TIMEOUT)?.success());
     Ok(())
@@ -125,7 +128,10 @@ fn a_shared_hashring_replicates_in_both_directions() -> Result<()> {
     let (thanos, narthex, data) = (thanos?, narthex?, Data::recent());
     data.write_scrapes(&thanos, &[1])?;
     // Thanos's quorum of two is one, so its second copy may still be on its way.
-    eventually(|| Ok(ensure!(accepted(&narthex)?)))?;
+    eventually(|| {
+        ensure!(accepted(&narthex)?);
+        Ok(())
+    })?;
     data.write_scrapes(&narthex, &[2, 3])?;
     for node in [&thanos, &narthex] {
         data.check(&Node::thanos("query")?.start(&[&node.endpoint()])?)?;
