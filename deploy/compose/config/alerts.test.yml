@@ -251,6 +251,18 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: warning}
             exp_annotations: {summary: bad cannot write blocks, runbook: "docs/runbook.md#narthexblockcutfailing"}
+  - name: NarthexLocalBlocksQuarantined
+    interval: 1m
+    input_series:
+      - {series: 'narthex_ingest_blocks_quarantined{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_ingest_blocks_quarantined{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexLocalBlocksQuarantined, eval_time: 4m}
+      - alertname: NarthexLocalBlocksQuarantined
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad has damaged blocks on its disk", runbook: "docs/runbook.md#narthexlocalblocksquarantined"}
   - name: NarthexBucketSyncFailing
     interval: 1m
     input_series:
@@ -379,18 +391,6 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: warning}
             exp_annotations: {summary: "bad has quarantined damaged blocks", runbook: "docs/runbook.md#narthexblocksquarantined"}
-  - name: NarthexLocalBlocksQuarantined
-    interval: 1m
-    input_series:
-      - {series: 'narthex_ingest_blocks_quarantined{job="narthex", instance="bad"}', values: 1x90}
-      - {series: 'narthex_ingest_blocks_quarantined{job="narthex", instance="good"}', values: 0x90}
-    alert_rule_test:
-      - {alertname: NarthexLocalBlocksQuarantined, eval_time: 4m}
-      - alertname: NarthexLocalBlocksQuarantined
-        eval_time: 6m
-        exp_alerts:
-          - exp_labels: {job: narthex, instance: bad, severity: warning}
-            exp_annotations: {summary: "bad has damaged blocks on its disk", runbook: "docs/runbook.md#narthexlocalblocksquarantined"}
   - name: NarthexCompactedBlockLost
     interval: 1m
     input_series:
