@@ -349,7 +349,7 @@ async fn long_labels_and_regular_expressions_are_bounded() {
         let is_named = reply.text().contains(&format!("\"error\":\"{start}"));
         assert_eq!((reply.status.as_u16(), is_named), (422, true), "{:.200}", reply.text());
     };
-    let matchers = format!("busy{{{}}}", "a=~'b.*c',".repeat(400));
+    let matchers = format!("busy{{{}}}", "a=~'b.*c+',".repeat(400));
     refuses("/api/v1/series", "match[]", &matchers, "memory limit reached").await;
     for query in [
         &matchers,
