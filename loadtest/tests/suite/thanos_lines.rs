@@ -298,7 +298,10 @@ fn the_labels_of_a_ruler_replace_those_of_its_alerts() -> Result<()> {
     let _ruler = start("rule", &[&flags.each_ref().map(String::as_str)[..], &own].concat())?;
     alertmanager.set_nonblocking(true)?;
     let mut request = None;
-    eventually(|| Ok(request = Some(alertmanager.accept()?.0)))?;
+    eventually(|| {
+        request = Some(alertmanager.accept()?.0);
+        Ok(())
+    })?;
     let request = request.expect("a connection was accepted");
     request.set_read_timeout(Some(TIMEOUT))?;
     let mut reader = BufReader::new(request);
