@@ -33,6 +33,9 @@ const NATIVE_KEY: &str = "narthex-client";
 /// Response metadata in which a ring member lists the members that it knows.
 pub const ROSTER_KEY: &str = "narthex-roster";
 
+/// The header by which a StoreAPI response shows that it comes from Narthex.
+const SERVER_KEY: &str = "narthex-store";
+
 /// The method of read sessions between Narthex processes. Their payloads are in [`session`].
 const SESSION_PATH: &str = "/narthex.v1.Reads/Session";
 

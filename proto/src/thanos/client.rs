@@ -9,7 +9,7 @@ mod session;
 pub use session::SessionStream;
 
 use super::{
-    MESSAGE_BYTES_MAX, NATIVE_KEY, PLACEHOLDER_LABEL, ROSTER_KEY, TENANT_KEY, aggregate, convert,
+    MESSAGE_BYTES_MAX, NATIVE_KEY, PLACEHOLDER_LABEL, ROSTER_KEY, SERVER_KEY, TENANT_KEY, aggregate, convert,
     message::{self as wire, SeriesResult},
     metered::metered,
     series::{self, WireSeries},
@@ -32,7 +32,10 @@ use model::{
 use parking_lot::Mutex;
 use prost::Message;
 use std::{
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     task::{Context, Poll},
     time::Duration,
 };
@@ -115,6 +118,8 @@ pub struct EndpointInfo {
 pub struct StoreClient {
     channel: Verified,
     roster: Arc<Mutex<Option<Bytes>>>,
+    /// Whether the last response to an Info call had [`SERVER_KEY`].
+    is_narthex: Arc<AtomicBool>,
 }
 
 impl StoreClient {
@@ -135,6 +140,7 @@ impl StoreClient {
         Ok(Self {
             channel: Verified::new(endpoint.connect_lazy()),
             roster: Arc::default(),
+            is_narthex: Arc::default(),
         })
     }
 
@@ -143,6 +149,7 @@ impl StoreClient {
         Ok(Self {
             channel: Verified::new(endpoint("http", address)?.connect_with_connector_lazy(security.connector())),
             roster: Arc::default(),
+            is_narthex: Arc::default(),
         })
     }
 
@@ -171,6 +178,22 @@ impl StoreClient {
         // A copy, since the header shares the connection's read buffer.
         *self.roster.lock() = roster.map(|roster| Bytes::copy_from_slice(roster.as_bytes()));
         response.into_inner()
+    }
+
+    /// Like [`Self::received`], but refuses data from a Thanos component that has replaced Narthex since the last Info
+    /// call. The request relied on the endpoint to keep other tenants out, which Thanos does not do.
+    fn verified<A>(&self, path: &str, was_narthex: bool, response: Response<A>) -> Result<A, SelectError> {
+        let is_narthex = response.metadata().contains_key(SERVER_KEY);
+        let is_data = ["/thanos.Store/", "/thanos.Exemplars/", "/thanos.Metadata/"]
+            .iter()
+            .any(|service| path.starts_with(service));
+        if path == INFO_PATH {
+            self.is_narthex.store(is_narthex, Ordering::Relaxed);
+        } else if is_data && was_narthex && !is_narthex {
+            let text = "another program has taken this address since the last health check";
+            return Err(SelectError::Unavailable(text.to_owned()));
+        }
+        Ok(self.received(response))
     }
 
     /// Calls the [inspection service](crate::grpc::inspect) of a Narthex process.
@@ -391,12 +414,12 @@ impl StoreClient {
         Q: Message + Default + 'static,
         A: Message + Default + 'static,
     {
+        let was_narthex = self.is_narthex.load(Ordering::Relaxed);
         let mut grpc = self.metered(path).await?;
         let codec = ProstCodec::<Q, A>::default();
         let answer = grpc.unary(request, PathAndQuery::from_static(path), codec).await;
-        answer
-            .map(|response| self.received(response))
-            .map_err(|status| convert::error_of(&status))
+        let response = answer.map_err(|status| convert::error_of(&status))?;
+        self.verified(path, was_narthex, response)
     }
 
     async fn streaming<Q, A>(&self, request: Request<Q>, path: &'static str) -> Result<Streaming<A>, SelectError>
@@ -404,14 +427,14 @@ impl StoreClient {
         Q: Message + Default + 'static,
         A: Message + Default + 'static,
     {
+        let was_narthex = self.is_narthex.load(Ordering::Relaxed);
         let mut grpc = self.metered(path).await?;
         let codec = ProstCodec::<Q, A>::default();
         let answer = grpc
             .server_streaming(request, PathAndQuery::from_static(path), codec)
             .await;
-        answer
-            .map(|response| self.received(response))
-            .map_err(|status| convert::error_of(&status))
+        let response = answer.map_err(|status| convert::error_of(&status))?;
+        self.verified(path, was_narthex, response)
     }
 
     /// Like [`Self::ready`], with the response charged to the current read.
@@ -578,5 +601,27 @@ impl SeriesStream {
     /// The blocks that the endpoint looked into, if blocks were named in the question.
     pub fn blocks(&self) -> &[String] {
         &self.blocks
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn data_from_a_program_that_replaced_narthex_is_refused() {
+        let client = StoreClient::new("127.0.0.1:1", None).unwrap();
+        let accepts = |path, is_marked: bool| {
+            let mut response = Response::new(());
+            if is_marked {
+                response
+                    .metadata_mut()
+                    .insert(SERVER_KEY, MetadataValue::from_static("1"));
+            }
+            (client.verified(path, client.is_narthex.load(Ordering::Relaxed), response)).is_ok()
+        };
+        assert!(accepts(INFO_PATH, true) && accepts(SERIES_PATH, true));
+        assert!(!accepts(SERIES_PATH, false));
+        assert!(accepts(INFO_PATH, false) && accepts(SERIES_PATH, false));
     }
 }

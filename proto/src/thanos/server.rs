@@ -166,7 +166,12 @@ pub fn routes(service: StoreService) -> Router {
     let router = streaming(router, "/thanos.Metadata/MetricMetadata", &service, metadata);
     let router = router.route_layer(middleware::from_fn_with_state(service.clone(), memory::lease));
     // Never refused: a querier would take the process for down.
-    unary(router, "/thanos.info.Info/Info", &service, info)
+    let router = unary(router, "/thanos.info.Info/Info", &service, info);
+    router.route_layer(middleware::map_response(async |mut response: http::Response<Body>| {
+        let mark = http::HeaderValue::from_static("1");
+        response.headers_mut().insert(super::SERVER_KEY, mark);
+        response
+    }))
 }
 
 /// Adds a method that answers once.
