@@ -11,10 +11,10 @@ WORKDIR /src
 COPY . .
 COPY --from=ui /ui/dist /ui
 ENV NARTHEX_UI_DIST=/ui
-RUN cargo build --profile dist --locked -p node \
+RUN cargo rustc --profile image --locked -p node --bin narthex -- -C link-arg=-Wl,-z,pack-relative-relocs \
     && mkdir -p /image/etc/ssl/certs /image/data /image/tmp \
     && chmod 1777 /image/data /image/tmp \
-    && cp target/dist/narthex /image/narthex \
+    && strip -o /image/narthex target/image/narthex \
     && ldd /image/narthex | grep -o '/[^ ]*' | xargs -I LIB cp --parents -L LIB /image \
     && cp -L /etc/ssl/certs/ca-certificates.crt /image/etc/ssl/certs/ \
     && echo 'narthex:x:65532:65532::/data:/narthex' > /image/etc/passwd

@@ -71,7 +71,7 @@ pub(super) fn build(
     })
 }
 
-/// Whether more endpoints would mend it.
+/// Whether more endpoints would make it valid.
 fn is_shortage(fault: &Fault) -> bool {
     matches!(
         fault,
