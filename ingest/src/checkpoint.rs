@@ -7,7 +7,7 @@
 use crate::{
     codec::{Cursor, Damage, put_bytes, put_uvarint, put_varint},
     head::{
-        chunk::{FLAG_FREE, FLAG_HISTOGRAM, Paused},
+        chunk::{FLAG_FREE, FLAG_HISTOGRAM, FLAG_STARTS, Paused},
         shard::{SHARD_SLOTS, Shard},
     },
     lock::Mutex,
@@ -388,7 +388,7 @@ fn write_series(
             samples: open.samples,
             encoding: open.encoding,
             state: match open.encoding {
-                ENCODING_XOR => ChunkState::Paused(hot.pause()),
+                ENCODING_XOR if hot.flags & FLAG_STARTS == 0 => ChunkState::Paused(hot.pause()),
                 _ => ChunkState::Open,
             },
             data,

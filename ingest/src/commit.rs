@@ -18,7 +18,7 @@ use crate::{
         shard::{Shard, place, shard_of},
     },
     lock::{Mutex, MutexGuard},
-    state::{Acceptable, Committer, Core},
+    state::{Acceptable, Committer, Core, starts::StartUse},
     wal::{format::RecordKind, log::Log},
 };
 use model::{
@@ -64,6 +64,7 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
     let mut committed = Committed::default();
     let Some(wal) = core.wal() else { return committed };
     let durable = wal.durable();
+    let starts = core.starts.use_for(batch);
     let mut committer = core.committer.lock();
     if !core
         .series_admission
@@ -89,6 +90,7 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
         tenant,
         acceptable,
         durable,
+        starts,
     };
     if state.has_nothing() && core.settings.age_max.is_none() {
         step.admit_history();
@@ -141,6 +143,7 @@ fn refuse_all(batch: &WriteBatch) -> WriteOutcome {
 pub(crate) fn commit_late(core: &Core, batch: &WriteBatch, committed: &mut Committed, read_until: u32, now: Timestamp) {
     let Some(wal) = core.wal() else { return };
     let durable = wal.durable();
+    let starts = core.starts.use_for(batch);
     let mut committer = core.committer.lock();
     let mut log = wal.log();
     log.prepare();
@@ -152,6 +155,7 @@ pub(crate) fn commit_late(core: &Core, batch: &WriteBatch, committed: &mut Commi
         tenant,
         acceptable,
         durable,
+        starts,
     };
     let oldest_before = std::mem::replace(&mut committer.tenants[tenant as usize].oldest, i64::MAX);
     let mut late = LateStep::new(core, &batch.tenant, acceptable, Some(read_until), 0);
@@ -180,6 +184,14 @@ pub(crate) fn commit_late(core: &Core, batch: &WriteBatch, committed: &mut Commi
 pub(crate) fn append_missed(core: &Core, batch: &WriteBatch) -> u64 {
     let Some(wal) = core.wal() else { return 0 };
     let (durable, now, mut committed) = (wal.durable(), core.env.clock.now(), Committed::default());
+    if core.starts.prepare_for(batch).is_err() {
+        return 0;
+    }
+    // The other replicas have added the zeros, which are among these samples.
+    let starts = StartUse {
+        adds_zeros: false,
+        ..core.starts.use_for(batch)
+    };
     let mut committer = core.committer.lock_behind();
     let mut log = wal.log();
     log.prepare();
@@ -192,6 +204,7 @@ pub(crate) fn append_missed(core: &Core, batch: &WriteBatch) -> u64 {
         tenant,
         acceptable,
         durable,
+        starts,
     };
     let oldest_before = std::mem::replace(&mut state.oldest, i64::MAX);
     let mut late = LateStep::refusing(core, &batch.tenant, acceptable);
@@ -210,6 +223,7 @@ struct Step<'a> {
     tenant: u32,
     acceptable: Acceptable,
     durable: u64,
+    starts: StartUse,
 }
 
 impl Step<'_> {
@@ -285,11 +299,17 @@ impl Step<'_> {
         let (at, value) = match exception.kind {
             SampleKind::Float => {
                 let sample = self.batch.floats.get(index)?;
-                (sample.at, LateValue::Float(sample.value.to_bits()))
+                (
+                    sample.at,
+                    LateValue::Float(sample.value.to_bits()).starting(self.starts.stored(sample.start)),
+                )
             }
             SampleKind::Histogram => {
                 let sample = self.batch.histograms.get(index)?;
-                (sample.at, LateValue::Histogram(Arc::clone(&sample.histogram)))
+                (
+                    sample.at,
+                    LateValue::Histogram(Arc::clone(&sample.histogram)).starting(self.starts.stored(sample.start)),
+                )
             }
             SampleKind::Exemplar => return None,
         };
@@ -318,6 +338,15 @@ impl Step<'_> {
         });
         committed.late += late.encoder.samples();
         committed.written += late.encoder.samples();
+    }
+
+    /// Whether a zero belongs at `start`, before a sample at `at` of a series whose newest sample is at `newest`. It is
+    /// added only in order, so a retry adds none.
+    fn needs_zero(&self, newest: Timestamp, start: Timestamp, at: Timestamp) -> bool {
+        self.starts.adds_zeros
+            && start != 0
+            && (newest < start && start < at)
+            && (self.acceptable.min <= start && at <= self.acceptable.max)
     }
 
     /// Why a sample of a series was refused that was not taken in.

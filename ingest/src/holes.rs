@@ -10,7 +10,7 @@ use crate::{
     codec::Cursor,
     commit::append_missed,
     head::{
-        late::LateValue,
+        late::Plain,
         shard::{Sample, decode_samples, is_same_histogram, place},
     },
     state::Core,
@@ -274,13 +274,22 @@ fn agreed(copies: &[Vec<ChunkData<'_>>], quorum: usize) -> Vec<Sample> {
         }
     }
     all.sort_by_key(|(at, _)| *at);
-    let is_same = |pair: &[Sample]| match (&pair[0].1, &pair[1].1) {
-        (LateValue::Histogram(one), LateValue::Histogram(other)) => is_same_histogram(one, other),
+    let is_same = |pair: &[Sample]| match (pair[0].1.plain(), pair[1].1.plain()) {
+        (Plain::Histogram(one), Plain::Histogram(other)) => is_same_histogram(one, other),
         (one, other) => one == other,
     };
     let votes = all.chunk_by(|(one, _), (other, _)| one == other);
     let agreed = votes.filter(|votes| votes.len() >= quorum && votes.windows(2).all(is_same));
-    agreed.map(|votes| votes[0].clone()).collect()
+    // A replica may store no start timestamps.
+    agreed
+        .map(|votes| {
+            votes
+                .iter()
+                .find(|(_, value)| value.start() != 0)
+                .unwrap_or(&votes[0])
+                .clone()
+        })
+        .collect()
 }
 
 /// Inserts the missed samples of one tenant.
@@ -323,18 +332,19 @@ impl<'a> Filler<'a> {
         }
         let id = SeriesId::Known(self.core.series_ref(series.slot, series.number));
         // A commit takes floats first, so it gets only one type of a series.
-        for run in newer.chunk_by(|(_, one), (_, other)| discriminant(one) == discriminant(other)) {
+        for run in newer.chunk_by(|(_, one), (_, other)| discriminant(&one.plain()) == discriminant(&other.plain())) {
             if run[0].0 > newer[0].0 {
                 self.commit();
             }
             for (at, value) in run.iter().cloned() {
-                match value {
-                    LateValue::Float(bits) => {
+                let start = value.start();
+                match value.plain() {
+                    Plain::Float(bits) => {
                         let value = f64::from_bits(bits);
-                        self.batch.floats.push(FloatSample { at, value, start: 0 });
+                        self.batch.floats.push(FloatSample { at, value, start });
                     }
-                    LateValue::Histogram(histogram) => {
-                        let start = 0;
+                    Plain::Histogram(histogram) => {
+                        let histogram = histogram.clone();
                         self.batch.histograms.push(HistogramSample { at, start, histogram });
                     }
                 }

@@ -50,6 +50,7 @@ use tokio::sync::watch;
 mod versions;
 mod coverage;
 mod series_limits;
+mod starts;
 mod health;
 mod deletions;
 mod holes;
@@ -184,6 +185,7 @@ impl Ingester {
         // The directory may exist without a durable name. Errors are ignored: an unreadable parent is not new.
         dir.ancestors().skip(1).for_each(|above| drop(env.fs.sync_dir(above)));
         let core = Arc::new(Core {
+            starts: Default::default(),
             head: Head::new(env.rng.next_u64()),
             series_admission: SeriesAdmission::new(&env, registry),
             salt: env.rng.next_u64() as u32,
@@ -388,6 +390,8 @@ impl Ingester {
         // Another member may have taken the batch from its sender. Where a clock is behind, theirs or ours, the other one counts: else
         // samples of now were refused as samples of the future, and senders give those up.
         let received = received.max(self.core.env.clock.now());
+        let prepared = self.core.starts.prepare_for(batch);
+        prepared.map_err(|error| self.unavailable(&format!("cannot store start timestamps: {error}")))?;
         let commit = || commit(&self.core, batch, received);
         let mut committed = self.maintenance.unless_frozen(&batch.tenant, commit).await;
         let mut verdicts = committed.outcome.exceptions.iter().map(|exception| exception.verdict);

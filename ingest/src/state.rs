@@ -4,6 +4,7 @@ mod changes;
 pub(crate) mod local_blocks;
 pub(crate) mod ended_series;
 pub(crate) mod late_memory;
+pub(crate) mod starts;
 pub(crate) mod replica_label;
 pub(crate) mod spill;
 pub(crate) mod ended_history;
@@ -75,6 +76,7 @@ pub(crate) struct Core {
     pub(crate) ended_history: ended_history::EndedHistory,
     pub(crate) series_admission: SeriesAdmission,
     pub(crate) late_memory: LateMemory,
+    pub(crate) starts: starts::Starts,
     pub(crate) extras: Mutex<Extras>,
     pub(crate) blocks: LocalBlocks,
     /// Held while chunks are moved to files.

@@ -65,6 +65,7 @@ pub struct Querier {
     limits: OnceLock<ReadLimits>,
     /// Whether a range query without `max_source_resolution` is treated as `auto`.
     pub(crate) auto_downsampling: AtomicBool,
+    pub(crate) has_thanos_source: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     select: Arc<dyn SelectTenants>,
     lookups: Gate,
     reads: Gate,
@@ -150,11 +151,17 @@ impl Querier {
             metrics,
             parser,
             evaluator,
+            has_thanos_source: OnceLock::new(),
             auto_downsampling: AtomicBool::new(false),
             select,
             lookups,
             reads,
         })
+    }
+
+    /// Sets how to find out whether a source is a Thanos component. Queries that use start timestamps then say so.
+    pub fn detect_thanos_by(&self, has_thanos: impl Fn() -> bool + Send + Sync + 'static) {
+        self.has_thanos_source.get_or_init(|| Box::new(has_thanos));
     }
 
     /// Sets whether range queries without `max_source_resolution` prefer data downsampled to a fifth of their step.

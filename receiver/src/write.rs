@@ -74,6 +74,7 @@ pub struct Receiver {
     limits: Arc<TenantLimits>,
     shaping: RwLock<Option<Arc<Shaping>>>,
     otlp: RwLock<Arc<otlp::Options>>,
+    created: RwLock<formats::text::prometheus::Created>,
     deltas: otlp::Accumulator,
     log: RejectionLog,
     senders: Arc<Senders>,
@@ -158,6 +159,7 @@ impl Receiver {
             limits,
             shaping: RwLock::default(),
             otlp: RwLock::default(),
+            created: RwLock::default(),
             deltas: otlp::Accumulator::within(env.memory()),
             log: RejectionLog::default(),
             senders: Arc::new(Senders::new(env.memory())),
@@ -183,6 +185,7 @@ impl Receiver {
             limits: Arc::default(),
             shaping: RwLock::default(),
             otlp: RwLock::default(),
+            created: RwLock::default(),
             deltas: otlp::Accumulator::default(),
             log: RejectionLog::default(),
             senders: Arc::clone(&self.senders),
@@ -220,6 +223,16 @@ impl Receiver {
     pub fn translate_otlp_by(&self, options: otlp::Options) {
         *self.otlp.write() = Arc::new(options);
         self.resolver.forget();
+    }
+
+    /// Reads the `_created` lines of OpenMetrics as start timestamps. With `keeps_series`, they stay samples too.
+    pub fn read_created_as_starts(&self, keeps_series: bool) {
+        use formats::text::prometheus::Created;
+        *self.created.write() = if keeps_series {
+            Created::SampleAndStart
+        } else {
+            Created::Start
+        };
     }
 
     /// Who has sent to this receiver.
@@ -366,8 +379,8 @@ impl Receiver {
                 decoded_bytes_max: self.settings.decoded_bytes_max,
             };
             self.reserve(&mut reservation, body.len() + protocol.opening_bytes(body.len()))?;
-            let bytes;
-            (document, bytes) = protocol.open(body, transcoded, &context).map_err(Broken)?;
+            let (opened, bytes) = protocol.open(body, transcoded, &context).map_err(Broken)?;
+            document = opened.map(|opened| opened.with_created(*self.created.read()));
             self.reserve(&mut reservation, body.len() + bytes)?;
             document.as_ref()
         };

@@ -7,7 +7,8 @@ use model::env::Fs;
 use std::{io::ErrorKind, path::Path};
 
 /// Raise it with any change to the WAL, the head checkpoint or the ring's state that the previous release would misread.
-const VERSION: u32 = 1;
+/// Version 2 has start timestamps in the WAL.
+const VERSION: u32 = 2;
 
 const FILE: &str = "format-version";
 
@@ -40,16 +41,19 @@ pub(crate) fn check(fs: &dyn Fs, dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Records this binary's version. Call it with the directory locked.
+/// Records this binary's version, before the first record that needs it. Until then, an older release can run again.
+pub(crate) fn raise(fs: &dyn Fs, dir: &Path) -> std::io::Result<()> {
+    storage::file::replace(fs, &dir.join(FILE), format!("{VERSION}\n").as_bytes())
+}
+
+/// Records version 1 in a directory that has none. Call it with the directory locked.
 pub(crate) fn record(fs: &dyn Fs, dir: &Path) -> anyhow::Result<()> {
-    if read(fs, dir)? == Some(VERSION) {
+    if read(fs, dir)?.is_some() {
         return Ok(());
     }
-    match storage::file::replace(fs, &dir.join(FILE), format!("{VERSION}\n").as_bytes()) {
+    match storage::file::replace(fs, &dir.join(FILE), b"1\n") {
         // No file means version 1, so a node with a full disk can still start.
-        Err(error) if VERSION == 1 && matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-            Ok(())
-        }
+        Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => Ok(()),
         result => result.with_context(|| format!("write {}", dir.join(FILE).display())),
     }
 }
@@ -70,6 +74,9 @@ mod tests {
             let _interrupted = record(&fs, dir);
             let fs = fs.power_loss(stop);
             check(&fs, dir).unwrap();
+            record(&fs, dir).unwrap();
+            assert_eq!(read(&fs, dir).unwrap(), Some(1));
+            raise(&fs, dir).unwrap();
             record(&fs, dir).unwrap();
             assert_eq!(read(&fs, dir).unwrap(), Some(VERSION));
         }

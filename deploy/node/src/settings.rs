@@ -46,7 +46,7 @@ use values::{one_of, origin, positive, some_time};
 
 /// What [`Settings::enable_feature`] takes. Those that Prometheus still knows by name and has switched on for good are taken as well, so that
 /// a command line moves over as it is.
-const FEATURES: [&str; 14] = [
+const FEATURES: [&str; 16] = [
     "promql-experimental-functions",
     "promql-delayed-name-removal",
     "promql-extended-range-selectors",
@@ -54,6 +54,8 @@ const FEATURES: [&str; 14] = [
     "promql-per-step-stats",
     "type-and-unit-labels",
     "use-start-timestamps",
+    "st-storage",
+    "created-timestamp-zero-ingestion",
     "search-api",
     "otlp-deltatocumulative",
     "otlp-native-delta-ingestion",

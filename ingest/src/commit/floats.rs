@@ -11,11 +11,11 @@ use crate::{
         shard::{SHARD_SLOTS, Shard, place, shard_of},
     },
     state::Committer,
-    wal::{floats::FloatsEncoder, format::RecordKind, log::Log},
+    wal::{floats::FloatsEncoder, format::RecordKind, log::Log, starts::StartsEncoder},
 };
 use model::{
     push::{SampleKind, SeriesId},
-    sample::FloatSample,
+    sample::{FloatSample, is_stale},
     time::Timestamp,
     verdict::{Reason, Verdict},
 };
@@ -30,11 +30,32 @@ impl Step<'_> {
         committed: &mut Committed,
         late: &mut LateStep<'_>,
     ) {
-        self.each_float(committer, log, committed, late);
+        match self.starts.is_any() {
+            true => self.started_floats(committer, log, committed, late),
+            false => self.each_float::<false>(committer, log, committed, late),
+        }
     }
 
+    #[inline(never)]
+    fn started_floats(
+        &self,
+        committer: &mut Committer,
+        log: &mut Log,
+        committed: &mut Committed,
+        late: &mut LateStep<'_>,
+    ) {
+        self.each_float::<true>(committer, log, committed, late);
+    }
+
+    /// With `STARTS` it looks at start timestamps, and takes no fast path.
     #[inline(always)]
-    fn each_float(&self, committer: &mut Committer, log: &mut Log, committed: &mut Committed, late: &mut LateStep<'_>) {
+    fn each_float<const STARTS: bool>(
+        &self,
+        committer: &mut Committer,
+        log: &mut Log,
+        committed: &mut Committed,
+        late: &mut LateStep<'_>,
+    ) {
         if self.batch.floats.is_empty() {
             return self.find_unknown(committer, committed);
         }
@@ -51,9 +72,9 @@ impl Step<'_> {
         let order = self.order(resolved);
         let mut walk = ShardWalk { shards, current: None };
         let (mut newest, mut oldest) = (tenant.newest, tenant.oldest);
-        let mut next = 0;
+        let (mut next, mut starts) = (0, StartsEncoder::default());
         while next < self.batch.series.len() {
-            if order.is_none() {
+            if !STARTS && order.is_none() {
                 let gone_on = self.go_on(next, &mut walk, epoch, &mut encoder, (&mut oldest, &mut newest));
                 next += gone_on;
                 if next == self.batch.series.len() {
@@ -88,6 +109,7 @@ impl Step<'_> {
                 continue;
             }
             if let ([sample], Some(generation)) = (&self.batch.floats[range.clone()], generation)
+                && !STARTS
                 && sample.at <= self.acceptable.max
                 && let known = (self.tenant, generation)
                 && let value = (sample.at, sample.value.to_bits())
@@ -98,8 +120,25 @@ impl Step<'_> {
                 continue;
             }
             for (offset, sample) in self.batch.floats[range.clone()].iter().enumerate() {
-                let begun = |at| tenant.note_chunk(at);
-                let judged = self.float(shard, place, sample, epoch, &mut encoder, late, begun);
+                let mut store = |shard: &mut Shard, sample: &FloatSample| {
+                    let encoders = (&mut encoder, &mut starts);
+                    self.float::<STARTS>(shard, place, sample, epoch, encoders, late, |at| tenant.note_chunk(at))
+                };
+                if STARTS
+                    && !is_stale(sample.value)
+                    && self.needs_zero(shard.hot[place].last_at, sample.start, sample.at)
+                {
+                    let at = sample.start;
+                    store(
+                        shard,
+                        &FloatSample {
+                            at,
+                            ..FloatSample::default()
+                        },
+                    );
+                    oldest = oldest.min(at);
+                }
+                let judged = store(shard, sample);
                 if judged == Judged::Verdict(Verdict::Written) {
                     newest = newest.max(sample.at);
                     oldest = oldest.min(sample.at);
@@ -113,7 +152,10 @@ impl Step<'_> {
         let samples = encoder.samples();
         encoder.finish();
         committed.written += samples;
-        if samples > 0 {
+        if let Some(starts) = starts.finish() {
+            log.extend(&starts);
+            log.end(begin, RecordKind::StartedFloats, self.durable);
+        } else if samples > 0 {
             log.end(begin, RecordKind::Floats, self.durable);
         } else {
             log.abandon(begin);
@@ -182,27 +224,28 @@ impl Step<'_> {
         clippy::too_many_arguments,
         reason = "the innermost step, whose parts are borrowed one by one"
     )]
-    fn float(
+    fn float<const STARTS: bool>(
         &self,
         shard: &mut Shard,
         place: usize,
         sample: &FloatSample,
         epoch: u32,
-        encoder: &mut FloatsEncoder<'_>,
+        (encoder, starts): (&mut FloatsEncoder<'_>, &mut StartsEncoder),
         late: &mut LateStep<'_>,
         begun: impl FnOnce(Timestamp),
     ) -> Judged {
         let (at, bits) = (sample.at, sample.value.to_bits());
+        let start = if STARTS { self.starts.stored(sample.start) } else { 0 };
         let hot = &mut shard.hot[place];
         if at <= hot.last_at {
-            return old_float(shard, place, at, bits, late);
+            return old_float(shard, place, at, (bits, start), late);
         }
         if at > self.acceptable.max {
             return Judged::Verdict(Verdict::Rejected(Reason::TooFarInFuture));
         }
         if at < self.acceptable.min {
             if self.acceptable.is_backfill(at) {
-                return old_float(shard, place, at, bits, late);
+                return old_float(shard, place, at, (bits, start), late);
             }
             // Only the first sample of a series can be too old: each later one is newer than one that was taken.
             if hot.last_at == NEVER {
@@ -212,7 +255,13 @@ impl Step<'_> {
         let base = if hot.epoch == epoch { hot.last_bits } else { 0 };
         let number = hot.number;
         hot.epoch = epoch;
-        if shard.append_float(place, at, bits) {
+        let begins = if STARTS {
+            starts.push(start);
+            shard.append_started_float(place, at, bits, start)
+        } else {
+            shard.append_float(place, at, bits)
+        };
+        if begins {
             begun(at);
         }
         encoder.push(number, at, bits, base);
@@ -251,6 +300,12 @@ impl Step<'_> {
 
 /// A float that is out of order or backfill.
 #[cold]
-fn old_float(shard: &mut Shard, place: usize, at: Timestamp, bits: u64, late: &mut LateStep<'_>) -> Judged {
-    late.sample(shard, place, at, LateValue::Float(bits))
+fn old_float(
+    shard: &mut Shard,
+    place: usize,
+    at: Timestamp,
+    (bits, start): (u64, Timestamp),
+    late: &mut LateStep<'_>,
+) -> Judged {
+    late.sample(shard, place, at, LateValue::Float(bits).starting(start))
 }

@@ -16,15 +16,15 @@ use crate::{
     wal::{
         format::RecordKind,
         histograms::put_histogram,
+        late::LateEncoder,
         log::Log,
         payload::{encode_metadata, put_exemplar},
     },
 };
 use model::{
-    histogram::Histogram,
+    histogram::{Histogram, ResetHint},
     push::{SampleKind, SeriesId},
     sample::HistogramSample,
-    time::Timestamp,
     verdict::{Reason, Verdict},
 };
 use std::sync::Arc;
@@ -50,7 +50,7 @@ impl Step<'_> {
         let tenant = &mut tenants[self.tenant as usize];
         let mut gate = HistogramGate::open(&self.core.series_admission, &self.core.settings, &self.batch.tenant);
         let mut walk = ShardWalk { shards, current: None };
-        let mut payload = Vec::new();
+        let mut payloads = (Vec::new(), LateEncoder::default());
         for (position, series) in self.batch.series.iter().enumerate() {
             let slot = match series.id {
                 SeriesId::Known(known) => self.core.open_ref(known).0,
@@ -60,20 +60,27 @@ impl Step<'_> {
                 continue;
             }
             for index in self.columns(position).histograms {
-                let HistogramSample { at, histogram, .. } = &self.batch.histograms[index];
+                let sample @ HistogramSample { at, histogram, start } = &self.batch.histograms[index];
                 let judged = match walk.shard(slot) {
                     None => open(Verdict::Rejected(self.reason_not_taken(slot, *at))),
                     Some(_) if histogram.validate().is_err() => {
                         Judged::Verdict(Verdict::Rejected(Reason::InvalidHistogram))
                     }
                     Some(shard) if *at <= shard.hot[place(slot)].last_at || self.acceptable.is_backfill(*at) => {
-                        late.sample(shard, place(slot), *at, LateValue::Histogram(Arc::clone(histogram)))
+                        let value = LateValue::Histogram(Arc::clone(histogram));
+                        late.sample(shard, place(slot), *at, value.starting(self.starts.stored(*start)))
                     }
                     Some(shard) => {
                         let hot = &shard.hot[place(slot)];
                         let is_histogram = hot.flags & FLAG_HISTOGRAM != 0;
+                        let needs_zero = self.needs_zero(hot.last_at, *start, *at) && !histogram.is_stale();
                         let verdict = match gate.admit((slot, hot.number), is_histogram, histogram_bytes(histogram)) {
-                            true => self.histogram(shard, place(slot), *at, histogram, &mut payload, tenant),
+                            true => {
+                                if needs_zero {
+                                    self.histogram(shard, place(slot), &zero_before(sample), &mut payloads, tenant);
+                                }
+                                self.histogram(shard, place(slot), sample, &mut payloads, tenant)
+                            }
                             false => Verdict::Rejected(Reason::SeriesLimit),
                         };
                         committed.written += u64::from(verdict == Verdict::Written);
@@ -86,6 +93,12 @@ impl Step<'_> {
             }
         }
         drop(walk);
+        let (payload, started) = payloads;
+        if started.samples() > 0 {
+            log.record(RecordKind::StartedHistograms, self.durable, |out| {
+                out.extend_from_slice(started.payload());
+            });
+        }
         if !payload.is_empty() {
             log.record(RecordKind::Histograms, self.durable, |out| {
                 out.extend_from_slice(&payload)
@@ -98,9 +111,12 @@ impl Step<'_> {
         &self,
         shard: &mut Shard,
         place: usize,
-        at: Timestamp,
-        histogram: &Histogram,
-        payload: &mut Vec<u8>,
+        &HistogramSample {
+            at,
+            start,
+            ref histogram,
+        }: &HistogramSample,
+        (payload, started): &mut (Vec<u8>, LateEncoder),
         tenant: &mut TenantState,
     ) -> Verdict {
         if at > self.acceptable.max {
@@ -109,8 +125,12 @@ impl Step<'_> {
         if at < self.acceptable.min && shard.hot[place].last_at == NEVER {
             return Verdict::Rejected(Reason::TooOld);
         }
-        put_histogram(payload, shard.hot[place].number, at, histogram);
-        if shard.append_histogram(place, at, histogram) {
+        let number = shard.hot[place].number;
+        match self.starts.stores {
+            true => started.push(number, at, &LateValue::Histogram(Arc::clone(histogram)).starting(start)),
+            false => put_histogram(payload, number, at, histogram),
+        }
+        if shard.append_started_histogram(place, at, histogram, self.starts.stored(start)) {
             tenant.note_chunk(at);
         }
         tenant.newest = tenant.newest.max(at);
@@ -196,5 +216,22 @@ impl Step<'_> {
                 encode_metadata(out, &self.batch.tenant, new.into_iter());
             });
         }
+    }
+}
+
+/// An empty histogram at the start of `sample`, with its layout.
+fn zero_before(sample: &HistogramSample) -> HistogramSample {
+    let zero = Histogram {
+        reset_hint: ResetHint::Reset,
+        integer: sample.histogram.integer,
+        schema: sample.histogram.schema,
+        zero_threshold: sample.histogram.zero_threshold,
+        custom_values: sample.histogram.custom_values.clone(),
+        ..Histogram::default()
+    };
+    HistogramSample {
+        at: sample.start,
+        start: 0,
+        histogram: Arc::new(zero),
     }
 }

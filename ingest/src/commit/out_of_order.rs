@@ -9,7 +9,7 @@
 use crate::{
     head::{
         chunk::FLAG_HISTOGRAM,
-        late::LateValue,
+        late::{LateValue, Plain},
         shard::{Lookup, SHARD_SLOTS, Shard, is_same_histogram},
     },
     state::{
@@ -155,7 +155,7 @@ impl<'a> LateStep<'a> {
             };
         }
         // A cut or a replay decodes these samples of a series together, and histograms then grow up to 64 times.
-        let is_too_long = matches!(value, LateValue::Histogram(_))
+        let is_too_long = matches!(value.plain(), Plain::Histogram(_))
             && shard.late_decodes_beyond(place, &value, self.core.env.memory().share(Consumer::Backfill));
         if !self.has_room(at, is_too_long) {
             self.refused = true;
@@ -242,10 +242,10 @@ impl<'a> LateStep<'a> {
 
 /// The verdict for a sample at a time at which the head knows one.
 pub(crate) fn known(shard: &Shard, place: usize, at: Timestamp, value: &LateValue) -> Option<Verdict> {
-    let same = match (shard.lookup(place, at), value) {
+    let same = match (shard.lookup(place, at), value.plain()) {
         (Lookup::Absent, _) => return None,
-        (Lookup::Float(known), LateValue::Float(bits)) => known == *bits,
-        (Lookup::Histogram(known), LateValue::Histogram(histogram)) => is_same_histogram(&known, histogram),
+        (Lookup::Float(known), Plain::Float(bits)) => known == bits,
+        (Lookup::Histogram(known), Plain::Histogram(histogram)) => is_same_histogram(&known, histogram),
         _ => false,
     };
     Some(match same {
@@ -335,9 +335,9 @@ fn without(samples: &SampleBuffer, known: &SampleBuffer) -> SampleBuffer {
             || known.histograms.binary_search_by_key(&at, |sample| sample.at).is_ok()
     };
     let mut left = SampleBuffer::default();
-    for (&at, &value) in samples.timestamps.iter().zip(&samples.values) {
+    for (index, (&at, &value)) in samples.timestamps.iter().zip(&samples.values).enumerate() {
         if !is_known(at) {
-            left.push_float(at, value);
+            left.push_float_started(at, value, samples.starts.get(index).copied().unwrap_or(0));
         }
     }
     let histograms = samples.histograms.iter().filter(|sample| !is_known(sample.at));

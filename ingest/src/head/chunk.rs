@@ -43,6 +43,8 @@ pub(crate) const FLAG_FREE: u8 = 1;
 pub(crate) const FLAG_HISTOGRAM: u8 = 2;
 /// The open chunk of the series holds histograms and lies beside, in its shard.
 pub(crate) const FLAG_OPEN_HISTOGRAMS: u8 = 4;
+/// The open chunk has start timestamps, which lie in its shard.
+pub(crate) const FLAG_STARTS: u8 = 8;
 
 /// Everything about a series that a commit touches for each sample.
 #[derive(Debug, Clone)]

@@ -50,9 +50,9 @@ pub(super) fn delete_from(list: &mut Vec<Sealed>, range: TimeRange, chunks: &mut
 
 fn outside(samples: &SampleBuffer, range: TimeRange) -> SampleBuffer {
     let mut kept = SampleBuffer::default();
-    for (&at, &value) in samples.timestamps.iter().zip(&samples.values) {
+    for (index, (&at, &value)) in samples.timestamps.iter().zip(&samples.values).enumerate() {
         if !range.contains(at) {
-            kept.push_float(at, value);
+            kept.push_float_started(at, value, samples.starts.get(index).copied().unwrap_or(0));
         }
     }
     let histograms = samples.histograms.iter().filter(|sample| !range.contains(sample.at));

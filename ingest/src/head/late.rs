@@ -40,6 +40,15 @@ pub(crate) enum LateValue {
     /// Bits of a float.
     Float(u64),
     Histogram(Arc<Histogram>),
+    /// One of the others with its start timestamp. Boxed, so that they take no more memory.
+    Started(Box<(Timestamp, LateValue)>),
+}
+
+/// A [`LateValue`] without its start timestamp.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Plain<'a> {
+    Float(u64),
+    Histogram(&'a Arc<Histogram>),
 }
 
 /// A sample in a buffer.
@@ -56,10 +65,48 @@ impl LateSample {
 }
 
 impl LateValue {
+    /// The value with a start timestamp, unless that is 0.
+    pub(crate) fn starting(self, start: Timestamp) -> Self {
+        match start {
+            0 => self,
+            _ => Self::Started(Box::new((start, self))),
+        }
+    }
+
+    /// Its start timestamp, or 0.
+    pub(crate) fn start(&self) -> Timestamp {
+        match self {
+            Self::Started(started) => started.0,
+            _ => 0,
+        }
+    }
+
+    pub(crate) fn plain(&self) -> Plain<'_> {
+        match self {
+            Self::Float(bits) => Plain::Float(*bits),
+            Self::Histogram(histogram) => Plain::Histogram(histogram),
+            Self::Started(started) => started.1.plain(),
+        }
+    }
+
+    /// The samples of a buffer: its floats, then its histograms.
+    pub(crate) fn all_of(samples: &SampleBuffer) -> impl Iterator<Item = (Timestamp, Self)> {
+        let starts = samples.starts.iter().copied().chain(std::iter::repeat(0));
+        let floats = samples.values.iter().zip(starts);
+        let floats = floats.map(|(value, start)| Self::Float(value.to_bits()).starting(start));
+        let histogram = |sample: &HistogramSample| {
+            let value = Self::Histogram(Arc::clone(&sample.histogram));
+            (sample.at, value.starting(sample.start))
+        };
+        let floats = samples.timestamps.iter().copied().zip(floats);
+        floats.chain(samples.histograms.iter().map(histogram))
+    }
+
     /// About how much memory a sample with this value takes.
     fn bytes(&self) -> usize {
         let beside = match self {
             Self::Float(_) => 0,
+            Self::Started(started) => started.1.bytes(),
             Self::Histogram(histogram) => {
                 let buckets = histogram.positive_buckets.len() + histogram.negative_buckets.len();
                 let spans = histogram.positive_spans.len() + histogram.negative_spans.len();
@@ -350,17 +397,7 @@ impl LateSamples {
     /// Puts samples in the place of everything that a series has.
     pub(crate) fn replace(&mut self, place: usize, samples: &SampleBuffer, chunks: &mut SealedChunks) {
         self.remove(place, chunks);
-        for (&at, value) in samples.timestamps.iter().zip(&samples.values) {
-            self.insert(place, at, LateValue::Float(value.to_bits()), chunks);
-        }
-        for sample in &samples.histograms {
-            self.insert(
-                place,
-                sample.at,
-                LateValue::Histogram(Arc::clone(&sample.histogram)),
-                chunks,
-            );
-        }
+        LateValue::all_of(samples).for_each(|(at, value)| self.insert(place, at, value, chunks));
     }
 }
 
@@ -408,11 +445,11 @@ fn windows(samples: &[LateSample]) -> impl Iterator<Item = &[LateSample]> {
 fn encode(samples: &[LateSample]) -> Vec<Chunk> {
     let mut buffer = SampleBuffer::default();
     for LateSample { at, value } in samples {
-        match value {
-            LateValue::Float(bits) => buffer.push_float(*at, f64::from_bits(*bits)),
-            LateValue::Histogram(histogram) => buffer.histograms.push(HistogramSample {
+        match value.plain() {
+            Plain::Float(bits) => buffer.push_float_started(*at, f64::from_bits(bits), value.start()),
+            Plain::Histogram(histogram) => buffer.histograms.push(HistogramSample {
                 at: *at,
-                start: 0,
+                start: value.start(),
                 histogram: Arc::clone(histogram),
             }),
         }

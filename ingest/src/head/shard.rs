@@ -8,13 +8,14 @@ mod idle;
 mod known;
 mod read;
 mod splice;
+mod starts;
 mod window;
 
 pub(crate) use known::{Lookup, is_same_histogram};
 pub(crate) use splice::{Sample, decode_samples};
 
 use super::{
-    chunk::{Blocks, FLAG_FREE, FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS, Hashed, Hot, NEVER, Paused},
+    chunk::{Blocks, FLAG_FREE, FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS, FLAG_STARTS, Hashed, Hot, NEVER, Paused},
     late::{LateSamples, LateValue},
     sealed::{ChunkInfo, Sealed, SealedChunks},
 };
@@ -29,7 +30,7 @@ use std::{
     collections::{BTreeMap, HashMap, HashSet},
     sync::{Arc, atomic::AtomicUsize},
 };
-use storage::chunk::{ChunkError, ENCODING_XOR, HistogramChunk};
+use storage::chunk::{ChunkError, ENCODING_XOR, HistogramChunk, StartRuns};
 
 /// Series of a shard.
 pub(crate) const SHARD_SLOTS: usize = 4096;
@@ -85,6 +86,8 @@ pub(crate) struct Shard {
     sealed: SealedChunks,
     /// Open chunks of series whose newest samples are histograms.
     histograms: HashMap<usize, HistogramChunk>,
+    /// The start timestamps of the open chunks that have any.
+    starts: HashMap<usize, StartRuns, foldhash::fast::FixedState>,
     /// Samples older than the newest of their series when they came.
     late: LateSamples,
 }
@@ -99,6 +102,7 @@ impl Shard {
             hashed: Vec::new(),
             sealed: SealedChunks::default(),
             histograms: HashMap::new(),
+            starts: HashMap::default(),
             late: LateSamples::counted(late_bytes),
         }
     }
@@ -182,11 +186,20 @@ impl Shard {
         if hot.flags == 0 && hot.open_count() > 0 && !hot.must_cut(at) {
             return hot.append(&mut self.blocks, at, bits);
         }
+        self.append_other_float(place, at, bits)
+    }
+
+    /// The same when a chunk must begin, or the open one has start timestamps.
+    #[cold]
+    fn append_other_float(&mut self, place: usize, at: Timestamp, bits: u64) -> bool {
+        if self.hot[place].flags & FLAG_STARTS != 0 {
+            return self.append_started_float(place, at, bits, 0);
+        }
         self.begin_chunk(place, at, bits);
         true
     }
 
-    /// The same for a float that its series' open chunk does not take.
+    /// Begins a chunk with a float.
     #[cold]
     fn begin_chunk(&mut self, place: usize, at: Timestamp, bits: u64) {
         if self.hot[place].flags != 0 {
@@ -206,7 +219,13 @@ impl Shard {
     }
 
     /// Appends a histogram that is newer than the newest sample. Tells whether a chunk began with it.
-    pub(crate) fn append_histogram(&mut self, place: usize, at: Timestamp, histogram: &Histogram) -> bool {
+    pub(crate) fn append_started_histogram(
+        &mut self,
+        place: usize,
+        at: Timestamp,
+        histogram: &Histogram,
+        start: Timestamp,
+    ) -> bool {
         let goes_on = |chunk: &HistogramChunk| !chunk.is_full() && block_start(chunk.first_at()) == block_start(at);
         let open = self.histograms.get_mut(&place).filter(|chunk| goes_on(chunk));
         let appended = open.is_some_and(|chunk| chunk.append(at, histogram));
@@ -218,8 +237,12 @@ impl Shard {
                 .insert(place, HistogramChunk::begin(at, histogram, previous.as_ref()));
         }
         let hot = &mut self.hot[place];
-        hot.last_at = at;
+        let previous = std::mem::replace(&mut hot.last_at, at);
         hot.flags |= FLAG_HISTOGRAM | FLAG_OPEN_HISTOGRAMS;
+        if start != 0 || hot.flags & FLAG_STARTS != 0 {
+            let index = self.histograms.get(&place).map_or(0, |chunk| chunk.count() - 1);
+            self.note_start(place, index, (previous, at), start);
+        }
         !appended
     }
 
@@ -233,6 +256,7 @@ impl Shard {
         hot.last_at = chunk.last_at();
         hot.flags |= FLAG_HISTOGRAM | FLAG_OPEN_HISTOGRAMS;
         self.histograms.insert(place, chunk);
+        self.restore_starts(place, encoding, data);
         true
     }
 
@@ -260,12 +284,17 @@ impl Shard {
     /// Completes the open chunk, if there is one.
     #[cold]
     pub(crate) fn seal(&mut self, place: usize) {
+        let starts = self.take_starts(place);
+        let trailer = |out: &mut Vec<u8>| starts.iter().for_each(|starts| starts.write(out));
         let (hot, cold) = (&mut self.hot[place], &mut self.cold[place]);
         if hot.flags & FLAG_OPEN_HISTOGRAMS != 0 {
             hot.flags &= !FLAG_OPEN_HISTOGRAMS;
             if let Some(chunk) = self.histograms.remove(&place) {
                 let info = histogram_info(&chunk);
-                cold.push(self.sealed.add(info, |out| out.extend_from_slice(chunk.data())));
+                cold.push(self.sealed.add(info, |out| {
+                    out.extend_from_slice(chunk.data());
+                    trailer(out);
+                }));
             }
             return;
         }
@@ -278,9 +307,10 @@ impl Shard {
             samples: hot.open_count(),
             encoding: ENCODING_XOR,
         };
-        let sealed = self
-            .sealed
-            .add(info, |out| hot.copy_open(&self.blocks, cold.first_block, out));
+        let sealed = self.sealed.add(info, |out| {
+            hot.copy_open(&self.blocks, cold.first_block, out);
+            trailer(out);
+        });
         hot.close(&mut self.blocks, cold.first_block);
         cold.push(sealed);
         if let Some(hashed) = self.hashed.get_mut(place) {
@@ -317,6 +347,9 @@ impl Shard {
             hot.copy_open(&self.blocks, self.cold[place].first_block, out);
         } else if let Some(chunk) = self.histograms.get(&place) {
             out.extend_from_slice(chunk.data());
+        }
+        if hot.flags & FLAG_STARTS != 0 {
+            self.starts.get(&place).inspect(|starts| starts.write(out));
         }
     }
 
@@ -399,6 +432,7 @@ impl Shard {
         self.hot.truncate(len);
         self.cold.truncate(len);
         self.hashed = Vec::new();
+        self.starts.shrink_to_fit();
         if self.hot.capacity() > 2 * len {
             self.hot.shrink_to_fit();
             self.cold.shrink_to_fit();
@@ -463,6 +497,7 @@ impl Shard {
             + self.cold.capacity() * size_of::<Cold>()
             + self.hashed.capacity() * size_of::<Hashed>()
             + lists
+            + self.starts_memory()
             + self.blocks.memory()
             + self.sealed.memory()
     }

@@ -18,7 +18,8 @@ use crate::{
     head::{
         chunk::NEVER,
         extras::{StoredExemplar, exemplar_bytes, metadata_bytes},
-        shard::{FETCHED, SHARD_SLOTS, place, shard_of},
+        late::Plain,
+        shard::{FETCHED, SHARD_SLOTS, Shard, place, shard_of},
     },
     series_admission::posting_bytes,
     state::{
@@ -297,7 +298,7 @@ impl<'a> Rebuild<'a> {
     fn take_step(&mut self, step: Step) -> Result<(), Stopped> {
         // Floats wait for one another, as series of an image do, but what else changes samples comes behind those that stand before it.
         let goes_before = match step {
-            Step::Histograms(_) | Step::Late(_) | Step::Delete(_) => true,
+            Step::Histograms(_) | Step::Started(_) | Step::Late(_) | Step::Delete(_) => true,
             Step::Floats(_) | Step::Exemplars(_) => !self.images.is_empty(),
             Step::ImageSeries(_) => !self.floats.is_empty(),
             _ => false,
@@ -317,6 +318,7 @@ impl<'a> Rebuild<'a> {
             Step::Ends(tenant, _) if !self.selection.has_tenant(&tenant) => {}
             Step::Floats(record) => self.place_floats(record),
             Step::Histograms(entries) => entries.iter().for_each(|entry| self.histogram(entry)),
+            Step::Started(entries) => entries.iter().for_each(|entry| self.started(entry)),
             Step::Metadata(tenant, all) => {
                 let id = self.core.ensure_tenant(&mut self.committer, &tenant, self.now);
                 let max = self.core.settings.tenant_metadata_max;
@@ -440,21 +442,42 @@ impl<'a> Rebuild<'a> {
 
     fn histogram(&mut self, entry: &HistogramEntry) {
         let HistogramEntry { number, at, histogram } = entry;
-        let Some(slot) = self.slots.find(&mut self.last, *number) else {
-            return self.unknown(*number, 1);
+        self.append(*number, *at, None, |shard, place| {
+            shard.append_histogram(place, *at, histogram)
+        });
+    }
+
+    fn started(&mut self, LateEntry { number, at, value }: &LateEntry) {
+        let bits = match value.plain() {
+            Plain::Float(bits) => Some(bits),
+            Plain::Histogram(_) => None,
+        };
+        self.append(*number, *at, bits, |shard, place| shard.append(place, *at, value));
+    }
+
+    /// Calls `append` for an in-order sample, unless the head or a block has it. `bits` are those of a float.
+    fn append(
+        &mut self,
+        number: u64,
+        at: Timestamp,
+        bits: Option<u64>,
+        append: impl FnOnce(&mut Shard, usize) -> bool,
+    ) {
+        let Some(slot) = self.slots.find(&mut self.last, number) else {
+            return self.unknown(number, 1);
         };
         let Committer { shards, tenants, .. } = &mut self.committer;
         let (mut shard, place) = (shards[shard_of(slot)].lock(), place(slot));
-        if *at <= shard.hot[place].last_at {
+        if at <= shard.hot[place].last_at {
             return;
         }
-        if is_cut(self.slot_cuts.of(slot), *at) {
-            return shard.catch_up(place, *at, None);
+        if is_cut(self.slot_cuts.of(slot), at) {
+            return shard.catch_up(place, at, bits);
         }
         self.rebuilt.samples += 1;
         let tenant = &mut tenants[shard.hot[place].tenant as usize];
-        let begins = shard.append_histogram(place, *at, histogram);
-        note(tenant, begins.then_some(*at), (*at, *at));
+        let begins = append(&mut shard, place);
+        note(tenant, begins.then_some(at), (at, at));
     }
 
     fn late(&mut self, LateEntry { number, at, value }: LateEntry) {

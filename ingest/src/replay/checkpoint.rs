@@ -4,7 +4,7 @@
 //! resume where they were.
 
 use super::{
-    floats::{Cuts, is_cut, note, put_float},
+    floats::{Cuts, is_cut, note},
     series_table::Slots,
 };
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
     head::{
         chunk::FLAG_HISTOGRAM,
         sealed::ChunkInfo,
-        shard::{Shard, place, shard_of},
+        shard::{Shard, decode_samples, place, shard_of},
     },
     lock::Mutex,
     state::TenantState,
@@ -21,7 +21,7 @@ use crate::{
 use model::time::Timestamp;
 use rayon::{iter::ParallelIterator as _, slice::ParallelSlice as _};
 use std::sync::Arc;
-use storage::chunk::{XorReader, is_histogram};
+use storage::chunk::{ENCODING_XOR, is_histogram};
 
 /// What became of a payload.
 #[derive(Debug, Default)]
@@ -124,11 +124,13 @@ impl Restored {
 
     /// Floats of a chunk that is not as an open one is: sample by sample.
     fn floats(&mut self, shard: &mut Shard, place: usize, data: &[u8]) {
-        let Ok(mut reader) = XorReader::new(data) else {
-            return;
-        };
-        while let Ok(Some((at, value))) = reader.next() {
-            if let Some(begins) = put_float(shard, place, at, value.to_bits(), &[]) {
+        let mut samples = Vec::new();
+        if let Err(error) = decode_samples(ENCODING_XOR, data, &mut samples) {
+            tracing::error!(%error, "cannot read an open chunk of the head checkpoint");
+        }
+        for (at, value) in samples {
+            if at > shard.hot[place].last_at {
+                let begins = shard.append(place, at, &value);
                 let tenant = shard.hot[place].tenant;
                 self.notes.push((tenant, begins.then_some(at), (at, at)));
             }

@@ -13,6 +13,7 @@ use crate::{
         late::{LateEntry, decode_late},
         payload,
         reader::Record,
+        starts,
         tombstones::Deletion,
     },
 };
@@ -26,6 +27,8 @@ pub(crate) enum Step {
     /// Floats of known numbers.
     Floats(FloatRuns),
     Histograms(Vec<HistogramEntry>),
+    /// In-order samples, some with start timestamps.
+    Started(Vec<LateEntry>),
     Metadata(Tenant, Vec<Metadata>),
     Exemplars(Vec<(u64, Exemplar)>),
     /// Samples that were older than the newest of their series.
@@ -89,6 +92,15 @@ impl Decoder {
                     false => Step::Dropped(runs.bits.len() as u64),
                 }
             }
+            RecordKind::StartedFloats => {
+                let (payload, column) = starts::split(payload)?;
+                let mut runs = FloatRuns::default();
+                match floats::decode(payload, &mut self.values, &mut runs)? {
+                    true => Step::Started(starts::join(&runs, column)?),
+                    false => Step::Dropped(runs.bits.len() as u64),
+                }
+            }
+            RecordKind::StartedHistograms => Step::Started(decode_late(payload)?),
             RecordKind::Histograms => Step::Histograms(decode_histograms(payload)?),
             RecordKind::Metadata => {
                 let (tenant, all) = payload::decode_metadata(payload)?;

@@ -148,6 +148,10 @@ pub(crate) enum RecordKind {
     Tombstones = 6,
     /// Samples older than the newest of their series.
     OutOfOrder = 7,
+    /// [`Self::Floats`] and their start timestamps.
+    StartedFloats = 8,
+    /// Histograms with start timestamps, encoded like [`Self::OutOfOrder`].
+    StartedHistograms = 9,
     /// Image only: what the image stands for.
     ImageSummary = 32,
     /// Image only: the state of series and their chunks.
@@ -166,6 +170,8 @@ impl RecordKind {
             5 => Self::Exemplars,
             6 => Self::Tombstones,
             7 => Self::OutOfOrder,
+            8 => Self::StartedFloats,
+            9 => Self::StartedHistograms,
             32 => Self::ImageSummary,
             33 => Self::ImageSeries,
             34 => Self::ImageEnds,

@@ -5,13 +5,15 @@
 use super::histograms::{put_histogram_body, read_histogram};
 use crate::{
     codec::{Cursor, Damage, put_varint},
-    head::late::LateValue,
+    head::late::{LateValue, Plain},
 };
 use model::time::Timestamp;
 use std::sync::Arc;
 
 const KIND_FLOAT: u8 = 0;
 const KIND_HISTOGRAM: u8 = 1;
+/// A start timestamp, before one of the others.
+const KIND_START: u8 = 2;
 
 /// A sample in a record.
 #[derive(Debug, Clone, PartialEq)]
@@ -37,12 +39,16 @@ impl LateEncoder {
         put_varint(&mut self.payload, at.wrapping_sub(self.at));
         (self.number, self.at) = (number, at);
         self.samples += 1;
-        match value {
-            LateValue::Float(bits) => {
+        if value.start() != 0 {
+            self.payload.push(KIND_START);
+            put_varint(&mut self.payload, at.wrapping_sub(value.start()));
+        }
+        match value.plain() {
+            Plain::Float(bits) => {
                 self.payload.push(KIND_FLOAT);
                 self.payload.extend_from_slice(&bits.to_le_bytes());
             }
-            LateValue::Histogram(histogram) => {
+            Plain::Histogram(histogram) => {
                 self.payload.push(KIND_HISTOGRAM);
                 put_histogram_body(&mut self.payload, histogram);
             }
@@ -67,11 +73,16 @@ pub(crate) fn decode_late(payload: &[u8]) -> Result<Vec<LateEntry>, Damage> {
     while !cursor.is_empty() {
         number = number.wrapping_add(cursor.varint()? as u64);
         at = at.wrapping_add(cursor.varint()?);
-        let value = match cursor.u8()? {
+        let (start, kind) = match cursor.u8()? {
+            KIND_START => (at.wrapping_sub(cursor.varint()?), cursor.u8()?),
+            kind => (0, kind),
+        };
+        let value = match kind {
             KIND_FLOAT => LateValue::Float(cursor.u64()?),
             KIND_HISTOGRAM => LateValue::Histogram(Arc::new(read_histogram(&mut cursor)?)),
             _ => return Err(Damage("an out-of-order sample has an unknown type")),
         };
+        let value = value.starting(start);
         all.push(LateEntry { number, at, value });
     }
     Ok(all)

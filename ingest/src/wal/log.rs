@@ -131,6 +131,13 @@ impl Log {
         FloatsEncoder::new(&mut part.bytes, &mut self.scratch)
     }
 
+    /// Adds bytes to the record that was begun.
+    pub(crate) fn extend(&mut self, bytes: &[u8]) {
+        if let Some(part) = self.parts.last_mut() {
+            part.bytes.extend_from_slice(bytes);
+        }
+    }
+
     /// Completes the record that was begun at `begin`.
     pub(crate) fn end(&mut self, begin: usize, kind: RecordKind, durable: u64) {
         let Some(part) = self.parts.last_mut() else { return };

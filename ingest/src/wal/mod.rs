@@ -8,6 +8,7 @@ pub(crate) mod floats;
 pub(crate) mod format;
 pub(crate) mod histograms;
 pub(crate) mod late;
+pub(crate) mod starts;
 pub(crate) mod log;
 mod outbox;
 pub(crate) mod parity;

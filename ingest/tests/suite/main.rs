@@ -25,5 +25,6 @@ mod scattered;
 mod series_limits;
 #[path = "../support/mod.rs"]
 mod support;
+mod starts;
 mod undo;
 mod weaker;

@@ -11,6 +11,7 @@ mod reads;
 mod external_labels;
 mod compaction;
 mod distributed;
+mod starts;
 
 use anyhow::{Context, ensure};
 use data::{DataSet, SELECTORS, promql};

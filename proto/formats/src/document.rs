@@ -25,6 +25,15 @@ pub struct Cursor {
 }
 
 impl Document<'_> {
+    /// Sets what the `_created` lines of OpenMetrics become.
+    #[must_use]
+    pub fn with_created(mut self, created: prometheus::Created) -> Self {
+        if let Self::Prometheus(document) = &mut self {
+            document.read_created_as(created);
+        }
+        self
+    }
+
     /// Gives samples to `sink` until it is full, and returns whether more follow. An error concerns the whole body.
     pub fn fill(&self, cursor: &mut Cursor, sink: &mut impl Sink) -> Result<bool, String> {
         match self {

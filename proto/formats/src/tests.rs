@@ -34,6 +34,7 @@ struct Recorder {
     /// Samples with their series, and errors without one.
     events: Vec<(Option<(Key, Locator)>, String)>,
     exemplars: String,
+    starts: Vec<Timestamp>,
     full_at: usize,
 }
 
@@ -62,12 +63,13 @@ impl Sink for Recorder {
         self.exemplars += &format!(" # {} {value} @{at}", show(labels));
     }
 
-    fn float(&mut self, key: Key, locator: Locator, FloatSample { at, value, .. }: FloatSample) {
+    fn float(&mut self, key: Key, locator: Locator, FloatSample { at, value, start }: FloatSample) {
         let value = if is_stale(value) {
             "stale".to_owned()
         } else {
             value.to_string()
         };
+        self.starts.push(start);
         self.sample(key, locator, value, at);
     }
 

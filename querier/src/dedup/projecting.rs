@@ -25,15 +25,27 @@ pub(crate) struct Downsampling {
     fallback_ms: AtomicI64,
     /// Whether a value depends on a count or sum that may be wrong.
     is_uncertain: AtomicBool,
+    /// Whether a function that can use start timestamps has read windows, which have none.
+    lacks_starts: AtomicBool,
 }
 
+/// The functions whose result depends on start timestamps.
+const START_FUNCTIONS: [&str; 5] = ["rate", "irate", "increase", "resets", "start_timestamp"];
+
 impl Downsampling {
+    /// Whether a query may call a function that uses start timestamps.
+    pub(crate) fn may_need_starts(query: &str) -> bool {
+        let mut words = query.split(|c: char| !c.is_ascii_alphanumeric() && c != '_' && c != ':');
+        words.any(|word| START_FUNCTIONS.contains(&word))
+    }
+
     pub(crate) fn new(resolution: Resolution, lookback_ms: i64) -> Arc<Self> {
         Arc::new(Self {
             resolution,
             lookback_ms,
             fallback_ms: AtomicI64::new(0),
             is_uncertain: AtomicBool::new(false),
+            lacks_starts: AtomicBool::new(false),
         })
     }
 
@@ -56,6 +68,13 @@ impl Downsampling {
         self.is_uncertain.load(Ordering::Relaxed).then(|| text.to_owned())
     }
 
+    /// The warning for a query that uses start timestamps.
+    pub(crate) fn starts_warning(&self) -> Option<String> {
+        let text = "part of this result comes from downsampled data, which has no start timestamps: \
+                    rates and increases may be too low, and are wrong for stored deltas";
+        self.lacks_starts.load(Ordering::Relaxed).then(|| text.to_owned())
+    }
+
     /// Joins the replicas of a series.
     pub(super) fn join(
         self: &Arc<Self>,
@@ -72,7 +91,11 @@ impl Downsampling {
             Projection::of(&hints.function),
             Projection::Count | Projection::Sum | Projection::Average
         );
+        let needs_starts = START_FUNCTIONS.contains(&hints.function.as_str());
         let on_use: OnUse = Arc::new(move |usage: Usage| {
+            if usage.resolution > 0 && needs_starts {
+                this.lacks_starts.store(true, Ordering::Relaxed);
+            }
             if usage.resolution > preferred {
                 this.fallback_ms.fetch_max(usage.resolution, Ordering::Relaxed);
             }

@@ -55,6 +55,8 @@ pub(super) struct Evaluation<'a> {
     /// The selectors of `storeMatch[]`.
     stores: Vec<Vec<Matcher>>,
     resolution: Resolution,
+    /// Whether the result may depend on start timestamps.
+    needs_starts: bool,
     lookback_ms: i64,
     pub(super) timeout: Duration,
     started: Duration,
@@ -72,7 +74,11 @@ impl<'a> Evaluation<'a> {
             Times::Range { step_ms, .. } => step_ms,
             Times::Instant(_) => 0,
         };
+        // Only raw data has start timestamps, so it is preferred at any step.
+        let needs_starts = settings.use_start_timestamps && Downsampling::may_need_starts(asked.first("query"));
+        let auto_step_ms = if needs_starts { 0 } else { step_ms };
         Ok(Self {
+            needs_starts,
             query: Query {
                 text: asked.first("query").to_owned(),
                 times,
@@ -80,7 +86,7 @@ impl<'a> Evaluation<'a> {
                 samples_max: None,
                 stats_by_step: by_step && settings.stats_by_step,
             },
-            resolution: asked.resolution(step_ms, querier.auto_downsampling.load(Ordering::Relaxed))?,
+            resolution: asked.resolution(auto_step_ms, querier.auto_downsampling.load(Ordering::Relaxed))?,
             lookback_ms: lookback_ms.unwrap_or(settings.lookback.as_millis() as i64),
             started: querier.env.clock.monotonic(),
             read: Default::default(),
@@ -126,6 +132,14 @@ impl<'a> Evaluation<'a> {
         let result = &mut evaluated.result;
         result.infos.extend(downsampling.notice());
         result.warnings.extend(downsampling.warning());
+        if self.needs_starts {
+            result.warnings.extend(downsampling.starts_warning());
+            if querier.has_thanos_source.get().is_some_and(|has| has()) {
+                let text =
+                    "a Thanos endpoint is among the sources; samples that Thanos ingested have no start timestamps";
+                result.infos.push(text.to_owned());
+            }
+        }
         querier.metrics.samples.inc_by(result.stats.total_queryable_samples);
         self.read
             .0

@@ -487,8 +487,8 @@ fn the_language_scripts_pass_through_push_down() {
         loaded: 0,
     };
     let (mut passed, mut failures) = (0, Vec::new());
-    // Narthex writes no chunks with start timestamps, so scripts that have them cannot be loaded into a ring.
-    for (name, text) in crate::common::scripts().filter(|(_, text)| !text.contains("@st")) {
+
+    for (name, text) in crate::common::scripts() {
         ring.clear().unwrap();
         let report = script::run_on("", &text, &mut ring);
         failures.extend(report.failures.iter().map(|failure| format!("{name}: {failure}")));

@@ -9,6 +9,7 @@ mod histogram_writer;
 mod samples;
 mod layout;
 mod start;
+mod trailer;
 mod xor_reader;
 mod xor_column;
 mod xor_lanes;
@@ -24,6 +25,7 @@ pub use crate::merge::{distinct, elect, histogram_order, merge_samples, read_joi
 pub(crate) use bits::{put_uvarint, put_varint};
 pub use histogram_writer::{HISTOGRAM_CHUNK_BYTES, HISTOGRAM_CHUNK_SAMPLES_MIN, HistogramChunk};
 pub use samples::{ChunkSamples, Chunks, decode_run};
+pub use trailer::StartRuns;
 pub use xor_reader::XorReader;
 pub use xor_writer::{XOR_APPEND_ROOM, XOR_SAMPLES_MAX, XorAppender};
 
@@ -71,6 +73,29 @@ pub enum ChunkError {
 ///
 /// After an error `out` may hold the samples before the damage.
 pub fn decode(encoding: u8, data: &[u8], range: TimeRange, out: &mut SampleBuffer) -> Result<(), ChunkError> {
+    match trailer::is_marked(data) {
+        true => decode_with_trailer(encoding, data, range, out),
+        false => decode_samples(encoding, data, range, out),
+    }
+}
+
+/// Whether start timestamps follow the samples of a chunk; see [`StartRuns`].
+pub fn has_trailer(data: &[u8]) -> bool {
+    trailer::split(data).is_some()
+}
+
+#[inline(never)]
+fn decode_with_trailer(encoding: u8, data: &[u8], range: TimeRange, out: &mut SampleBuffer) -> Result<(), ChunkError> {
+    let Some((samples, runs)) = trailer::split(data) else {
+        return decode_samples(encoding, data, range, out);
+    };
+    let mut all = SampleBuffer::default();
+    decode_samples(encoding, samples, TimeRange::new(Timestamp::MIN, range.max), &mut all)?;
+    trailer::apply(runs, all, range, out)
+}
+
+#[inline(always)]
+fn decode_samples(encoding: u8, data: &[u8], range: TimeRange, out: &mut SampleBuffer) -> Result<(), ChunkError> {
     match encoding {
         ENCODING_XOR => xor_column::decode(data, range, out),
         ENCODING_XOR2 => xor2::decode(data, range, out),
@@ -142,10 +167,11 @@ pub fn encode_samples(samples: &SampleBuffer) -> Vec<Chunk> {
                 let until = histogram.unwrap_or(i64::MAX);
                 let run = samples.timestamps[floats..].iter().take(CHUNK_SAMPLES);
                 let end = floats + run.take_while(|&&at| at < until || histogram.is_none()).count();
-                chunks.push(encode_floats(
-                    &samples.timestamps[floats..end],
-                    &samples.values[floats..end],
-                ));
+                let times = &samples.timestamps[floats..end];
+                let mut chunk = encode_floats(times, &samples.values[floats..end]);
+                let starts = samples.starts.get(floats..end).unwrap_or_default();
+                StartRuns::of(times.iter().copied().zip(starts.iter().copied())).attach(&mut chunk);
+                chunks.push(chunk);
                 floats = end;
             }
             (float, _) => {
@@ -163,7 +189,7 @@ pub fn encode_samples(samples: &SampleBuffer) -> Vec<Chunk> {
 
 /// Packs histograms without floats between them.
 fn encode_histograms(samples: &[HistogramSample], chunks: &mut Vec<Chunk>) {
-    let mut open: Option<HistogramChunk> = None;
+    let (mut open, first) = (None::<HistogramChunk>, chunks.len());
     for sample in samples {
         let fits = open
             .as_mut()
@@ -174,6 +200,12 @@ fn encode_histograms(samples: &[HistogramSample], chunks: &mut Vec<Chunk>) {
         }
     }
     chunks.extend(open.map(HistogramChunk::finish));
+    let mut rest = samples;
+    for chunk in &mut chunks[first..] {
+        let own;
+        (own, rest) = rest.split_at(rest.partition_point(|sample| sample.at <= chunk.max_time));
+        StartRuns::of(own.iter().map(|sample| (sample.at, sample.start))).attach(chunk);
+    }
 }
 
 #[cfg(test)]

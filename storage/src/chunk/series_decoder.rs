@@ -1,7 +1,7 @@
 //! Decodes the chunks of a long series, in [lanes](super::xor_lanes) where that is faster.
 
 use super::{
-    ChunkError, ENCODING_XOR, decode,
+    ChunkError, ENCODING_XOR, decode, trailer,
     xor_lanes::{LANES, Lanes, lane_samples},
 };
 use model::{sample::SampleBuffer, select::Chunk, time::TimeRange};
@@ -51,7 +51,8 @@ impl<'a> SeriesDecoder<'a> {
         let (mut count, mut bytes, mut longest) = (0, 0, 0);
         for chunk in self.chunks[first..].iter().take(LANES) {
             let is_wanted = chunk.encoding == ENCODING_XOR && chunk.min_time <= self.range.max;
-            let Some(samples) = lane_samples(&chunk.data).filter(|_| is_wanted) else {
+            let Some(samples) = lane_samples(&chunk.data).filter(|_| is_wanted && !trailer::is_marked(&chunk.data))
+            else {
                 break;
             };
             (count, bytes, longest) = (count + 1, bytes + chunk.data.len(), longest.max(samples));

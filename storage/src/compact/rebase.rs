@@ -207,8 +207,9 @@ fn apply(
         return false;
     }
     let old = std::mem::take(merged);
-    for (at, value) in old.timestamps.into_iter().zip(old.values) {
-        changed(float_changes, at, value).inspect(|value| merged.push_float(at, *value));
+    for (index, (at, value)) in old.timestamps.into_iter().zip(old.values).enumerate() {
+        let start = old.starts.get(index).copied().unwrap_or(0);
+        changed(float_changes, at, value).inspect(|value| merged.push_float_started(at, *value, start));
     }
     for mut sample in old.histograms {
         if let Some(histogram) = changed(histogram_changes, sample.at, sample.histogram) {

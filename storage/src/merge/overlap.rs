@@ -165,17 +165,35 @@ fn fill_stale(buffer: &mut SampleBuffer, mark: Mark, theirs: &SampleBuffer) -> b
     if pairs.fold(0, |bits, (our, their)| bits | (our.to_bits() ^ their.to_bits())) != 0 {
         differ = fill_stale_floats(buffer, mark, theirs);
     }
+    if !theirs.starts.is_empty() {
+        fill_starts(buffer, mark, theirs);
+    }
     for (our, their) in buffer.histograms[mark.histograms..].iter_mut().zip(&theirs.histograms) {
         if is_stale(their.histogram.sum) {
             continue;
         }
         if is_stale(our.histogram.sum) {
             *our = their.clone();
-        } else {
-            differ |= histogram_order(&our.histogram, &their.histogram).is_ne();
+        } else if histogram_order(&our.histogram, &their.histogram).is_ne() {
+            differ = true;
+        } else if our.start == 0 {
+            our.start = their.start;
         }
     }
     differ
+}
+
+/// Takes the starts that only their copy of a float has: a replica may store none.
+fn fill_starts(buffer: &mut SampleBuffer, mark: Mark, theirs: &SampleBuffer) {
+    buffer.starts.resize(buffer.timestamps.len(), 0);
+    let ours = buffer.values[mark.floats..]
+        .iter()
+        .zip(&mut buffer.starts[mark.floats..]);
+    for ((our, start), (their, their_start)) in ours.zip(theirs.values.iter().zip(&theirs.starts)) {
+        if *start == 0 && our.to_bits() == their.to_bits() {
+            *start = *their_start;
+        }
+    }
 }
 
 fn fill_stale_floats(buffer: &mut SampleBuffer, mark: Mark, theirs: &SampleBuffer) -> bool {
@@ -240,7 +258,9 @@ fn interleave_all(buffer: &mut SampleBuffer, ours: &SampleBuffer, theirs: &Sampl
             ours.take(buffer);
         } else if their_time < our_time {
             theirs.take(buffer);
-        } else if ours.is_stale() && !theirs.is_stale() {
+        } else if (ours.is_stale() && !theirs.is_stale())
+            || (theirs.has_start() && !ours.has_start() && ours.agrees(&theirs))
+        {
             ours.skip();
             theirs.take(buffer);
         } else {
@@ -307,6 +327,13 @@ impl<'a> Cursor<'a> {
                 .histograms
                 .get(self.histogram)
                 .is_some_and(|h| is_stale(h.histogram.sum))
+        }
+    }
+
+    fn has_start(&self) -> bool {
+        match self.at_float() {
+            true => self.samples.starts.get(self.float).is_some_and(|start| *start != 0),
+            false => self.head().1.is_some_and(|sample| sample.start != 0),
         }
     }
 

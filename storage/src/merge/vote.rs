@@ -54,7 +54,7 @@ fn voices_of(samples: &SampleBuffer) -> impl Iterator<Item = Voice<'_>> {
 fn elected<'a, 'b>(voices: &'b [Voice<'a>]) -> Option<&'b Voice<'a>> {
     let (first, others) = voices.split_first()?;
     if others.iter().all(|other| first.order(other).is_eq()) {
-        return Some(first);
+        return voices.iter().find(|voice| voice.start() != 0).or(Some(first));
     }
     // Those that say the same stand side by side, the first replica before the others.
     let mut sorted: Vec<&Voice<'_>> = voices.iter().collect();
@@ -62,7 +62,11 @@ fn elected<'a, 'b>(voices: &'b [Voice<'a>]) -> Option<&'b Voice<'a>> {
     let sides = sorted.chunk_by(|a, b| a.order(b).is_eq());
     // Of equally many the last is found, which has the greatest value.
     let winner = sides.max_by_key(|side| (side.first().is_some_and(|voice| !is_stale(voice.number())), side.len()))?;
-    winner.first().copied()
+    winner
+        .iter()
+        .find(|voice| voice.start() != 0)
+        .or(winner.first())
+        .copied()
 }
 
 impl Voice<'_> {
@@ -70,6 +74,13 @@ impl Voice<'_> {
     fn number(&self) -> f64 {
         self.histogram
             .map_or_else(|| self.samples.values[self.index], |histogram| histogram.sum)
+    }
+
+    fn start(&self) -> Timestamp {
+        match self.histogram {
+            Some(_) => self.samples.histograms[self.index].start,
+            None => self.samples.starts.get(self.index).copied().unwrap_or(0),
+        }
     }
 
     fn order(&self, other: &Self) -> Ordering {
@@ -84,8 +95,7 @@ impl Voice<'_> {
         if self.histogram.is_some() {
             return out.push_histogram_of(&self.samples.histograms, self.index);
         }
-        let start = self.samples.starts.get(self.index).copied().unwrap_or(0);
-        out.push_float_started(self.at, self.samples.values[self.index], start);
+        out.push_float_started(self.at, self.samples.values[self.index], self.start());
     }
 }
 

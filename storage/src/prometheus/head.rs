@@ -64,8 +64,8 @@ pub(super) fn part(samples: &SampleBuffer, range: TimeRange) -> SampleBuffer {
         ..histograms.partition_point(|sample| sample.at <= range.max);
     SampleBuffer {
         timestamps: times.get(floats.clone()).unwrap_or_default().to_vec(),
-        values: samples.values.get(floats).unwrap_or_default().to_vec(),
-        starts: Vec::new(),
+        values: samples.values.get(floats.clone()).unwrap_or_default().to_vec(),
+        starts: samples.starts.get(floats).unwrap_or_default().to_vec(),
         histograms: histograms.get(within).unwrap_or_default().to_vec(),
     }
 }
@@ -245,13 +245,19 @@ impl Replay {
     fn entry(&mut self, log: Log, entry: Entry) {
         match entry {
             Entry::Series { reference, labels } => self.create(reference, labels),
-            Entry::Float { reference, at, value } => self.sample(log, reference, at, Value::Float(value)),
+            Entry::Float {
+                reference,
+                at,
+                start,
+                value,
+            } => self.sample(log, reference, at, Value::Float(value, start)),
             Entry::Histogram {
                 reference,
                 at,
+                start,
                 histogram,
             } => {
-                self.sample(log, reference, at, Value::Histogram(histogram.into()));
+                self.sample(log, reference, at, Value::Histogram(histogram.into(), start));
             }
             Entry::Tombstone { reference, range } => self.delete(reference, range),
         }

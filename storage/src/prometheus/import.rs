@@ -311,9 +311,9 @@ fn without(samples: &SampleBuffer, known: &SampleBuffer) -> SampleBuffer {
             || known.histograms.binary_search_by_key(&at, |sample| sample.at).is_ok()
     };
     let mut left = SampleBuffer::default();
-    for (&at, &value) in samples.timestamps.iter().zip(&samples.values) {
+    for (index, (&at, &value)) in samples.timestamps.iter().zip(&samples.values).enumerate() {
         if !is_known(at) {
-            left.push_float(at, value);
+            left.push_float_started(at, value, samples.starts.get(index).copied().unwrap_or(0));
         }
     }
     let histograms = samples.histograms.iter().filter(|sample| !is_known(sample.at));

@@ -22,11 +22,13 @@ pub(super) enum Entry {
     Float {
         reference: u64,
         at: Timestamp,
+        start: Timestamp,
         value: f64,
     },
     Histogram {
         reference: u64,
         at: Timestamp,
+        start: Timestamp,
         histogram: Box<Histogram>,
     },
     Tombstone {
@@ -101,8 +103,8 @@ enum Header {
     Previous,
 }
 
-/// Whose sample, and when.
-type Place = (u64, Timestamp);
+/// The series, timestamp and start timestamp of a sample.
+type Place = (u64, Timestamp, Timestamp);
 
 fn samples(
     cursor: &mut Cursor<'_>,
@@ -118,26 +120,25 @@ fn samples(
         while !cursor.is_empty() {
             let reference = first.wrapping_add(cursor.varint()? as u64);
             let at = begin.wrapping_add(cursor.varint()?);
-            visit(value(cursor, (reference, at))?);
+            visit(value(cursor, (reference, at, 0))?);
         }
         return Some(());
     }
     let mut reference = cursor.varint()? as u64;
     let begin = cursor.varint()?;
-    let _start = cursor.varint()?;
-    visit(value(cursor, (reference, begin))?);
+    let first_start = cursor.varint()?;
+    let mut start = first_start;
+    visit(value(cursor, (reference, begin, start))?);
     while !cursor.is_empty() {
         reference = reference.wrapping_add(cursor.varint()? as u64);
         let at = begin.wrapping_add(cursor.varint()?);
-        // Start timestamps are not kept here; an explicit one is read over.
-        match cursor.take(1)? {
-            [0 | 1] => {}
-            [2] => {
-                cursor.varint()?;
-            }
+        start = match cursor.take(1)? {
+            [0] => 0,
+            [1] => start,
+            [2] => first_start.wrapping_add(cursor.varint()?),
             _ => return None,
-        }
-        visit(value(cursor, (reference, at))?);
+        };
+        visit(value(cursor, (reference, at, start))?);
     }
     Some(())
 }
@@ -146,9 +147,14 @@ fn number(cursor: &mut Cursor<'_>) -> Option<f64> {
     cursor.be64().map(f64::from_bits)
 }
 
-fn float(cursor: &mut Cursor<'_>, (reference, at): Place) -> Option<Entry> {
+fn float(cursor: &mut Cursor<'_>, (reference, at, start): Place) -> Option<Entry> {
     let value = number(cursor)?;
-    Some(Entry::Float { reference, at, value })
+    Some(Entry::Float {
+        reference,
+        at,
+        start,
+        value,
+    })
 }
 
 fn integer_histogram(cursor: &mut Cursor<'_>, place: Place) -> Option<Entry> {
@@ -159,7 +165,7 @@ fn float_histogram(cursor: &mut Cursor<'_>, place: Place) -> Option<Entry> {
     histogram(cursor, place, false)
 }
 
-fn histogram(cursor: &mut Cursor<'_>, (reference, at): Place, integer: bool) -> Option<Entry> {
+fn histogram(cursor: &mut Cursor<'_>, (reference, at, start): Place, integer: bool) -> Option<Entry> {
     let reset_hint = match cursor.take(1)? {
         [1] => ResetHint::Reset,
         [2] => ResetHint::NotReset,
@@ -191,6 +197,7 @@ fn histogram(cursor: &mut Cursor<'_>, (reference, at): Place, integer: bool) -> 
     Some(Entry::Histogram {
         reference,
         at,
+        start,
         histogram: Box::new(histogram),
     })
 }
@@ -262,11 +269,17 @@ mod tests {
             }
             second.extend((index as f64).to_be_bytes());
         }
-        let expected: Vec<Entry> = [(9, 1000, 0.0), (12, 1015, 1.0), (4, 990, 2.0)]
-            .map(|(reference, at, value)| Entry::Float { reference, at, value })
-            .to_vec();
-        assert_eq!(read(&first), (expected.clone(), Ok(())));
-        assert_eq!(read(&second), (expected, Ok(())));
+        let expected = |starts: [Timestamp; 3]| {
+            let samples = [(9, 1000, 0.0), (12, 1015, 1.0), (4, 990, 2.0)].into_iter().zip(starts);
+            Vec::from_iter(samples.map(|((reference, at, value), start)| Entry::Float {
+                reference,
+                at,
+                start,
+                value,
+            }))
+        };
+        assert_eq!(read(&first), (expected([0; 3]), Ok(())));
+        assert_eq!(read(&second), (expected([77, 77, 74]), Ok(())));
         assert_eq!(read(&[200, 1, 2]).1, Err(Unread::Unknown(200)));
         assert_eq!(read(&[6, 1, 2]).1, Err(Unread::Passed));
         assert_eq!(read(&[]).1, Err(Unread::Damaged));

@@ -1,7 +1,9 @@
 //! One series of Prometheus's head during the replay. In-order samples are kept compressed.
 
 use super::summary::{Skip, Summary};
-use crate::chunk::{CHUNK_SAMPLES, ChunkError, ENCODING_XOR, HistogramChunk, XorAppender, decode, sample_count};
+use crate::chunk::{
+    CHUNK_SAMPLES, ChunkError, ENCODING_XOR, HistogramChunk, StartRuns, XorAppender, decode, sample_count,
+};
 use model::{
     histogram::Histogram,
     label::Labels,
@@ -11,9 +13,10 @@ use model::{
 };
 use std::sync::Arc;
 
+/// A value and its start timestamp.
 pub(super) enum Value {
-    Float(f64),
-    Histogram(Arc<Histogram>),
+    Float(f64, Timestamp),
+    Histogram(Arc<Histogram>, Timestamp),
 }
 
 /// The head chunks of one series reference.
@@ -57,6 +60,8 @@ pub(super) struct HeadSeries {
     pub(super) is_evicted: bool,
     chunks: Mapped,
     open: Open,
+    /// Of the open chunk.
+    starts: StartRuns,
     /// The end of the head chunks.
     mapped_until: Option<Timestamp>,
     newest: Option<Timestamp>,
@@ -72,6 +77,7 @@ impl HeadSeries {
             is_evicted: false,
             chunks: Mapped::default(),
             open: Open::None,
+            starts: StartRuns::default(),
             mapped_until: None,
             newest: None,
             late: Vec::new(),
@@ -103,9 +109,16 @@ impl HeadSeries {
             self.close();
         }
         match value {
-            Value::Float(value) => self.append_float(at, *value),
-            Value::Histogram(histogram) => self.append_histogram(at, histogram),
+            Value::Float(value, _) => self.append_float(at, *value),
+            Value::Histogram(histogram, _) => self.append_histogram(at, histogram),
         }
+        let count = match &self.open {
+            Open::Floats { appender, .. } => appender.count(),
+            Open::Histograms(chunk) => chunk.count(),
+            Open::None => 1,
+        };
+        let (Value::Float(_, start) | Value::Histogram(_, start)) = value;
+        self.starts.push(count - 1, (self.newest.unwrap_or(0), at), *start);
         self.newest = Some(at);
         Ok(())
     }
@@ -145,7 +158,7 @@ impl HeadSeries {
     }
 
     fn close(&mut self) {
-        self.chunks.in_order.push(match std::mem::take(&mut self.open) {
+        let mut chunk = match std::mem::take(&mut self.open) {
             Open::None => return,
             Open::Histograms(chunk) => chunk.finish(),
             Open::Floats { data, min_time, .. } => Chunk {
@@ -154,7 +167,9 @@ impl HeadSeries {
                 encoding: ENCODING_XOR,
                 data: data.into_boxed_slice().into(),
             },
-        });
+        };
+        std::mem::take(&mut self.starts).attach(&mut chunk);
+        self.chunks.in_order.push(chunk);
     }
 
     /// Adds a sample of the out-of-order log.
@@ -171,9 +186,14 @@ impl HeadSeries {
             buffer.clear();
             error = error.or(decode(chunk.encoding, &chunk.data, TimeRange::ALL, &mut buffer).err());
             let floats = buffer.timestamps.iter().zip(&buffer.values);
-            all.extend(floats.map(|(&at, &value)| (at, Value::Float(value))));
+            let starts = buffer.starts.iter().copied().chain(std::iter::repeat(0));
+            all.extend(
+                floats
+                    .zip(starts)
+                    .map(|((&at, &value), start)| (at, Value::Float(value, start))),
+            );
             let histograms = buffer.histograms.drain(..);
-            all.extend(histograms.map(|sample| (sample.at, Value::Histogram(sample.histogram))));
+            all.extend(histograms.map(|sample| (sample.at, Value::Histogram(sample.histogram, sample.start))));
         }
         all.append(&mut self.late);
         let mut all: Vec<_> = all.into_iter().enumerate().collect();
@@ -188,13 +208,9 @@ impl HeadSeries {
         let mut expected = 0;
         for (index, (at, value)) in all {
             match value {
-                Value::Float(value) => buffer.push_float(at, value),
-                Value::Histogram(histogram) => {
-                    let mut sample = HistogramSample {
-                        at,
-                        start: 0,
-                        histogram,
-                    };
+                Value::Float(value, start) => buffer.push_float_started(at, value, start),
+                Value::Histogram(histogram, start) => {
+                    let mut sample = HistogramSample { at, start, histogram };
                     // The hint is about the sample that preceded it in its chunk.
                     if index != expected {
                         sample.forget_reset();

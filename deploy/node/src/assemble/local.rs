@@ -120,6 +120,13 @@ impl Build<'_> {
                 open(env.clone(), ingest, labels, store, registry)?
             };
             data_format::record(&*env.fs, &settings.data_dir)?;
+            if translate::stores_starts(settings) {
+                let (fs, dir) = (env.fs.clone(), settings.data_dir.clone());
+                ingester.store_start_timestamps(move || data_format::raise(&*fs, &dir));
+            }
+            if translate::adds_zeros(settings) {
+                ingester.add_zeros_at_start_timestamps();
+            }
             registry.register_collector(Box::new(SeriesMetrics {
                 book: self.book.clone(),
                 ingester: ingester.clone(),

@@ -200,6 +200,8 @@ impl Build<'_> {
         let (env, fanout) = (self.env.clone(), reading.selected.clone());
         let querier = Querier::new(env.clone(), settings, fanout, status, &mut self.registry);
         querier.set_auto_downsampling(self.settings.query_auto_downsampling);
+        let sets = [&reading.endpoints, &reading.members].map(Arc::downgrade);
+        querier.detect_thanos_by(move || sets.iter().any(|set| set.upgrade().is_some_and(|set| set.has_thanos())));
         querier.set_limits(ReadLimits::new(
             reading.quota.clone(),
             self.book.clone(),

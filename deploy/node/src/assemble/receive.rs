@@ -131,6 +131,9 @@ impl Build<'_> {
         let settings = translate::receiver(self.settings, &self.env);
         let receiver = Receiver::new(self.env.clone(), settings, sink, &mut self.registry);
         receiver.translate_otlp_by(self.settings.otlp.options(&self.settings.enable_feature)?);
+        if let Some(keeps_series) = translate::created_series(self.settings) {
+            receiver.read_created_as_starts(keeps_series);
+        }
         receiver.limit_by(self.book.clone());
         tenancy::shape(&receiver, &self.settings.tenancy, &self.files)?;
         Ok(receiver)

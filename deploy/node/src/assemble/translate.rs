@@ -8,6 +8,27 @@ pub(super) use writes::{ingest, receiver};
 
 use crate::settings::Settings;
 
+/// Whether queries use start timestamps. Rates over stored deltas are wrong without them.
+pub(super) fn uses_starts(settings: &Settings) -> bool {
+    enabled(settings, "use-start-timestamps") || enabled(settings, "otlp-native-delta-ingestion")
+}
+
+/// Whether the start timestamps of writes are stored.
+pub(super) fn stores_starts(settings: &Settings) -> bool {
+    uses_starts(settings) || enabled(settings, "st-storage") || enabled(settings, "otlp-deltatocumulative")
+}
+
+/// Whether a start timestamp adds a sample of zero.
+pub(super) fn adds_zeros(settings: &Settings) -> bool {
+    enabled(settings, "created-timestamp-zero-ingestion")
+}
+
+/// If `_created` lines give start timestamps, whether they are still stored as series.
+pub(super) fn created_series(settings: &Settings) -> Option<bool> {
+    let is_replaced = adds_zeros(settings) || enabled(settings, "st-storage");
+    (is_replaced || uses_starts(settings)).then_some(!is_replaced)
+}
+
 /// Whether a feature was switched on by Prometheus's name of it.
 fn enabled(settings: &Settings, feature: &str) -> bool {
     settings.enable_feature.iter().any(|name| name == feature)

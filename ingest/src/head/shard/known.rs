@@ -3,7 +3,7 @@
 use super::Shard;
 use crate::head::{
     chunk::{FLAG_HISTOGRAM, NEVER},
-    late::LateValue,
+    late::{LateValue, Plain},
 };
 use model::{
     histogram::{Histogram, ResetHint},
@@ -28,9 +28,9 @@ impl Shard {
     /// What the head holds of a series at a point in time.
     pub(crate) fn lookup(&self, place: usize, at: Timestamp) -> Lookup {
         match self.lookup_in_order(place, at) {
-            Lookup::Absent => match self.late.lookup(place, at, &self.sealed) {
-                Some(LateValue::Float(bits)) => Lookup::Float(bits),
-                Some(LateValue::Histogram(histogram)) => Lookup::Histogram(histogram),
+            Lookup::Absent => match self.late.lookup(place, at, &self.sealed).as_ref().map(LateValue::plain) {
+                Some(Plain::Float(bits)) => Lookup::Float(bits),
+                Some(Plain::Histogram(histogram)) => Lookup::Histogram(Arc::clone(histogram)),
                 None => Lookup::Absent,
             },
             known => known,

@@ -4,7 +4,7 @@
 use super::Shard;
 use crate::head::{
     chunk::{FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS},
-    late::LateValue,
+    late::{LateValue, Plain},
 };
 use model::{
     histogram::{Histogram, ResetHint},
@@ -23,10 +23,7 @@ pub(crate) type Sample = (Timestamp, LateValue);
 pub(crate) fn decode_samples(encoding: u8, data: &[u8], out: &mut Vec<Sample>) -> Result<(), ChunkError> {
     let mut buffer = SampleBuffer::default();
     chunk::decode(encoding, data, TimeRange::ALL, &mut buffer)?;
-    let floats = buffer.values.iter().map(|value| LateValue::Float(value.to_bits()));
-    out.extend(buffer.timestamps.iter().copied().zip(floats));
-    let histograms = buffer.histograms.into_iter();
-    out.extend(histograms.map(|sample| (sample.at, LateValue::Histogram(sample.histogram))));
+    out.extend(LateValue::all_of(&buffer));
     Ok(())
 }
 
@@ -73,6 +70,7 @@ impl Shard {
 
     /// Replaces the chunks from `first` on. `header` is the [`RESET_HEADER`] to keep if a histogram comes first.
     fn encode_again(&mut self, place: usize, first: usize, samples: &[Sample], mut header: Option<u8>) {
+        self.take_starts(place);
         let (hot, cold) = (&mut self.hot[place], &mut self.cold[place]);
         // The WAL encodes the next float against this one.
         let last_bits = hot.last_bits;
@@ -84,14 +82,11 @@ impl Shard {
             *hashed = Default::default();
         }
         for (at, value) in samples {
-            match (value, header.take()) {
-                (LateValue::Float(bits), _) => _ = self.append_float(place, *at, *bits),
-                (LateValue::Histogram(histogram), header) => {
-                    self.append_histogram(place, *at, histogram);
-                    if let Some(chunk) = header.and_then(|header| begin_with_header(*at, histogram, header)) {
-                        self.histograms.insert(place, chunk);
-                    }
-                }
+            self.append(place, *at, value);
+            if let (Plain::Histogram(histogram), Some(header)) = (value.plain(), header.take())
+                && let Some(chunk) = begin_with_header(*at, histogram, header)
+            {
+                self.histograms.insert(place, chunk);
             }
         }
         self.hot[place].last_bits = last_bits;
@@ -131,10 +126,7 @@ mod tests {
 
     fn append<'a>(shard: &mut Shard, samples: impl IntoIterator<Item = &'a Sample>) {
         for (at, value) in samples {
-            match value {
-                LateValue::Float(bits) => shard.append_float(0, *at, *bits),
-                LateValue::Histogram(histogram) => shard.append_histogram(0, *at, histogram),
-            };
+            shard.append(0, *at, value);
         }
     }
 
@@ -157,7 +149,8 @@ mod tests {
                     (true, _) => LateValue::Histogram(Arc::new(histogram)),
                     (false, _) => LateValue::Float((count / 7.0).to_bits()),
                 };
-                samples.push((number * 15_000 + number * number % 7 * jitter, value));
+                let start = [0, 5, number * 1000][step / 50 % 3] * jitter;
+                samples.push((number * 15_000 + number * number % 7 * jitter, value.starting(start)));
             }
         }
         samples

@@ -46,6 +46,26 @@ fn open_metrics_has_timestamps_in_seconds() {
 }
 
 #[test]
+fn created_lines_become_start_timestamps() {
+    use prometheus::Created;
+    let body = "# TYPE a counter\na_total{x=\"1\"} 1\na_total{x=\"2\"} 1\na_created{x=\"2\"} 1.5\n\
+        # TYPE h histogram\nh_bucket{le=\"+Inf\"} 1\nh_count 1\nh_created 2\n# TYPE g gauge\ng 1\ng_created 3\n# EOF\n";
+    for (created, expected) in [
+        (Created::Sample, &[0; 8][..]),
+        (Created::Start, &[0, 1500, 2000, 2000, 0, 0]),
+        (Created::SampleAndStart, &[0, 1500, 0, 2000, 2000, 0, 0, 0]),
+    ] {
+        let document = prometheus::Document::new(body.as_bytes(), "", "", NOW).unwrap();
+        let document = Document::Prometheus(document).with_created(created);
+        let (mut recorder, mut cursor) = (Recorder::default(), Cursor::default());
+        while document.fill(&mut cursor, &mut recorder).unwrap() {
+            recorder.full_at += 1;
+        }
+        assert_eq!(recorder.starts, expected, "{created:?}");
+    }
+}
+
+#[test]
 fn parameters_add_labels_and_a_timestamp() {
     let lines = read("a{job=\"x\"} 1\nb 2 7", "", "extra_label=job=my+job&timestamp=5").unwrap();
     assert_eq!(lines, ["a{job=\"my job\"} 1 @5", "b{job=\"my job\"} 2 @7"]);

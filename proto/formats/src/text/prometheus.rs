@@ -2,6 +2,10 @@
 //!
 //! They differ in the unit of timestamps and in `# EOF`. Exemplars and `# UNIT` are accepted in both.
 
+mod created;
+
+pub use created::Created;
+
 use super::{
     ExtraLabels, float, integer, is_blank, line_end, line_number, skip_blanks, split_at_first, utf8_body, word,
 };
@@ -29,6 +33,7 @@ type Label<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 pub struct Document<'a> {
     pub(crate) body: &'a [u8],
     is_open_metrics: bool,
+    created: Created,
     default_time: Timestamp,
     extra: ExtraLabels,
     /// The metadata that was decoded last, and its offset.
@@ -40,6 +45,7 @@ pub(crate) struct Cursor {
     offset: usize,
     /// The offset and the key of the latest metadata comments.
     family: Option<(u32, Key)>,
+    lookahead: created::Lookahead,
 }
 
 /// The parts of a sample line.
@@ -61,6 +67,7 @@ impl<'a> Document<'a> {
             body,
             is_open_metrics: has_eof || content_type.starts_with("application/openmetrics-text"),
             default_time: now,
+            created: Created::Sample,
             extra: ExtraLabels::default(),
             family: Mutex::default(),
         };
@@ -101,6 +108,17 @@ impl<'a> Document<'a> {
             let end = if has_hash { line_end(body, stop) } else { stop };
             cursor.offset = end + 1;
             let line = skip_blanks(&body[start..end]);
+            let created = match line.first().filter(|_| self.created != Created::Sample) {
+                None => 0,
+                Some(b'#') => {
+                    cursor.lookahead.comment(line);
+                    0
+                }
+                Some(_) => match cursor.lookahead.start(self, start, line) {
+                    Some(created) => created,
+                    None => continue,
+                },
+            };
             let result = match line.first() {
                 None => Ok(()),
                 Some(b'#') => comment(line).map(|comment| {
@@ -116,7 +134,14 @@ impl<'a> Document<'a> {
                     commented = None;
                     let (detail, key) = cursor.family.unwrap_or((NO_FAMILY, request_key));
                     let offset = start as u32;
-                    self.sample(line, has_hash, key, Locator { offset, detail }, &mut last_time, sink)
+                    self.sample(
+                        (line, created),
+                        has_hash,
+                        key,
+                        Locator { offset, detail },
+                        &mut last_time,
+                        sink,
+                    )
                 }
             };
             if let Err(cause) = result {
@@ -136,7 +161,7 @@ impl<'a> Document<'a> {
     #[inline]
     fn sample(
         &self,
-        line: &'a [u8],
+        (line, start): (&'a [u8], Timestamp),
         has_hash: bool,
         family: Key,
         locator: Locator,
@@ -151,10 +176,16 @@ impl<'a> Document<'a> {
         if let Some(text) = line.exemplar {
             exemplar(text, sink).map_err(|cause| format!("invalid exemplar: {cause}"))?;
         }
-        let (at, start) = (last_time.1, 0);
+        let at = last_time.1;
         let key = sink.combine(family, sink.hash(line.series));
         sink.float(key, locator, FloatSample { at, value, start });
         Ok(())
+    }
+
+    pub(crate) fn read_created_as(&mut self, created: Created) {
+        if self.is_open_metrics {
+            self.created = created;
+        }
     }
 
     fn timestamp(&self, text: &[u8]) -> Result<Timestamp, String> {

@@ -88,7 +88,7 @@ pub(in crate::assemble) fn querier(settings: &Settings, env: &Env) -> QuerierSet
         delayed_name_removal: enabled("promql-delayed-name-removal"),
         extended_range_selectors: enabled("promql-extended-range-selectors"),
         fill_modifiers: enabled("promql-binop-fill-modifiers"),
-        use_start_timestamps: enabled("use-start-timestamps"),
+        use_start_timestamps: super::uses_starts(settings),
         type_and_unit_labels: enabled("type-and-unit-labels"),
         stats_by_step: enabled("promql-per-step-stats"),
         search: enabled("search-api"),

@@ -1,0 +1,79 @@
+//! The start timestamps of open chunks. They lie beside the series, so that one without any pays nothing; a complete
+//! chunk has them in its trailer.
+
+use super::Shard;
+use crate::head::{
+    chunk::FLAG_STARTS,
+    late::{LateValue, Plain},
+};
+use model::{
+    histogram::Histogram,
+    sample::SampleBuffer,
+    time::{TimeRange, Timestamp},
+};
+use storage::chunk::{self, StartRuns};
+
+impl Shard {
+    /// Appends a sample that is newer than the newest. Returns whether a chunk began with it.
+    pub(crate) fn append(&mut self, place: usize, at: Timestamp, value: &LateValue) -> bool {
+        match value.plain() {
+            Plain::Float(bits) => self.append_started_float(place, at, bits, value.start()),
+            Plain::Histogram(histogram) => self.append_started_histogram(place, at, histogram, value.start()),
+        }
+    }
+
+    /// [`Self::append_float`] with a start, 0 for none.
+    pub(crate) fn append_started_float(&mut self, place: usize, at: Timestamp, bits: u64, start: Timestamp) -> bool {
+        let hot = &mut self.hot[place];
+        let previous = hot.last_at;
+        let begins = hot.flags & !FLAG_STARTS != 0 || hot.open_count() == 0 || hot.must_cut(at);
+        if begins {
+            self.begin_chunk(place, at, bits);
+        } else {
+            hot.append(&mut self.blocks, at, bits);
+        }
+        self.note_start(place, self.hot[place].open_count() - 1, (previous, at), start);
+        begins
+    }
+
+    /// Records the start of the sample that was just appended to the open chunk, at `index`.
+    #[inline]
+    pub(super) fn note_start(&mut self, place: usize, index: u16, times: (Timestamp, Timestamp), start: Timestamp) {
+        let hot = &mut self.hot[place];
+        if start != 0 || hot.flags & FLAG_STARTS != 0 {
+            hot.flags |= FLAG_STARTS;
+            self.starts.entry(place).or_default().push(index, times, start);
+        }
+    }
+
+    /// Takes the starts of the open chunk, which ends.
+    #[inline]
+    pub(super) fn take_starts(&mut self, place: usize) -> Option<StartRuns> {
+        let hot = &mut self.hot[place];
+        if hot.flags & FLAG_STARTS == 0 {
+            return None;
+        }
+        hot.flags &= !FLAG_STARTS;
+        self.starts.remove(&place)
+    }
+
+    /// Takes over the starts of an open chunk of histograms that was resumed from `data`.
+    pub(super) fn restore_starts(&mut self, place: usize, encoding: u8, data: &[u8]) {
+        let mut samples = SampleBuffer::default();
+        if chunk::has_trailer(data) && chunk::decode(encoding, data, TimeRange::ALL, &mut samples).is_ok() {
+            let runs = StartRuns::of(samples.histograms.iter().map(|sample| (sample.at, sample.start)));
+            self.hot[place].flags |= FLAG_STARTS;
+            self.starts.insert(place, runs);
+        }
+    }
+
+    /// [`Self::append_started_histogram`] without a start.
+    pub(crate) fn append_histogram(&mut self, place: usize, at: Timestamp, histogram: &Histogram) -> bool {
+        self.append_started_histogram(place, at, histogram, 0)
+    }
+
+    pub(super) fn starts_memory(&self) -> usize {
+        let runs = self.starts.values().map(StartRuns::memory);
+        self.starts.capacity() * size_of::<(usize, StartRuns)>() + runs.sum::<usize>()
+    }
+}

@@ -1,0 +1,70 @@
+//! What an ingester does with the start timestamps of writes.
+
+use model::{push::WriteBatch, time::Timestamp};
+use std::{
+    io,
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+/// Makes the data directory ready for records that older releases cannot read.
+pub(crate) type Prepare = dyn Fn() -> io::Result<()> + Send + Sync;
+
+#[derive(Default)]
+pub(crate) struct Starts {
+    /// Set if starts are to be stored.
+    pub(crate) prepare: OnceLock<Box<Prepare>>,
+    is_prepared: parking_lot::Mutex<bool>,
+    pub(crate) adds_zeros: AtomicBool,
+}
+
+/// What one commit does with them.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct StartUse {
+    pub(crate) stores: bool,
+    pub(crate) adds_zeros: bool,
+}
+
+impl StartUse {
+    pub(crate) fn is_any(self) -> bool {
+        self.stores || self.adds_zeros
+    }
+
+    /// What is stored of `start`.
+    pub(crate) fn stored(self, start: Timestamp) -> Timestamp {
+        if self.stores { start } else { 0 }
+    }
+}
+
+fn has_starts(batch: &WriteBatch) -> bool {
+    let floats = batch.floats.iter().fold(0, |any, sample| any | sample.start);
+    floats != 0 || batch.histograms.iter().any(|sample| sample.start != 0)
+}
+
+impl Starts {
+    /// Must succeed before a batch is committed, or its starts are left out.
+    pub(crate) fn prepare_for(&self, batch: &WriteBatch) -> io::Result<()> {
+        let Some(prepare) = self.prepare.get() else {
+            return Ok(());
+        };
+        let mut is_prepared = self.is_prepared.lock();
+        if !*is_prepared && has_starts(batch) {
+            prepare()?;
+            *is_prepared = true;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn use_for(&self, batch: &WriteBatch) -> StartUse {
+        let wanted = StartUse {
+            stores: self.prepare.get().is_some() && *self.is_prepared.lock(),
+            adds_zeros: self.adds_zeros.load(Ordering::Relaxed),
+        };
+        match wanted.is_any() && has_starts(batch) {
+            true => wanted,
+            false => StartUse::default(),
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! The start timestamps of a float record. They are part of it, so that no crash keeps a sample and loses its start.
+
+use super::{floats::FloatRuns, late::LateEntry};
+use crate::{
+    codec::{Cursor, Damage, put_varint},
+    head::late::LateValue,
+};
+use model::time::Timestamp;
+
+/// The starts of the floats of a record, in their order.
+#[derive(Debug, Default)]
+pub(crate) struct StartsEncoder {
+    column: Vec<u8>,
+    previous: Timestamp,
+    is_needed: bool,
+}
+
+impl StartsEncoder {
+    #[inline]
+    pub(crate) fn push(&mut self, start: Timestamp) {
+        put_varint(&mut self.column, start.wrapping_sub(self.previous));
+        self.previous = start;
+        self.is_needed |= start != 0;
+    }
+
+    /// What follows the floats; `None` if none has a start.
+    pub(crate) fn finish(mut self) -> Option<Vec<u8>> {
+        self.is_needed.then(|| {
+            let len = self.column.len() as u32;
+            self.column.extend_from_slice(&len.to_le_bytes());
+            self.column
+        })
+    }
+}
+
+/// Splits a payload into its floats and their starts.
+pub(crate) fn split(payload: &[u8]) -> Result<(&[u8], &[u8]), Damage> {
+    let parts = || {
+        let (rest, len) = payload.split_last_chunk::<4>()?;
+        Some(rest.split_at(rest.len().checked_sub(u32::from_le_bytes(*len) as usize)?))
+    };
+    parts().ok_or(Damage("the start timestamps exceed their record"))
+}
+
+/// The floats of a record with their starts.
+pub(crate) fn join(floats: &FloatRuns, column: &[u8]) -> Result<Vec<LateEntry>, Damage> {
+    let samples = floats.runs.iter().flat_map(|run| {
+        (0..run.count).map(|index| match run.times {
+            Some(times) => (run.first, floats.times[(times + index) as usize]),
+            None => (run.first.wrapping_add(index.into()), run.at),
+        })
+    });
+    let (mut column, mut start) = (Cursor::new(column), 0i64);
+    let entry = |((number, at), bits): ((u64, Timestamp), &u64)| {
+        start = start.wrapping_add(column.varint()?);
+        let value = LateValue::Float(*bits).starting(start);
+        Ok(LateEntry { number, at, value })
+    };
+    samples.zip(&floats.bits).map(entry).collect()
+}

@@ -1,0 +1,101 @@
+//! Start timestamps from the `_created` lines of OpenMetrics, each of which follows the samples that it describes.
+
+use super::{Comment, Content, Document, comment, labels, split, value_and_time};
+use crate::text::{line_end, skip_blanks};
+use model::{label::METRIC_NAME, metadata::MetricType, time::Timestamp};
+
+/// What a `_created` line of a counter, histogram or summary becomes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Created {
+    /// A sample.
+    #[default]
+    Sample,
+    /// The start timestamp of the samples before it.
+    Start,
+    /// Both.
+    SampleAndStart,
+}
+
+/// The sorted labels that the series of one counter, histogram or summary share.
+type Identity = Vec<(Vec<u8>, Vec<u8>)>;
+
+#[derive(Default)]
+pub(super) struct Lookahead {
+    /// The current family, if its type has start timestamps.
+    family: Option<(Vec<u8>, MetricType)>,
+    /// The offset behind the lines that were searched. No line is searched twice.
+    searched: usize,
+    /// The `_created` line that ended the search.
+    found: Option<(Identity, Timestamp)>,
+}
+
+impl Lookahead {
+    pub(super) fn comment(&mut self, line: &[u8]) {
+        if let Ok(Some(Comment {
+            family,
+            content: Content::Type(kind),
+        })) = comment(line)
+        {
+            let has_starts = matches!(kind, MetricType::Counter | MetricType::Histogram | MetricType::Summary);
+            // Text that was written for the older format names a counter's family with its suffix.
+            self.family = has_starts.then(|| (family.strip_suffix(b"_total").unwrap_or(&family).to_vec(), kind));
+        }
+    }
+
+    /// The identity of a line of the current family, and whether it is a `_created` line.
+    fn identify(&self, line: &[u8]) -> Option<(Identity, bool)> {
+        let (family, kind) = self.family.as_ref()?;
+        let (mut identity, mut is_created) = (Identity::new(), None);
+        for (name, value) in labels(line).ok()?.0 {
+            match (&*name, kind) {
+                (name, _) if name == METRIC_NAME.as_bytes() => {
+                    is_created = Some(value.strip_prefix(&family[..])? == b"_created");
+                }
+                (b"le", MetricType::Histogram) | (b"quantile", MetricType::Summary) => {}
+                _ => identity.push((name.into_owned(), value.into_owned())),
+            }
+        }
+        identity.sort_unstable();
+        Some((identity, is_created?))
+    }
+
+    /// The start of the sample line at `offset`, 0 if unknown; `None` if the line is not a sample.
+    pub(super) fn start(&mut self, document: &Document<'_>, offset: usize, line: &[u8]) -> Option<Timestamp> {
+        let Some((identity, is_created)) = self.identify(line) else {
+            return Some(0);
+        };
+        if is_created {
+            // An invalid line goes on to be rejected.
+            return (document.created != Created::Start || start_in(line).is_none()).then_some(0);
+        }
+        if offset >= self.searched {
+            self.search(document.body, offset);
+        }
+        let found = self.found.as_ref().filter(|(own, _)| *own == identity);
+        Some(found.map_or(0, |(_, start)| *start))
+    }
+
+    /// Finds the next `_created` line before the next comment.
+    fn search(&mut self, body: &[u8], from: usize) {
+        (self.searched, self.found) = (from, None);
+        while self.searched < body.len() {
+            let end = line_end(body, self.searched);
+            let line = skip_blanks(&body[self.searched..end]);
+            self.searched = end + 1;
+            if line.starts_with(b"#") {
+                return;
+            }
+            if let Some((identity, true)) = self.identify(line) {
+                self.found = start_in(line).map(|start| (identity, start));
+                return;
+            }
+        }
+    }
+}
+
+/// Truncated to milliseconds, as in Prometheus.
+fn start_in(line: &[u8]) -> Option<Timestamp> {
+    let (seconds, _) = value_and_time(split(line, line.contains(&b'#')).ok()?.numbers).ok()?;
+    seconds.is_finite().then_some((seconds * 1000.0) as Timestamp)
+}
