@@ -614,6 +614,7 @@ async fn start_up(core: Arc<Core>, maintenance: &Arc<Maintenance>, wal_dir: Path
     if is_partial {
         maintenance.replace_log(&wal).await;
     }
+    core.settle_replayed_exemplars();
     // Whoever sees the WAL may use it.
     let _ = core.wal.set(wal);
 }

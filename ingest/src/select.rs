@@ -22,7 +22,6 @@ use futures::future::BoxFuture;
 use head::HeadSeries;
 use join::IdentityJoin;
 use model::{
-    label::Labels,
     matcher::{Matcher, Pace},
     metadata::Metadata,
     quota,
@@ -37,13 +36,16 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
-use storage::merge::hash_join::JOINED_SERIES_MAX;
+use storage::{
+    block::extras::{MetadataSet, matches_any, merge_exemplars},
+    merge::hash_join::JOINED_SERIES_MAX,
+};
 use tokio::task::yield_now;
 
 /// Series handed out in one go.
 const BATCH_SERIES: usize = 256;
 
-/// Memory of an exemplar or a metadata entry, besides its text.
+/// Memory of an exemplar, besides its text.
 const ITEM_BYTES: usize = 128;
 
 /// The read side of one tenant.
@@ -192,6 +194,29 @@ impl TenantSelect {
         &self,
         selectors: &[Vec<Matcher>],
         range: TimeRange,
+    ) -> Result<Listed<ExemplarSeries>, SelectError> {
+        let mut items = self.head_exemplars(selectors, range).await?;
+        let range = self.core.retained(&self.tenant, range);
+        let mut warnings = self.core.blocks.quarantine.warnings(&self.tenant, range);
+        for local in self.core.blocks.read(&self.tenant, range).0 {
+            match local.block.open_for_query() {
+                Ok(block) => {
+                    let found = block.find_exemplars(selectors, range).await?;
+                    items.extend(found.items);
+                    warnings.extend(found.warnings);
+                }
+                Err(error) => warnings.push(damaged(error)?),
+            }
+            yield_now().await;
+        }
+        let items = merge_exemplars(items);
+        Ok(Listed { items, warnings })
+    }
+
+    async fn head_exemplars(
+        &self,
+        selectors: &[Vec<Matcher>],
+        range: TimeRange,
     ) -> Result<Vec<ExemplarSeries>, SelectError> {
         self.check_range(range)?;
         let tenant = self.core.head.index.read().tenant_id(&self.tenant);
@@ -226,32 +251,23 @@ impl TenantSelect {
         Ok(found.into_iter().map(series).collect())
     }
 
-    fn find_metadata(&self, family: Option<&str>) -> Result<Vec<Metadata>, SelectError> {
+    async fn find_metadata(&self, family: Option<&str>) -> Result<Listed<Metadata>, SelectError> {
         self.check_ready()?;
         let tenant = self.core.head.index.read().tenant_id(&self.tenant);
         let found = tenant.map(|tenant| self.core.extras.lock().metadata(tenant, family));
-        let found = found.unwrap_or_default();
-        let bytes = |entry: &Metadata| ITEM_BYTES + entry.family.len() + entry.help.len() + entry.unit.len();
-        quota::hold(found.iter().map(bytes).sum())?;
-        Ok(found)
-    }
-}
-
-async fn matches_any(selectors: &[Vec<Matcher>], labels: &Labels, pace: &mut Pace) -> Result<bool, SelectError> {
-    'selectors: for matchers in selectors {
-        for matcher in matchers {
-            let value = labels.get(&matcher.name).unwrap_or("");
-            if pace.spend(matcher, value) {
-                pace.pause().await;
+        let (mut set, mut warnings) = (MetadataSet::default(), Vec::new());
+        set.add(found.unwrap_or_default(), family)?;
+        let blocks = self.core.blocks.read(&self.tenant, TimeRange::ALL).0;
+        for local in blocks.iter().rev() {
+            match local.block.open_for_query() {
+                Ok(block) => warnings.extend(block.find_metadata(family, &mut set)?),
+                Err(error) => warnings.push(damaged(error)?),
             }
-            matcher.check_cost(value)?;
-            if !matcher.matches(value) {
-                continue 'selectors;
-            }
+            yield_now().await;
         }
-        return Ok(true);
+        let items = set.into_entries();
+        Ok(Listed { items, warnings })
     }
-    Ok(false)
 }
 
 impl Select for TenantSelect {
@@ -313,11 +329,11 @@ impl Select for TenantSelect {
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> BoxFuture<'_, Result<Listed<ExemplarSeries>, SelectError>> {
-        Box::pin(async move { self.find_exemplars(&selectors, range).await.map(Listed::from) })
+        Box::pin(async move { self.find_exemplars(&selectors, range).await })
     }
 
     fn metadata(&self, family: Option<String>) -> BoxFuture<'_, Result<Listed<Metadata>, SelectError>> {
-        Box::pin(async move { self.find_metadata(family.as_deref()).map(Listed::from) })
+        Box::pin(async move { self.find_metadata(family.as_deref()).await })
     }
 }
 

@@ -50,6 +50,7 @@ pub(crate) struct SeriesAdmission {
     pub(crate) notes: RefusalNotes,
     refusals: Refusals,
     dropped_metadata: Counter,
+    pub(crate) lost_exemplars: Counter,
 }
 
 impl SeriesAdmission {
@@ -58,8 +59,12 @@ impl SeriesAdmission {
         let dropped_metadata = Counter::default();
         let help = "Metadata entries not stored for lack of memory";
         registry.register("narthex_ingest_metadata_dropped", help, dropped_metadata.clone());
+        let lost_exemplars = Counter::default();
+        let help = "Exemplars evicted from the head before a block had them, by exemplars_max or for lack of memory";
+        registry.register("narthex_ingest_exemplars_evicted", help, lost_exemplars.clone());
         Self {
             dropped_metadata,
+            lost_exemplars,
             charge: env.memory().charge(Consumer::Series),
             extras: env.memory().charge(Consumer::Series),
             refusals: metrics::register(registry, &ledger, env),

@@ -93,6 +93,7 @@ pub struct SeriesLimits {
     of_tenant: Option<Arc<TenantSeries>>,
     of_process: Option<Arc<ProcessSeries>>,
     of_selectors: Option<Arc<SelectorSeries>>,
+    exemplars: Option<Arc<TenantSeries>>,
 }
 
 /// The limit of a tenant that has one of its own.
@@ -114,6 +115,15 @@ impl SeriesLimits {
             of_tenant: Some(Arc::new(of_tenant)),
             of_process: Some(Arc::new(of_process)),
             of_selectors: None,
+            exemplars: None,
+        }
+    }
+
+    /// Also gives tenants their own number of exemplars in the head; 0 keeps none. It is called for each batch with exemplars.
+    pub fn with_exemplars(self, of_tenant: impl Fn(&Tenant) -> Option<u64> + Send + Sync + 'static) -> Self {
+        Self {
+            exemplars: Some(Arc::new(of_tenant)),
+            ..self
         }
     }
 
@@ -267,6 +277,18 @@ impl IngestSettings {
             .as_ref()
             .and_then(|of_tenant| of_tenant(tenant));
         bound(own.unwrap_or(self.tenant_series_max))
+    }
+
+    /// Exemplars that a tenant may have in the head.
+    pub(crate) fn exemplars_max(&self, tenant: &Tenant) -> usize {
+        let own = self
+            .series_limits
+            .exemplars
+            .as_ref()
+            .and_then(|of_tenant| of_tenant(tenant));
+        own.map_or(self.tenant_exemplars_max, |max| {
+            usize::try_from(max).unwrap_or(usize::MAX)
+        })
     }
 
     /// Series that all tenants together may have, if that is set.

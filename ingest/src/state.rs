@@ -9,6 +9,7 @@ pub(crate) mod replica_label;
 pub(crate) mod spill;
 pub(crate) mod ended_history;
 pub(crate) mod deletions;
+mod exemplars;
 
 use crate::{
     head::{

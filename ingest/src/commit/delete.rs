@@ -87,7 +87,9 @@ fn bury(local: &LocalBlock, deletion: &Deletion) -> Result<u64, String> {
     let mut tombstones = (*block.tombstones()).clone();
     let mut buried = HashSet::new();
     for selector in &deletion.selectors {
-        let mut scan = Scan::new(index, selector, range, true).map_err(|error| error.to_string())?;
+        // A series can have exemplars where it has no chunk.
+        let reach = if block.has_exemplars() { span } else { range };
+        let mut scan = Scan::new(index, selector, reach, true).map_err(|error| error.to_string())?;
         loop {
             let batch = scan
                 .next_batch(index, BATCH_SERIES)

@@ -143,7 +143,10 @@ impl Step<'_> {
         if self.batch.exemplars.is_empty() {
             return;
         }
-        let (max, admission) = (self.core.settings.tenant_exemplars_max, &self.core.series_admission);
+        let (max, admission) = (
+            self.core.settings.exemplars_max(&self.batch.tenant),
+            &self.core.series_admission,
+        );
         let mut extras = self.core.extras.lock();
         let mut payload = Vec::new();
         for (position, series) in self.batch.series.iter().enumerate() {
@@ -187,6 +190,7 @@ impl Step<'_> {
             }
         }
         admission.extras.set(extras.bytes());
+        admission.lost_exemplars.inc_by(extras.take_lost());
         if !payload.is_empty() {
             log.record(RecordKind::Exemplars, self.durable, |out| {
                 out.extend_from_slice(&payload)

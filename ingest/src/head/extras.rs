@@ -1,6 +1,6 @@
 //! What a head keeps beside samples: metadata of metric families, and the newest exemplars.
 //!
-//! Both are bounded for each tenant, both are in the WAL, neither is in blocks.
+//! Both are bounded for each tenant, and both are in the WAL. A cut copies them to its block.
 
 use model::{
     label::Labels,
@@ -9,7 +9,7 @@ use model::{
     time::{TimeRange, Timestamp},
     verdict::{Reason, Verdict},
 };
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 
 /// Longest label set of an exemplar in characters, as OpenMetrics has it.
 const EXEMPLAR_LABELS_MAX: usize = 128;
@@ -32,8 +32,8 @@ struct TenantExtras {
     metadata: BTreeMap<String, Vec<Metadata>>,
     /// In the order in which they came.
     exemplars: VecDeque<StoredExemplar>,
-    /// The keys of `exemplars`, to detect duplicates in any order.
-    keys: HashSet<ExemplarKey>,
+    /// The keys of `exemplars`, to detect duplicates in any order, and whether a block has each.
+    keys: HashMap<ExemplarKey, bool>,
     /// How many of `exemplars` each series has.
     counts: HashMap<u64, usize>,
     /// An estimate of the memory of all the above.
@@ -44,6 +44,8 @@ struct TenantExtras {
 #[derive(Debug, Default)]
 pub(crate) struct Extras {
     tenants: HashMap<u32, TenantExtras>,
+    /// Exemplars that were evicted before a block had them, and are not in the metric yet.
+    lost: u64,
     bytes: usize,
 }
 
@@ -132,7 +134,7 @@ impl Extras {
             return Verdict::Rejected(Reason::InvalidExemplar);
         }
         match self.tenants.get(&tenant) {
-            Some(extras) if extras.keys.contains(&key(number, exemplar)) => Verdict::Duplicate,
+            Some(extras) if extras.keys.contains_key(&key(number, exemplar)) => Verdict::Duplicate,
             _ => Verdict::Written,
         }
     }
@@ -144,7 +146,7 @@ impl Extras {
             let Some(oldest) = extras.exemplars.pop_front() else {
                 break;
             };
-            extras.keys.remove(&key(oldest.number, &oldest.exemplar));
+            self.lost += u64::from(extras.keys.remove(&key(oldest.number, &oldest.exemplar)) == Some(false));
             extras.bytes -= exemplar_bytes(&oldest.exemplar);
             self.bytes -= exemplar_bytes(&oldest.exemplar);
             if let Some(count) = extras.counts.get_mut(&oldest.number) {
@@ -156,9 +158,32 @@ impl Extras {
         }
         extras.bytes += exemplar_bytes(&stored.exemplar);
         self.bytes += exemplar_bytes(&stored.exemplar);
-        extras.keys.insert(key(stored.number, &stored.exemplar));
+        extras.keys.insert(key(stored.number, &stored.exemplar), false);
         *extras.counts.entry(stored.number).or_default() += 1;
         extras.exemplars.push_back(stored);
+    }
+
+    /// The exemplars that were evicted since the last call without being in a block.
+    pub(crate) fn take_lost(&mut self) -> u64 {
+        std::mem::take(&mut self.lost)
+    }
+
+    /// Whether a block has the exemplar.
+    pub(crate) fn is_saved(&self, tenant: u32, stored: &StoredExemplar) -> bool {
+        let extras = self.tenants.get(&tenant);
+        extras.is_some_and(|extras| extras.keys.get(&key(stored.number, &stored.exemplar)) == Some(&true))
+    }
+
+    /// Records that a block has these exemplars.
+    pub(crate) fn mark_saved(&mut self, tenant: u32, saved: &[StoredExemplar]) {
+        let Some(extras) = self.tenants.get_mut(&tenant) else {
+            return;
+        };
+        for stored in saved {
+            if let Some(is_saved) = extras.keys.get_mut(&key(stored.number, &stored.exemplar)) {
+                *is_saved = true;
+            }
+        }
     }
 
     /// Removes the tenant's exemplars for which `is_deleted` holds.

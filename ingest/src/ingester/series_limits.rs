@@ -59,6 +59,7 @@ fn measure(core: &Core) {
         .map(|tenant| tenant.ends.memory())
         .sum();
     admission.extras.set(core.extras.lock().bytes());
+
     let mut ledger = admission.ledger.lock();
     let index = core.head.index.read();
     ledger.footprint.measure(&index, ends);

@@ -11,7 +11,10 @@ pub(crate) use memory::Workspace;
 
 use super::symbol_order::Ranks;
 use crate::{
-    head::shard::{SHARD_SLOTS, place, shard_of},
+    head::{
+        extras::StoredExemplar,
+        shard::{SHARD_SLOTS, place, shard_of},
+    },
     state::{BlockRanges, Core, TenantState, Window, late_memory::Urgency, local_blocks::LocalBlock, millis, new_ulid},
 };
 use model::{
@@ -206,6 +209,8 @@ pub(crate) struct Marking {
     /// Series with marked chunks, and the span of those.
     slots: Vec<u32>,
     range: TimeRange,
+    /// The exemplars that were written to its block.
+    exemplars: Vec<StoredExemplar>,
     /// Everything that is marked is in records of the log up to this one.
     pub(crate) logged: u64,
 }
@@ -232,6 +237,7 @@ pub(crate) fn mark(core: &Core, job: &Job) -> Marking {
         has_more: false,
         slots,
         range,
+        exemplars: Vec::new(),
         logged: core.wal().map_or(0, |wal| wal.log().sequence()),
     }
 }
@@ -260,6 +266,7 @@ fn divide(core: &Core, mut marking: Marking, workspace: &Workspace) -> Vec<Marki
             mark,
             slots,
             windows: marking.windows.clone(),
+            exemplars: Vec::new(),
             ..marking
         });
         marking.has_more = true;
@@ -335,6 +342,7 @@ fn conclude(
     match &written {
         Ok(local) => {
             if local.is_some() {
+                core.extras.lock().mark_saved(job.tenant_id, &marking.exemplars);
                 core.metrics.blocks_cut.inc();
                 core.metrics
                     .cut_seconds
@@ -434,7 +442,7 @@ fn fill(
 fn fill_ranked(
     core: &Core,
     job: &Job,
-    marking: &Marking,
+    marking: &mut Marking,
     slots: &[u32],
     ranks: &mut Ranks,
     folder: &Path,
@@ -451,16 +459,37 @@ fn fill_ranked(
         let anew = |(start, _): &(Timestamp, Window)| (*start, Window::default());
         give_windows_back(core, job, &marking.windows.iter().map(anew).collect::<Vec<_>>());
     }
-    let span = if job.over && job.untouched {
+    let mut span = if job.over && job.untouched {
         (job.window, job.end)
     } else {
         (range.min, range.max + 1)
     };
+    let mut exemplars = core
+        .extras
+        .lock()
+        .exemplars(job.tenant_id, TimeRange::new(job.window, span.1 - 1));
+    if !exemplars.is_empty() {
+        let kept: roaring::RoaringBitmap = chosen.slots().collect();
+        exemplars.retain(|stored| kept.contains(stored.slot));
+        // An exemplar precedes the scrape that reports it, so it may be older than every sample.
+        let extras = core.extras.lock();
+        let early = exemplars
+            .iter()
+            .filter(|stored| stored.exemplar.at < span.0 && !extras.is_saved(job.tenant_id, stored));
+        span.0 = early.map(|stored| stored.exemplar.at).min().unwrap_or(span.0);
+        exemplars.retain(|stored| stored.exemplar.at >= span.0);
+    }
     let ulid = new_ulid(core);
     let meta = BlockMeta::new(ulid, span.0, span.1).with_thanos(core.external_labels(&job.tenant), "receive");
     let written = write_series(core, folder, meta, ranks, &mut chosen, mark);
     ranks.done(&chosen);
-    written.map_err(|error| error.to_string())
+    let mut writer = written.map_err(|error| error.to_string())?;
+    let metadata = core.extras.lock().metadata(job.tenant_id, None);
+    let added = writer.add_exemplars(core.with_labels(&exemplars));
+    let added = added.and_then(|()| writer.add_metadata(&metadata));
+    added.map_err(|error| format!("write the exemplars and metadata of block {ulid}: {error}"))?;
+    marking.exemplars = exemplars;
+    Ok(writer)
 }
 
 /// The series of a tenant: for each shard the places in it.

@@ -10,7 +10,7 @@ use model::{
 };
 use std::{collections::BTreeSet, sync::Arc};
 use storage::{
-    block::{Block, BlockMeta, BlockParent, BlockWriter},
+    block::{Block, BlockMeta, BlockParent, BlockWriter, extras::MetadataSet},
     index::{ChunkRef, Scan},
 };
 use ulid::Ulid;
@@ -80,12 +80,31 @@ fn write(core: &Core, old: &Block, meta: BlockMeta) -> Result<bool, String> {
     let fs = Arc::clone(&core.env.fs);
     let writer = BlockWriter::create(fs, core.blocks.folder(), meta, symbols);
     let mut writer = writer.map_err(|error| error.to_string())?;
+    let text = |error: SelectError| error.to_string();
+    let (mut found, mut metadata) = (
+        block_on(old.find_exemplars(&[Vec::new()], TimeRange::ALL)).map_err(text)?,
+        MetadataSet::default(),
+    );
+    found
+        .warnings
+        .extend(old.find_metadata(None, &mut metadata).map_err(text)?);
+    found.warnings.iter().for_each(|warning| tracing::error!("{warning}"));
+    // Tombstones name series of the index, so a later deletion would miss the exemplars of any other.
+    let mut orphans = BTreeSet::from_iter(found.items.iter().map(|series| series.labels.clone()));
     each_series(old, false, |series| {
         let chunks = series.samples.chunks().map_err(|error| error.to_string())?;
+        if !chunks.is_empty() {
+            orphans.remove(&series.labels);
+        }
         writer
             .add_series(&series.labels, &chunks)
             .map_err(|error| error.to_string())
     })?;
+    found.items.retain(|series| !orphans.contains(&series.labels));
+    let added = writer.add_exemplars(found.items);
+    added
+        .and_then(|()| writer.add_metadata(&metadata.into_entries()))
+        .map_err(|error| error.to_string())?;
     Ok(writer.finish().map_err(|error| error.to_string())?.is_some())
 }
 

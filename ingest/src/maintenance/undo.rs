@@ -19,7 +19,7 @@ use model::{
     matcher::Matcher,
     memory::{Charge, Consumer, Demand},
     sample::SampleBuffer,
-    select::Chunk,
+    select::{Chunk, ExemplarSeries},
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
@@ -31,7 +31,7 @@ use std::{
     sync::Arc,
 };
 use storage::{
-    block::{Block, BlockError, BlockMeta, BlockWriter, add_interval},
+    block::{Block, BlockError, BlockMeta, BlockWriter, add_interval, extras::remove_exemplars},
     bucket::{DeletionState, remove_intervals},
     chunk::{Chunks, decode, encode_samples},
     index::{FoundSeries, Scan},
@@ -121,7 +121,7 @@ impl<'a> Copier<'a> {
         &self,
         target: Target,
         span: TimeRange,
-        labels: &[&Labels],
+        (labels, mut exemplars): (&[&Labels], Vec<ExemplarSeries>),
         mut chunks_of: impl FnMut(usize) -> Result<Vec<Chunk>, String>,
     ) -> Result<Option<Ulid>, String> {
         // Only series with samples contribute symbols, so that a purge leaves no label behind.
@@ -146,6 +146,9 @@ impl<'a> Copier<'a> {
             Target::Local => core.blocks.folder().to_owned(),
         };
         let mut writer = BlockWriter::create(Arc::clone(&core.env.fs), &folder, meta, symbols).map_err(text)?;
+        let written = BTreeSet::from_iter(kept.iter().map(|position| labels[*position]));
+        exemplars.retain(|series| written.contains(&series.labels));
+        writer.add_exemplars(exemplars).map_err(text)?;
         for position in kept {
             let added = writer.add_series(labels[position], &chunks_of(position)?);
             added.map_err(text)?;
@@ -163,7 +166,10 @@ impl<'a> Copier<'a> {
     ) -> Result<Option<Ulid>, String> {
         let (span, tombstones) = (range.intersect(block.meta().range()), block.tombstones());
         let labels: Vec<&Labels> = found.iter().map(|series| &series.labels).collect();
-        self.write(target, span, &labels, |position| {
+        let exemplars = futures::executor::block_on(block.find_exemplars(&[Vec::new()], span));
+        let mut exemplars = exemplars.map_err(text)?.items;
+        remove_exemplars(&mut exemplars, |labels| omitted(labels, &SampleBuffer::default()));
+        self.write(target, span, (&labels, exemplars), |position| {
             let (series, mut samples) = (&found[position], SampleBuffer::default());
             for reference in series.chunks.iter().filter(|chunk| chunk.range().overlaps(span)) {
                 let chunk = block.chunk(reference).map_err(text);
@@ -240,10 +246,23 @@ pub(super) fn copy_head(core: &Core, deletion: &Deletion, id: Ulid) -> Result<Ve
         }
     }
     series.sort_unstable();
+    let tenant_id = core.head.index.read().tenant_id(tenant);
+    let mut exemplars = tenant_id.map_or_else(Vec::new, |id| core.extras.lock().exemplars(id, deletion.range));
+    exemplars.retain(|stored| slots.contains(stored.slot));
+    for at in exemplars.iter().map(|stored| stored.exemplar.at) {
+        spans
+            .entry(ranges.start(at))
+            .and_modify(|span| span.min = span.min.min(at));
+    }
     let (labels, mut written) = (Vec::from_iter(series.iter().map(|(labels, _)| labels)), Vec::new());
     for span in spans.into_values() {
         let chunks_of = |position: usize| Ok(encode_samples(&read(series[position].1, span)?));
-        written.extend(copier.write(Target::Undo(id), span, &labels, chunks_of)?);
+        written.extend(copier.write(
+            Target::Undo(id),
+            span,
+            (&labels, core.with_labels(&exemplars)),
+            chunks_of,
+        )?);
     }
     Ok(written)
 }

@@ -505,11 +505,17 @@ impl<'a> Rebuild<'a> {
     }
 
     fn exemplar(&mut self, number: u64, exemplar: Exemplar) {
-        let max = self.core.settings.tenant_exemplars_max;
-        let Some(slot) = self.slots.find(&mut self.last, number).filter(|_| max > 0) else {
+        let Some(slot) = self.slots.find(&mut self.last, number) else {
             return;
         };
         let tenant = self.committer.shards[shard_of(slot)].lock().hot[place(slot)].tenant;
+        let max = self
+            .core
+            .settings
+            .exemplars_max(&self.committer.tenants[tenant as usize].tenant);
+        if max == 0 {
+            return;
+        }
         let mut extras = self.core.extras.lock();
         // Stored under the number that the series has now.
         let number = self.core.head.index.read().number(slot);

@@ -12,6 +12,7 @@ mod external_labels;
 mod compaction;
 mod distributed;
 mod starts;
+mod exemplars;
 
 use anyhow::{Context, ensure};
 use data::{DataSet, SELECTORS, promql};
@@ -21,13 +22,6 @@ use reads::{Responses, api, check_model, read_everything};
 
 fn data_set() -> DataSet {
     DataSet::generate(std::env::var("NARTHEX_SEED").map_or(1, |seed| seed.parse().unwrap()))
-}
-
-/// Whether a read path has the exemplars, which blocks do not store.
-#[derive(PartialEq)]
-enum Exemplars {
-    Present,
-    Absent,
 }
 
 struct Reference {
@@ -50,19 +44,21 @@ impl Reference {
             responses.values().any(|response| response.contains("trace_id")),
             "no exemplars"
         );
+        ensure!(
+            responses.values().any(|response| response.contains("Requests of acme")),
+            "no metadata"
+        );
         Ok(Self { data, responses })
     }
 
-    fn check(&self, path: &str, server: &Server, exemplars: Exemplars) -> anyhow::Result<()> {
+    fn check(&self, path: &str, server: &Server) -> anyhow::Result<()> {
         wait_until_complete(server).context(path.to_owned())?;
         for (request, response) in read_everything(server, &self.data).context(path.to_owned())? {
-            if exemplars == Exemplars::Present || !request.contains("query_exemplars") {
-                let expected = &self.responses[&request];
-                ensure!(
-                    response == *expected,
-                    "{path}: {request}\nexpected {expected}\ngot {response}"
-                );
-            }
+            let expected = &self.responses[&request];
+            ensure!(
+                response == *expected,
+                "{path}: {request}\nexpected {expected}\ngot {response}"
+            );
         }
         Ok(())
     }
@@ -80,29 +76,21 @@ fn head_local_block_bucket_and_store_agree() -> anyhow::Result<()> {
     let launch = deployment.process("", 0)?.with("--store.max-time=2000-01-01T00:00:00Z");
     let node = launch.start()?;
     let reference = Reference::record(&node)?;
-    reference.check(
-        "querier over head",
-        &deployment.querier(0, &[&node])?,
-        Exemplars::Present,
-    )?;
+    reference.check("querier over head", &deployment.querier(0, &[&node])?)?;
     cut(&node)?;
     node.kill()?;
     let node = launch.start()?;
-    reference.check("local block", &node, Exemplars::Absent)?;
-    reference.check("bucket alone", &deployment.process("", 1)?.start()?, Exemplars::Absent)?;
+    reference.check("local block", &node)?;
+    reference.check("bucket alone", &deployment.process("", 1)?.start()?)?;
     let store = deployment.process("store", 0)?.start()?;
     let querier = deployment.querier(1, &[&store])?;
-    reference.check("store and querier", &querier, Exemplars::Absent)?;
+    reference.check("store and querier", &querier)?;
     let frontend = deployment.frontend(0, &querier)?.start()?;
-    reference.check("frontend", &frontend, Exemplars::Absent)?;
-    reference.check("frontend with a warm cache", &frontend, Exemplars::Absent)?;
+    reference.check("frontend", &frontend)?;
+    reference.check("frontend with a warm cache", &frontend)?;
     let metrics = frontend.api().get("/metrics")?.text();
     ensure!(metrics.contains("frontend_cache_hits_total") && !metrics.contains("frontend_cache_hits_total 0\n"));
-    reference.check(
-        "stacked queriers",
-        &deployment.querier(2, &[&querier, &node])?,
-        Exemplars::Absent,
-    )
+    reference.check("stacked queriers", &deployment.querier(2, &[&querier, &node])?)
 }
 
 #[test]
@@ -113,21 +101,17 @@ fn a_ring_with_a_node_down_agrees_with_one_head() -> anyhow::Result<()> {
     reference.data.write(&ring[0], false)?;
     ring.remove(2).kill()?;
     reference.data.write(&ring[1], true)?;
-    reference.check("ring member", &ring[0], Exemplars::Present)?;
+    reference.check("ring member", &ring[0])?;
     let frontend = deployment.frontend(0, &ring[1])?.start()?;
-    reference.check("frontend over a ring with holes", &frontend, Exemplars::Present)?;
+    reference.check("frontend over a ring with holes", &frontend)?;
     cut(&ring[0])?;
     let querier = deployment
         .process("query", 0)?
         .with(&format!("--cluster.join={}", grpc(ring[1].launch())));
-    reference.check("querier over a partly cut ring", &querier.start()?, Exemplars::Present)?;
+    reference.check("querier over a partly cut ring", &querier.start()?)?;
     cut(&ring[1])?;
     drop(ring);
-    reference.check(
-        "copies in the bucket",
-        &deployment.process("", 3)?.start()?,
-        Exemplars::Absent,
-    )
+    reference.check("copies in the bucket", &deployment.process("", 3)?.start()?)
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The tenant limits that [`Limits`] has no field for: those of queries, and series limits per selector.
+//! The tenant limits that [`Limits`] has no field for: those of queries and exemplars, and series limits per selector.
 //!
 //! Operators write them among the other keys. Internally they are separate, because the ring document has no room for
 //! them; see [`shared`].
@@ -32,6 +32,7 @@ pub(crate) static KEYS: LazyLock<Vec<&str>> = LazyLock::new(|| {
         "query_timeout_ms",
         "blocked_queries",
         "series_limits",
+        "exemplars_max",
     ];
     Limits::KEYS.into_iter().chain(extended).collect()
 });
@@ -52,6 +53,9 @@ pub(crate) struct Spec {
     blocked_queries: Option<Vec<BlockedSpec>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     series_limits: Option<Vec<SelectorSpec>>,
+    /// Here 0 keeps no exemplars.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    exemplars_max: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -151,6 +155,10 @@ impl Layers {
         limits
     }
 
+    pub(crate) fn exemplars_max(&self) -> Option<u64> {
+        self.first(|limits| limits.spec.exemplars_max)
+    }
+
     pub(crate) fn selector_limits(&self) -> Arc<[SelectorLimit]> {
         self.first(|limits| limits.selectors.clone()).unwrap_or_default()
     }
@@ -202,6 +210,7 @@ impl<'de> Visitor<'de> for AllLimits {
                 "query_timeout_ms" => spec.query_timeout_ms = map.next_value()?,
                 "blocked_queries" => spec.blocked_queries = map.next_value()?,
                 "series_limits" => spec.series_limits = map.next_value()?,
+                "exemplars_max" => spec.exemplars_max = map.next_value()?,
                 "shard_size" => drop(basic.insert(key, map.next_value::<Option<u32>>()?.into())),
                 _ => drop(basic.insert(key, map.next_value::<Option<u64>>()?.into())),
             }

@@ -124,6 +124,11 @@ impl LimitBook {
         limits.iter().map(share).collect()
     }
 
+    /// Exemplars that a tenant may have in the head of each node.
+    pub fn exemplars_of(&self, tenant: &Tenant) -> Option<u64> {
+        self.layers(tenant).exemplars_max()
+    }
+
     /// The fewest nodes that were there of late; none before the ring is known.
     fn fewest_nodes(&self) -> Option<usize> {
         let ring = self.ring.get().filter(|ring| ring.is_placed())?;

@@ -4,6 +4,7 @@
 //! 01J…/                a ULID
 //!     chunks/000001    chunk segments
 //!     index
+//!     exemplars        optional, as is `metadata`
 //!     tombstones       what was deleted since; may be missing
 //!     meta.json        written last: a folder without it is no block
 //! ```
@@ -13,9 +14,11 @@
 mod meta;
 mod segment;
 mod tombstones;
+pub mod extras;
 mod writer;
 mod open;
 mod select;
+mod read_extras;
 
 pub use meta::{
     BlockFile, BlockMeta, BlockParent, BlockStats, Compaction, Downsample, FileHash, IndexSizes, ThanosMeta,

@@ -2,6 +2,7 @@
 
 use super::{
     BlockMeta, CHUNKS_DIR, ChunkFrame, FrameError, INDEX_FILE, META_FILE, TOMBSTONES_FILE, Tombstones, TombstonesError,
+    extras::{EXEMPLARS_FILE, METADATA_FILE, listed_size},
     read_frame,
     segment::{check_header, is_segment_name, segment_name},
 };
@@ -83,6 +84,8 @@ pub(super) struct Inner {
     pub(super) meta: BlockMeta,
     pub(super) index: Index,
     segments: Vec<Bytes>,
+    /// The exemplars and metadata files that it has. One that is missing is empty.
+    pub(super) extras: Vec<(&'static str, Bytes)>,
     /// What was deleted. Who reads holds on to what it was when they began.
     tombstones: RwLock<Arc<Tombstones>>,
     /// Whether something was found damaged.
@@ -103,6 +106,16 @@ impl Block {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Tombstones::default(),
             Err(error) => return Err(error.into()),
         };
+        let mut extras = Vec::new();
+        for name in [EXEMPLARS_FILE, METADATA_FILE] {
+            if listed_size(&meta, name).is_some() {
+                let bytes = match fs.map_what_is_there(&dir.join(name)) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => Bytes::new(),
+                    mapped => Bytes::from_owner(mapped?),
+                };
+                extras.push((name, bytes));
+            }
+        }
         let named = meta.thanos.as_ref().map_or(0, |thanos| thanos.segment_files.len());
         let missing = named.max(usize::from(meta.stats.num_chunks > 0)) > segments.len();
         let missing = missing.then(|| segment_name(segments.len() as u32));
@@ -111,6 +124,7 @@ impl Block {
                 meta,
                 index,
                 segments,
+                extras,
                 tombstones: RwLock::new(Arc::new(tombstones)),
                 damaged: AtomicBool::new(false),
             }),
@@ -157,12 +171,14 @@ impl Block {
         &self.inner.index
     }
 
-    /// Path and content of the files that go to a bucket, in the order in which they go: chunks, then index.
+    /// Path and content of the files that go to a bucket, in the order in which they go: chunks, index, exemplars and metadata.
     pub(crate) fn files(&self) -> Vec<(String, Bytes)> {
         let segment =
             |(number, bytes): (u32, &Bytes)| (format!("{CHUNKS_DIR}/{}", segment_name(number)), bytes.clone());
         let mut files: Vec<_> = (0..).zip(&self.inner.segments).map(segment).collect();
         files.push((INDEX_FILE.to_owned(), Bytes::from_owner(self.inner.index.content())));
+        let extras = self.inner.extras.iter().filter(|(_, bytes)| !bytes.is_empty());
+        files.extend(extras.map(|(name, bytes)| ((*name).to_owned(), bytes.clone())));
         files
     }
 

@@ -2,6 +2,7 @@
 
 use super::{
     BlockFile, BlockMeta, BlockStats, CHUNKS_DIR, INDEX_FILE, META_FILE, TOMBSTONES_FILE, Tombstones,
+    extras::{self, EXEMPLARS_FILE, METADATA_FILE, PageWriter},
     meta::IndexSizes,
     segment::{SEGMENT_BYTES_MAX, SegmentWriter, segment_name},
 };
@@ -10,8 +11,14 @@ use crate::{
     index::{ChunkRef, IndexStats, IndexWriteError, IndexWriter},
     sink::Durability,
 };
-use model::{env::Fs, label::Labels, select::Chunk};
+use model::{
+    env::Fs,
+    label::Labels,
+    metadata::Metadata,
+    select::{Chunk, ExemplarSeries},
+};
 use std::{
+    collections::{BTreeMap, btree_map::Entry},
     io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -94,6 +101,8 @@ pub struct BlockWriter {
     /// Taken by `finish`.
     parts: Option<Parts>,
     refs: Vec<ChunkRef>,
+    /// The exemplars and metadata files, once they have content.
+    extras: BTreeMap<&'static str, PageWriter>,
 }
 
 struct Parts {
@@ -139,6 +148,7 @@ impl BlockWriter {
             meta,
             parts: None,
             refs: Vec::new(),
+            extras: BTreeMap::new(),
         };
         let index = IndexWriter::create(&*writer.fs, &writer.temporary.join(INDEX_FILE), symbols);
         let index = index.map_err(|error| BlockWriteError::Index { ulid, error })?;
@@ -172,6 +182,35 @@ impl BlockWriter {
         let summed = chunks.iter().map(|SummedChunk { chunk, sum }| (chunk, *sum));
         self.write_chunks(summed, |index| index.labels(pairs))?;
         self.index_series(chunks.len(), |index, refs| index.add_numbered_series(pairs, refs))
+    }
+
+    /// Adds exemplars in any order. Copies count once, and those outside the block's span are left out. Several calls
+    /// should each bring whole two-hour windows.
+    pub fn add_exemplars(&mut self, mut all: Vec<ExemplarSeries>) -> io::Result<()> {
+        let span = self.meta.range();
+        all.retain_mut(|series| {
+            series.exemplars.retain(|exemplar| span.contains(exemplar.at));
+            !series.exemplars.is_empty()
+        });
+        match all.is_empty() {
+            true => Ok(()),
+            false => extras::write_exemplars(self.extra(EXEMPLARS_FILE)?, &extras::merge_exemplars(all)),
+        }
+    }
+
+    /// Adds metadata, sorted by family and with the newest entry of each first.
+    pub fn add_metadata(&mut self, all: &[Metadata]) -> io::Result<()> {
+        match all.is_empty() {
+            true => Ok(()),
+            false => extras::write_metadata(self.extra(METADATA_FILE)?, all),
+        }
+    }
+
+    fn extra(&mut self, name: &'static str) -> io::Result<&mut PageWriter> {
+        Ok(match self.extras.entry(name) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(PageWriter::create(&*self.fs, &self.temporary.join(name))?),
+        })
     }
 
     /// The error that a chunk of a series, given by numbers, is no chunk.
@@ -281,6 +320,17 @@ impl BlockWriter {
         let tombstones = self.temporary.join(TOMBSTONES_FILE);
         write_file(&*self.fs, &tombstones, &Tombstones::default().write(), durability).map_err(io)?;
         self.describe(&segment_sizes, chunk_max_size, index);
+        for (name, file) in std::mem::take(&mut self.extras) {
+            let size_bytes = file.finish(durability).map_err(io)?;
+            if let Some(thanos) = &mut self.meta.thanos {
+                thanos.files.push(BlockFile {
+                    rel_path: name.to_owned(),
+                    size_bytes,
+                    hash: None,
+                });
+                thanos.files.sort_by(|a, b| a.rel_path.cmp(&b.rel_path));
+            }
+        }
         let meta = self.temporary.join(META_FILE);
         write_file(&*self.fs, &meta, &self.meta.to_json(), durability).map_err(io)?;
         if durability == Durability::Now {
@@ -318,6 +368,7 @@ impl Drop for BlockWriter {
         if !self.temporary.as_os_str().is_empty() {
             // Close the files first. What cannot be removed now is removed at the next start.
             self.parts = None;
+            self.extras.clear();
             let _ = self.fs.remove_dir(&self.temporary);
         }
     }

@@ -2,7 +2,11 @@
 
 use super::{BlockListing, BucketError, block_dir, block_object};
 use crate::{
-    block::{BlockMeta, CHUNKS_DIR, INDEX_FILE, META_FILE, is_segment_name},
+    block::{
+        BlockMeta, CHUNKS_DIR, INDEX_FILE, META_FILE,
+        extras::{EXEMPLARS_FILE, METADATA_FILE},
+        is_segment_name,
+    },
     disk::incremental_sync::Paced,
 };
 use bytes::Bytes;
@@ -63,7 +67,7 @@ pub fn check_files(files: &BTreeMap<String, u64>, meta: &BlockMeta) -> Vec<Strin
     problems
 }
 
-/// Downloads the index, chunks and `meta.json` of a listed block into the new directory `dir`.
+/// Downloads the data and `meta.json` of a listed block into the new directory `dir`.
 pub async fn download_block(
     store: &dyn ObjectStore,
     env: &Env,
@@ -73,7 +77,7 @@ pub async fn download_block(
     env.fs.create_dir(&dir.join(CHUNKS_DIR))?;
     for (name, size) in &listing.files {
         let is_segment = matches!(name.split_once('/'), Some((CHUNKS_DIR, name)) if is_segment_name(name));
-        if is_segment || name == INDEX_FILE || name == META_FILE {
+        if is_segment || [INDEX_FILE, META_FILE, EXEMPLARS_FILE, METADATA_FILE].contains(&name.as_str()) {
             download(store, env, &block_object(listing.ulid, name), *size, &dir.join(name)).await?;
         }
     }

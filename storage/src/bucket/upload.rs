@@ -200,6 +200,7 @@ fn describe(block: &Block, mut meta: BlockMeta, now: Timestamp) -> Result<BlockM
         .map(|(path, bytes)| file(path, bytes.len() as u64))
         .collect();
     thanos.files.push(file(META_FILE, 0));
+    thanos.files.sort_by(|a, b| a.rel_path.cmp(&b.rel_path));
     thanos.upload_time = jiff::Timestamp::from_millisecond(now).ok().map(|time| time.to_string());
     Ok(meta)
 }

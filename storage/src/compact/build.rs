@@ -3,6 +3,7 @@
 use super::{
     edges::Edges,
     error::CompactError,
+    extras,
     input::{Input, LocalBlock, View},
     replicas::{ReplicaHistory, are_distinct_series, metric_name},
     series::{Merged, Part, Relations, check_chunk, merge_aggregates, merge_raw, treats_counters},
@@ -228,6 +229,9 @@ impl Attempt<'_> {
                     |input: usize, last: &Labels| self.next(input, &views[input], &mut ids[input], Some(last));
                 let Some((labels, entries)) = merge.next(advance)? else {
                     let is_final = *learned == ReplicaHistory::default();
+                    if is_final {
+                        self.carry_extras(&mut writer)?;
+                    }
                     let written = if is_final { writer.finish()? } else { None };
                     return Ok(written.inspect(|meta| inexact.log(meta.ulid)));
                 };
@@ -265,6 +269,27 @@ impl Attempt<'_> {
                 let added = writer.add_series(&labels, &merged.chunks);
                 added.map_err(|error| self.blame(&labels, &parts, error.into()))?;
             }
+        }
+    }
+
+    fn carry_extras(&self, writer: &mut BlockWriter) -> Result<(), CompactError> {
+        let rename = |labels: &Labels| self.renamed(labels.clone());
+        let inputs = (&self.inputs[..], self.salvage);
+        extras::carry(&*self.fs, inputs, rename, || self.check_cancelled(), writer)
+    }
+
+    fn is_replica_label(&self, labels: &Labels, name: &str) -> bool {
+        self.replica_labels().iter().any(|replica| replica == name) && self.history.is_replica_label(labels, name)
+    }
+
+    /// The labels of a series in the result; `None` if relabelling drops it.
+    fn renamed(&self, mut labels: Labels) -> Option<Labels> {
+        if !self.replica_labels().is_empty() {
+            labels = labels.without(|name| self.is_replica_label(&labels, name));
+        }
+        match &self.relabel {
+            Some(relabel) => relabel(&labels).filter(|labels| !labels.is_empty()),
+            None => Some(labels),
         }
     }
 
@@ -366,7 +391,7 @@ impl Attempt<'_> {
     }
 
     fn read_entry(&self, input: usize, view: &View<'_>, id: u32) -> Result<Option<(Labels, Entry)>, CompactError> {
-        let Some((mut labels, mut chunks)) = self.tolerate(view.series(id))? else {
+        let Some((labels, mut chunks)) = self.tolerate(view.series(id))? else {
             return Ok(None);
         };
         let block = view.input.block;
@@ -376,22 +401,13 @@ impl Attempt<'_> {
                 .iter()
                 .any(|range| range.min <= chunk.min_time && chunk.max_time <= range.max)
         });
-        let is_replica_label = |name: &str| {
-            self.replica_labels().iter().any(|replica| replica == name) && self.history.is_replica_label(&labels, name)
-        };
+
         let value = |name: &String| {
-            let own = || labels.get(name).filter(|_| is_replica_label(name));
+            let own = || labels.get(name).filter(|_| self.is_replica_label(&labels, name));
             self.external_value(block, name).or_else(own).unwrap_or("").to_owned()
         };
         let replica: Vec<String> = self.replica_labels().iter().map(value).collect();
-        if !replica.is_empty() {
-            labels = labels.without(is_replica_label);
-        }
-        let labels = match &self.relabel {
-            Some(relabel) => relabel(&labels).filter(|labels| !labels.is_empty()),
-            None => Some(labels),
-        };
-        let labels = labels.filter(|_| !chunks.is_empty());
+        let labels = self.renamed(labels).filter(|_| !chunks.is_empty());
         let entry = Entry {
             input,
             replica,
@@ -493,5 +509,6 @@ pub(super) fn read_all(
             last = Some(labels);
         }
     }
+    extras::verify(fs, block)?;
     Ok((series, chunks))
 }

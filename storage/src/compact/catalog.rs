@@ -5,13 +5,16 @@ use super::{
     plan::Candidate,
     provenance::Provenance,
     reason::{Cause, Reason},
-    retention::{SeriesRule, millis},
+    retention::{SeriesRule, has_expired, millis},
     revision::add_revision,
     settings::CompactorSettings,
     stream::Stream,
 };
 use crate::{
-    block::{BlockMeta, CHUNKS_DIR, INDEX_FILE},
+    block::{
+        BlockMeta, CHUNKS_DIR, INDEX_FILE,
+        extras::{EXEMPLARS_FILE, listed_size},
+    },
     bucket::{
         BlockListing, BucketError, DeletionMark, DeletionRequest, NoCompactMark, ObjectStore, check_files, list_block,
         list_blocks, read_mark, read_meta,
@@ -130,6 +133,11 @@ impl LiveBlock<'_> {
         }
     }
 
+    pub(super) fn has_expired_exemplars(&self, settings: &CompactorSettings, now: Timestamp) -> bool {
+        let period = settings.retention.exemplar_period(&self.tenant);
+        has_expired(period, self.meta.max_time, now) && listed_size(self.meta, EXEMPLARS_FILE).is_some()
+    }
+
     /// The series retention rules that are due and not yet applied.
     pub(super) fn pending_rules<'s>(&self, settings: &'s CompactorSettings, now: Timestamp) -> Vec<&'s SeriesRule> {
         let mut rules = settings.retention.due_rules(&self.tenant, self.meta.max_time, now);
@@ -243,7 +251,8 @@ impl Catalog {
             let is_pending =
                 |requests: &Vec<Arc<DeletionRequest>>| requests.iter().any(|request| request.is_pending_for(meta));
             block.candidate.needs_rewrite = self.deletions.as_ref().is_none_or(is_pending)
-                || !block.pending_rules(settings, self.trusted_now()).is_empty();
+                || !block.pending_rules(settings, self.trusted_now()).is_empty()
+                || block.has_expired_exemplars(settings, self.trusted_now());
             live.insert(meta.ulid, block);
         }
         live

@@ -32,6 +32,8 @@ pub(super) struct Filter {
     pub(super) deletions: BlockDeletions,
     /// Selectors over index labels whose series are past their retention.
     pub(super) expired: Vec<Vec<Matcher>>,
+    /// Whether the block has exemplars, and all are past their retention.
+    pub(super) drops_exemplars: bool,
 }
 
 impl Filter {

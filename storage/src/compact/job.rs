@@ -8,6 +8,7 @@ use super::{
     catalog::{Catalog, LiveBlock, QUARANTINE_REASON, Stored, file_problems},
     edges::Edges,
     error::CompactError,
+    extras,
     input::{Filter, Input, LocalBlock},
     plan::{Candidate, Job, Kind},
     provenance::{Provenance, is_of_thanos},
@@ -17,7 +18,7 @@ use super::{
     settings::{CompactorSettings, Scope},
 };
 use crate::{
-    block::{BlockMeta, BlockParent, INDEX_FILE, META_FILE},
+    block::{BlockMeta, BlockParent, INDEX_FILE, META_FILE, extras::EXEMPLARS_FILE},
     bucket::{
         BlockDeletions, BlockListing, BucketError, DeletionRequest, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE,
         NO_QUERY_MARK_FILE, NoCompactMark, NoDownsampleMark, block_object, compare_with_file, delete_block,
@@ -237,14 +238,17 @@ impl JobRun<'_> {
         })
     }
 
-    /// Whether one of the blocks has anything to remove, judged by its index. Those before it are recorded as clean.
+    /// Whether one of the blocks has anything to remove, judged by its index and exemplars. Those before it are recorded as clean.
     async fn is_any_affected(&self, scratch: &Scratch, ids: &[Ulid]) -> Result<bool, CompactError> {
         for (block, mut listing) in self.blocks(ids).into_iter().zip(self.list(ids).await?) {
-            listing.files.retain(|name, _| name == INDEX_FILE);
+            listing
+                .files
+                .retain(|name, _| name == INDEX_FILE || name == EXEMPLARS_FILE);
             let parent = scratch.dir.join("index");
             let local = self.download(block, &listing, parent.clone()).await?;
             let fs = Arc::clone(&self.env.fs);
-            let is_affected = in_background(self.env, move || Input::open(&*fs, &local)?.is_affected()).await?;
+            let check = move || Ok(Input::open(&*fs, &local)?.is_affected()? || extras::is_affected(&*fs, &local)?);
+            let is_affected = in_background(self.env, check).await?;
             self.env.fs.remove_dir(&parent)?;
             if is_affected {
                 return Ok(true);
@@ -468,6 +472,7 @@ pub(super) fn pending_filter(
     Ok(Filter {
         deletions: BlockDeletions::new(requests, block.meta)?,
         expired: rewrite_selectors(&selectors, &block.visible),
+        drops_exemplars: block.has_expired_exemplars(settings, now),
     })
 }
 

@@ -16,6 +16,7 @@ mod provenance;
 mod catalog;
 mod lease;
 mod input;
+mod extras;
 mod replicas;
 mod rebase;
 mod series;

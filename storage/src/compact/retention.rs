@@ -66,12 +66,20 @@ pub struct Retention {
     pub tenants: BTreeMap<String, Periods>,
     /// Shorter periods for some series.
     pub series: Vec<SeriesRule>,
+    /// How long exemplars are kept. With zero they stay as long as the samples of any resolution.
+    pub exemplars: Duration,
+    /// The same by tenant id.
+    pub tenant_exemplars: BTreeMap<String, Duration>,
 }
 
 impl Retention {
     /// The periods of a tenant.
     pub fn periods(&self, tenant: &str) -> Periods {
         self.tenants.get(tenant).copied().unwrap_or(self.default)
+    }
+
+    pub(super) fn exemplar_period(&self, tenant: &str) -> Duration {
+        self.tenant_exemplars.get(tenant).copied().unwrap_or(self.exemplars)
     }
 
     /// The series rules whose period has passed for a block that ends at `max_time`.

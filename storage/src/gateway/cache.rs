@@ -61,6 +61,15 @@ impl Part {
         }
     }
 
+    /// The range at `offset` of the exemplars or metadata file; `None` beyond 4 GiB.
+    pub(super) fn extra(block: Ulid, is_metadata: bool, offset: u64) -> Option<Self> {
+        Some(Self {
+            block: block.to_bytes(),
+            file: u32::MAX - 1 - u32::from(is_metadata),
+            at: offset.try_into().ok()?,
+        })
+    }
+
     /// The chunk at `offset` of a segment, whose number counts from 0.
     pub(super) fn chunk(block: Ulid, segment: u32, offset: u32) -> Self {
         Self {
@@ -159,7 +168,7 @@ impl Cache {
         }
     }
 
-    fn forget(&self, part: &Part) {
+    pub(super) fn forget(&self, part: &Part) {
         self.memory.lock().forget(part);
         self.disk.lock().places.remove(part);
     }

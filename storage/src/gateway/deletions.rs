@@ -2,7 +2,10 @@
 
 use super::{Gateway, GatewaySettings, Shared, streams::Streams, sync::Ledger};
 use crate::{
-    block::BlockMeta,
+    block::{
+        BlockMeta,
+        extras::{EXEMPLARS_FILE, listed_size},
+    },
     bucket::{
         BucketError, CORRECTION_TIME_MS, Corrections, DELETIONS_DIR, Decision, DeletionRequest, DeletionState,
         StoredDeletion, cancel_deletion, list_deletion_parts, list_deletions, list_tenant_deletions, read_decision,
@@ -396,7 +399,9 @@ impl Shared {
             };
             let own = rewrite_selectors(&selectors, &visible);
             let mut may_match = !own.is_empty();
+            // Exemplars can outlast the samples of their series, so the index does not rule them out.
             if may_match
+                && listed_size(meta, EXEMPLARS_FILE).is_none()
                 && served.contains(&meta.ulid)
                 && let Ok(index) = self.header(block).await
             {

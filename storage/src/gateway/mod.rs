@@ -36,6 +36,7 @@ mod streams;
 mod owners;
 mod sync;
 mod select;
+mod extras;
 mod catalog;
 mod deletions;
 mod metrics;

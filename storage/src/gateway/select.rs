@@ -31,9 +31,10 @@ use futures::{
 use model::{
     external::TENANT_LABEL,
     matcher::{Matcher, Pace},
+    metadata::Metadata,
     select::{
-        BucketView, Catalog, FirstTexts, IdentifiedSet, LabelList, Origin, Resolution, Select, SelectError,
-        SelectRequest, SeriesSet,
+        BucketView, Catalog, ExemplarSeries, FirstTexts, IdentifiedSet, LabelList, Listed, Origin, Resolution, Select,
+        SelectError, SelectRequest, SeriesSet,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -66,7 +67,7 @@ enum Choice {
 }
 
 /// Labels are the same at every resolution, so lookups use whatever exists.
-fn any_resolution() -> Resolution {
+pub(super) fn any_resolution() -> Resolution {
     Resolution::RAW.with_fallback(i64::MAX)
 }
 
@@ -100,6 +101,18 @@ impl Select for TenantBlocks {
 
     fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
         Box::pin(async move { Ok(Some(self.list(request).await)) })
+    }
+
+    fn exemplars(
+        &self,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+    ) -> BoxFuture<'_, Result<Listed<ExemplarSeries>, SelectError>> {
+        Box::pin(async move { self.find_exemplars(&selectors, range).await })
+    }
+
+    fn metadata(&self, family: Option<String>) -> BoxFuture<'_, Result<Listed<Metadata>, SelectError>> {
+        Box::pin(async move { self.find_metadata(family.as_deref()).await })
     }
 
     fn bucket_view(&self) -> Option<BucketView> {
@@ -221,15 +234,20 @@ impl TenantBlocks {
             if !std::mem::take(&mut may_retry) || blocks.is_empty() {
                 return Ok((opened, warnings));
             }
-            select(
-                Box::pin(self.resync(&blocks)),
-                self.shared.env.clock.sleep(RESYNC_TIMEOUT),
-            )
-            .await;
-            blocks
-                .iter()
-                .for_each(|block| block.status.resynced.store(true, Ordering::Relaxed));
+            self.resync_briefly(&blocks).await;
         }
+    }
+
+    /// [`Self::resync`] with a timeout, after which no query waits for these blocks again.
+    pub(super) async fn resync_briefly(&self, missing: &[Arc<RemoteBlock>]) {
+        select(
+            Box::pin(self.resync(missing)),
+            self.shared.env.clock.sleep(RESYNC_TIMEOUT),
+        )
+        .await;
+        missing
+            .iter()
+            .for_each(|block| block.status.resynced.store(true, Ordering::Relaxed));
     }
 
     /// Syncs, at most once for each missing block.

@@ -73,6 +73,10 @@ pub struct CompactSettings {
     #[arg(long = "retention.resolution-1h", env = "NARTHEX_RETENTION_RESOLUTION_1H", value_name = "DURATION", value_parser = period)]
     pub retention_1h: Option<Duration>,
 
+    /// Retention of exemplars; 0s keeps them as long as the samples of any resolution
+    #[arg(long = "retention.exemplars", env = "NARTHEX_RETENTION_EXEMPLARS", value_name = "DURATION", default_value = "0s", value_parser = period)]
+    pub retention_exemplars: Duration,
+
     /// YAML file with retention per tenant and per series selector
     #[arg(
         long = "retention.config-file",
@@ -135,6 +139,12 @@ fn short_periods(retention: &Retention) -> Vec<(String, Duration)> {
             .zip(&retention.series)
             .map(|(number, rule)| (format!("series rule {number}"), rule.period)),
     );
+    let of_tenants = retention
+        .tenant_exemplars
+        .iter()
+        .map(|(id, period)| (format!("the exemplars of tenant {id}"), *period));
+    let exemplars = of_tenants.chain([("exemplars".to_owned(), retention.exemplars)]);
+    all.extend(exemplars.filter(|(_, period)| !period.is_zero()));
     all.retain(|(_, period)| *period <= Duration::from_secs(120 * 60));
     all
 }
@@ -167,6 +177,7 @@ impl CompactSettings {
             five_minutes: self.retention_5m.unwrap_or(self.retention),
             one_hour: self.retention_1h.unwrap_or(self.retention),
         };
+        retention.exemplars = self.retention_exemplars;
         let (text, flag) = match (&self.retention_config, &self.retention_config_file) {
             (Some(text), _) => (text.clone(), "--retention.config"),
             (None, Some(path)) => (reload::read(env, path)?, "--retention.config-file"),
@@ -227,7 +238,10 @@ fn add_rules(retention: &mut Retention, text: &str) -> Result<(), Error> {
     let root = Node::parse(text)?;
     root.check_keys(&["tenants", "series"])?;
     for (id, rule) in root.get("tenants").entries()? {
-        rule.check_keys(&["retention", "raw", "5m", "1h"])?;
+        rule.check_keys(&["retention", "raw", "5m", "1h", "exemplars"])?;
+        if let Some(period) = optional_period(&rule.get("exemplars"))? {
+            retention.tenant_exemplars.insert(tenant(id)?, period);
+        }
         let all = optional_period(&rule.get("retention"))?;
         let period = |key, default| Ok::<_, Error>(optional_period(&rule.get(key))?.or(all).unwrap_or(default));
         let periods = Periods {

@@ -61,6 +61,16 @@ pub struct ServerSettings {
     #[arg(long = "memory.limit", env = "NARTHEX_MEMORY_LIMIT", value_name = "BYTES", value_parser = super::memory::parse_limit, default_value_t = 0, help_heading = "General")]
     pub memory_limit: u64,
 
+    /// Exemplars that each tenant may have in the head, unless its exemplars_max says otherwise; 0 stores none
+    #[arg(
+        long = "write.exemplars-max",
+        env = "NARTHEX_WRITE_EXEMPLARS_MAX",
+        value_name = "COUNT",
+        default_value_t = 10_000,
+        help_heading = "Writing"
+    )]
+    pub exemplars_max: u64,
+
     /// Where routes are served.
     #[command(flatten)]
     pub listeners: super::ListenerSettings,

@@ -192,7 +192,7 @@ impl LazyBlock {
     }
 
     /// Like [`Self::open`], within the limits that queries have together.
-    fn open_for_query(&self) -> Result<Block, SelectError> {
+    pub(crate) fn open_for_query(&self) -> Result<Block, SelectError> {
         let blocks = &self.shared.blocks;
         let is_closed = self.shared.open.lock().is_none();
         if is_closed {

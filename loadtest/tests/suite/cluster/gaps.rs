@@ -62,10 +62,7 @@ fn warns(server: &Server, phrase: &str) -> Result<()> {
         "query_exemplars?query=m",
     ] {
         let partial: Value = serde_json::from_slice(&server.api().get(&format!("/api/v1/{path}"))?.body)?;
-        // Exemplars are not read from the bucket.
-        if phrase.contains("bucket") && path.contains("exemplars") {
-            continue;
-        }
+
         ensure!(partial["warnings"].to_string().contains(phrase), "{path}: {partial}");
         let strict = server.api().get(&format!("/api/v1/{path}&partial_response=false"))?;
         ensure!(strict.status >= 500, "{path}: {}", strict.text());

@@ -1,14 +1,14 @@
 //! Responses are the same before, during and after compaction.
 
 use super::{
-    Exemplars, Reference,
+    Reference,
     deployment::{Deployment, cut, eventually},
 };
 use anyhow::ensure;
 use loadtest::process::narthex_binary;
 use std::process::{Child, Command, Stdio};
 
-fn compact(deployment: &Deployment, delete_delay: &str) -> anyhow::Result<Child> {
+pub(super) fn compact(deployment: &Deployment, delete_delay: &str, flags: &[&str]) -> anyhow::Result<Child> {
     let bucket = deployment.dir("bucket")?;
     let child = Command::new(narthex_binary()?)
         .args([
@@ -22,13 +22,14 @@ fn compact(deployment: &Deployment, delete_delay: &str) -> anyhow::Result<Child>
         .arg(format!(
             "--objstore.config={{type: FILESYSTEM, config: {{directory: {bucket:?}}}}}"
         ))
+        .args(flags)
         .stdout(Stdio::piped())
         .spawn();
     Ok(child?)
 }
 
 /// Waits for a compactor, which must not report a count of zero for `what`.
-fn finish(compactor: Child, what: &str) -> anyhow::Result<()> {
+pub(super) fn finish(compactor: Child, what: &str) -> anyhow::Result<()> {
     let output = compactor.wait_with_output()?;
     let report = format!(" {}", String::from_utf8(output.stdout)?.replace('\n', " "));
     ensure!(
@@ -55,20 +56,20 @@ fn compaction_of_ring_copies_changes_no_response() -> anyhow::Result<()> {
         flags.iter().fold(launch, |launch, flag| launch.with(flag)).start()
     };
     let running = reader(1, &[])?;
-    reference.check("before compaction", &running, Exemplars::Absent)?;
-    let mut compactor = compact(&deployment, "1h")?;
+    reference.check("before compaction", &running)?;
+    let mut compactor = compact(&deployment, "1h", &[])?;
     loop {
         let has_ended = compactor.try_wait()?.is_some();
-        reference.check("during compaction", &running, Exemplars::Absent)?;
+        reference.check("during compaction", &running)?;
         if has_ended {
             break;
         }
     }
     finish(compactor, "compacted")?;
     let results_only = reader(2, &["--store.ignore-deletion-marks-delay=0s"])?;
-    reference.check("compacted blocks alone", &results_only, Exemplars::Absent)?;
-    finish(compact(&deployment, "0s")?, "deleted")?;
-    reference.check("after the inputs were deleted", &running, Exemplars::Absent)?;
-    reference.check("ring member with local copies", &ring[1], Exemplars::Absent)?;
-    reference.check("new reader with the manifest", &reader(3, &[])?, Exemplars::Absent)
+    reference.check("compacted blocks alone", &results_only)?;
+    finish(compact(&deployment, "0s", &[])?, "deleted")?;
+    reference.check("after the inputs were deleted", &running)?;
+    reference.check("ring member with local copies", &ring[1])?;
+    reference.check("new reader with the manifest", &reader(3, &[])?)
 }

@@ -163,6 +163,12 @@ impl DataSet {
             for series in self.series.iter().filter(|series| series.tenant == tenant) {
                 series.encode(late, &mut encoder);
             }
+            encoder.metadata(&model::metadata::Metadata {
+                family: "requests_total".into(),
+                kind: model::metadata::MetricType::Counter,
+                unit: "requests".into(),
+                help: format!("Requests of {tenant}"),
+            });
             let body = proto::compression::snappy(&encoder.finish());
             let response = client(server, tenant).post("/api/v1/write", "Content-Encoding: snappy\r\n", &body)?;
             ensure!(response.status == 204, "write for {tenant}: {}", response.text());

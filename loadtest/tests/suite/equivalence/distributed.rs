@@ -1,7 +1,7 @@
 //! Distributed reads: push-down with holes in replicas, during a join, and over several store gateways.
 
 use super::{
-    Exemplars, Reference,
+    Reference,
     deployment::{Deployment, cut, eventually, grpc},
 };
 use anyhow::ensure;
@@ -71,7 +71,7 @@ fn push_down_agrees_with_one_head_with_holes_and_during_a_join() -> anyhow::Resu
     reference.data.write(&ring[1], true)?;
     ring.push(launch.start()?);
     let querier = deployment.process("query", 0)?.with(&join).start()?;
-    reference.check("replica with holes", &querier, Exemplars::Present)?;
+    reference.check("replica with holes", &querier)?;
 
     let [colliding, others] = reference.data.split_by_collision();
     // The kill may also have cut off the third copy of the first write.
@@ -81,7 +81,7 @@ fn push_down_agrees_with_one_head_with_holes_and_during_a_join() -> anyhow::Resu
 
     let newcomer = deployment.process("receive", 3)?.with(&join);
     let mut newcomer = newcomer.with("--cluster.replication-factor=3").spawn()?;
-    reference.check("during a join", &querier, Exemplars::Present)?;
+    reference.check("during a join", &querier)?;
     newcomer.wait_ready(std::time::Duration::from_secs(60))?;
     eventually(|| {
         let page = newcomer.api().get("/ring")?.text();
@@ -93,7 +93,7 @@ fn push_down_agrees_with_one_head_with_holes_and_during_a_join() -> anyhow::Resu
     for late in [false, true] {
         others.write(&ring[3], late)?;
     }
-    reference.check("after a join", &querier, Exemplars::Present)?;
+    reference.check("after a join", &querier)?;
     ensure!(total(&ring, AGGREGATED)? > 0.0, "nothing was pushed down");
 
     ring.iter().try_for_each(cut)?;
@@ -102,7 +102,7 @@ fn push_down_agrees_with_one_head_with_holes_and_during_a_join() -> anyhow::Resu
     let mut stores = vec![store(0)?, store(1)?];
     let querier = deployment.querier(1, &[&stores[0], &stores[1]])?;
     check_explanation(&querier, reference.data.end)?;
-    reference.check("two gateways", &querier, Exemplars::Absent)?;
+    reference.check("two gateways", &querier)?;
     let shares = [total(&stores[..1], AGGREGATED)?, total(&stores[1..], AGGREGATED)?];
     // The blocks of two windows may go to different gateways, and then neither holds a whole series.
     let is_one_window = reference.data.start / WINDOW_MS == reference.data.end / WINDOW_MS;
@@ -111,7 +111,7 @@ fn push_down_agrees_with_one_head_with_holes_and_during_a_join() -> anyhow::Resu
         "nothing was pushed down to a gateway"
     );
     stores.remove(usize::from(shares[1] > shares[0])).kill()?;
-    reference.check("one of two gateways", &querier, Exemplars::Absent)?;
+    reference.check("one of two gateways", &querier)?;
     let aggregated = total(&stores, AGGREGATED)? - shares[0].min(shares[1]);
     ensure!(aggregated > 0.0, "nothing was pushed down to the remaining gateway");
     Ok(())

@@ -82,6 +82,7 @@ pub(crate) fn read_everything(server: &Server, data: &DataSet) -> anyhow::Result
         let mut record =
             |request: String, response| responses.insert(format!("{tenant} dedup={dedup} {request}"), response);
         let mut requests = GRAPHS.map(|query| ("query_range", "query", query.to_owned())).to_vec();
+        requests.extend(["", "requests_total", "none"].map(|metric| ("metadata", "metric", metric.to_owned())));
         for selector in SELECTORS {
             let text = promql(selector);
             requests.push(("query", "query", format!("{text}[1h]")));

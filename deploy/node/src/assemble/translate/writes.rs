@@ -12,7 +12,8 @@ use std::{sync::Arc, time::Duration};
 const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(in crate::assemble) fn ingest(settings: &ServerSettings, book: &Arc<LimitBook>) -> IngestSettings {
-    let [windows, series, all, selectors] = [(); 4].map(|()| book.clone());
+    let [windows, series, all, selectors, exemplars] = [(); 5].map(|()| book.clone());
+    let exemplars_max = settings.exemplars_max;
     let mut window = OutOfOrderWindows::all(settings.write_out_of_order_window);
     if !settings.limits_lateness() {
         window = window.with_backfill();
@@ -28,7 +29,8 @@ pub(in crate::assemble) fn ingest(settings: &ServerSettings, book: &Arc<LimitBoo
         future_max: settings.write_future_max,
         out_of_order: window.with_tenants(move |tenant| windows.window_of(tenant)),
         series_limits: SeriesLimits::new(move |tenant| series.series_of(tenant), move || all.series_of_process())
-            .with_selectors(move |tenant| selectors.selector_limits_of(tenant)),
+            .with_selectors(move |tenant| selectors.selector_limits_of(tenant))
+            .with_exemplars(move |tenant| exemplars.exemplars_of(tenant).or(Some(exemplars_max))),
         sync: match settings.wal_sync.as_str() {
             "interval" => SyncPolicy::Interval(SYNC_INTERVAL),
             "never" => SyncPolicy::Never,

@@ -103,7 +103,7 @@ pub(super) const ROWS: &[Row] = &[
     Row("receive", "tsdb.too-far-in-future.time-window", Custom("`--write.future-max`; 0s is refused", values::future_window)),
     Row("receive", "tsdb.out-of-order.time-window", Rename("write.out-of-order-window")),
     Row("receive", "tsdb.max-retention-bytes", Refuse(ZERO, "local blocks are deleted once they are uploaded; limit the bucket with --retention")),
-    Row("receive", "tsdb.max-exemplars", Unnecessary("recent exemplars are always kept, within a fixed bound")),
+    Row("receive", "tsdb.max-exemplars", Rename("write.exemplars-max")),
     Row("receive", "receive.hashrings-file-refresh-interval receive.limits-config-reload-timer", RELOADS),
     Row("receive", "receive.forward.async-workers receive.grpc-compression receive.grpc-service-config \
         receive-forward-timeout receive-forward-max-backoff receive.artificial-max-delay receive.lazy-retrieval-max-buffered-responses \

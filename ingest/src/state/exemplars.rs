@@ -1,0 +1,47 @@
+//! The head's exemplars on their way into blocks.
+
+use super::Core;
+use crate::head::extras::StoredExemplar;
+use model::{select::ExemplarSeries, time::TimeRange};
+
+impl Core {
+    /// The exemplars with the labels of their series. Those whose series has left the head are left out.
+    pub(crate) fn with_labels(&self, exemplars: &[StoredExemplar]) -> Vec<ExemplarSeries> {
+        let mut sorted = Vec::from_iter(exemplars);
+        sorted.sort_by_key(|stored| (stored.slot, stored.number));
+        let series = |run: &[&StoredExemplar]| {
+            let index = self.head.index.read();
+            let labels = index
+                .labels(run[0].slot)
+                .filter(|_| index.number(run[0].slot) == run[0].number)?;
+            let exemplars = run.iter().map(|stored| stored.exemplar.clone()).collect();
+            Some(ExemplarSeries { labels, exemplars })
+        };
+        sorted
+            .chunk_by(|a, b| a.number == b.number)
+            .filter_map(series)
+            .collect()
+    }
+
+    /// After a replay, takes the exemplars that are older than a tenant's last cut to be in blocks.
+    pub(crate) fn settle_replayed_exemplars(&self) {
+        let tenants = Vec::from_iter(
+            self.committer
+                .lock()
+                .tenants
+                .iter()
+                .map(|state| (state.tenant.clone(), state.cut_until)),
+        );
+        for (id, (tenant, cut_until)) in (0u32..).zip(tenants) {
+            let blocks = self.blocks.of(&tenant, TimeRange::ALL);
+            let ends = blocks.iter().map(|local| local.range().max);
+            if let Some(until) = ends.chain(cut_until.map(|until| until - 1)).max() {
+                let mut extras = self.extras.lock();
+                let saved = extras.exemplars(id, TimeRange::new(i64::MIN, until));
+                extras.mark_saved(id, &saved);
+            }
+        }
+        // The replay has only repeated evictions.
+        self.extras.lock().take_lost();
+    }
+}

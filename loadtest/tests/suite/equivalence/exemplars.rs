@@ -1,0 +1,196 @@
+//! Exemplars and metadata through limits, deletions, retention, downsampling and damage.
+
+use super::{
+    compaction::{compact, finish},
+    deployment::{Deployment, client, cut, eventually},
+};
+use anyhow::{Context, ensure};
+use loadtest::{clock::now_ms, process::Server};
+use model::{
+    label::Labels,
+    metadata::Metadata,
+    sample::{Exemplar, FloatSample},
+};
+use proto::remote_write::encode::{Points, V1Encoder};
+use serde_json::Value;
+
+const DAY_MS: i64 = 86_400_000;
+
+/// Writes a sample of `m` for each pod, with an exemplar that precedes it.
+fn write(server: &Server, tenant: &str, at: i64, pods: &[&str]) -> anyhow::Result<()> {
+    let mut encoder = V1Encoder::default();
+    for pod in pods {
+        let labels = Labels::empty().with("trace_id", pod);
+        let points = Points {
+            floats: &[FloatSample {
+                at,
+                value: 1.0,
+                start: 0,
+            }],
+            histograms: &[],
+            exemplars: &[Exemplar {
+                labels,
+                value: 1.0,
+                at: at - 1,
+            }],
+        };
+        encoder.series([("__name__", "m"), ("pod", *pod)], points);
+    }
+    encoder.metadata(&Metadata {
+        family: "m".into(),
+        help: tenant.into(),
+        ..Metadata::default()
+    });
+    let body = proto::compression::snappy(&encoder.finish());
+    let response = client(server, tenant).post("/api/v1/write", "Content-Encoding: snappy\r\n", &body)?;
+    ensure!(response.status == 204, "{}", response.text());
+    Ok(())
+}
+
+fn get(server: &Server, tenant: &str, path: &str) -> anyhow::Result<Value> {
+    Ok(serde_json::from_str(&client(server, tenant).get(path)?.text())?)
+}
+
+/// Checks the trace ids of all exemplars, and the metadata.
+fn expect(server: &Server, tenant: &str, expected: &str) -> anyhow::Result<()> {
+    eventually(|| {
+        let response = get(server, tenant, "/api/v1/query_exemplars?query=m")?;
+        let series = response["data"].as_array().context("no data")?.iter();
+        let exemplars = series.filter_map(|series| series["exemplars"].as_array()).flatten();
+        let found: String = exemplars.filter_map(|one| one["labels"]["trace_id"].as_str()).collect();
+        ensure!(
+            found == expected && response["warnings"].is_null(),
+            "expected {expected}: {response}"
+        );
+        let response = get(server, tenant, "/api/v1/metadata?metric=m")?;
+        ensure!(response["data"]["m"][0]["help"] == tenant, "{response}");
+        Ok(())
+    })
+}
+
+fn admin(server: &Server, path: &str) -> anyhow::Result<()> {
+    let response = client(server, "main").post(&format!("/api/v1/admin/tsdb/{path}"), "", &[])?;
+    ensure!(response.status == 204, "{path}: {}", response.text());
+    Ok(())
+}
+
+fn hours_ago() -> i64 {
+    now_ms() / 3_600_000 * 3_600_000 - 1000
+}
+
+#[test]
+fn deletions_hide_restore_and_remove_exemplars() -> anyhow::Result<()> {
+    let (deployment, at) = (Deployment::new()?, hours_ago());
+    let node = deployment.process("", 0)?.start()?;
+    let reader = deployment.process("", 1)?.with("--store.sync-interval=100ms").start()?;
+    for tenant in ["main", "acme"] {
+        write(&node, tenant, at, &["a", "b", "c"])?;
+    }
+    // First from the head, then from a block.
+    for (number, pod, left) in [(0, "a", "bc"), (1, "b", "ac")] {
+        admin(&node, &format!("delete_series?match[]=m%7Bpod=%22{pod}%22%7D"))?;
+        expect(&node, "main", left)?;
+        if number == 1 {
+            expect(&reader, "main", left)?;
+        }
+        let list = get(&node, "main", "/api/v1/admin/tsdb/deletions")?;
+        let id = list["data"][number]["id"].as_str().with_context(|| list.to_string())?;
+        admin(&node, &format!("cancel_deletion?id={id}"))?;
+        expect(&node, "main", "abc")?;
+        cut(&node)?;
+        expect(&reader, "main", "abc")?;
+    }
+    admin(&node, "delete_series?purge=true&match[]=m%7Bpod=%22c%22%7D")?;
+    expect(&node, "main", "ab")?;
+    finish(compact(&deployment, "0s", &[])?, "deleted")?;
+    // Without the requests, only the files decide.
+    std::fs::remove_dir_all(deployment.dir("bucket")?.join("narthex-deletions"))?;
+    let fresh = deployment.process("", 2)?.start()?;
+    expect(&fresh, "main", "ab")?;
+    expect(&fresh, "acme", "abc")
+}
+
+#[test]
+fn exemplars_outlive_raw_samples_until_their_own_retention() -> anyhow::Result<()> {
+    let deployment = Deployment::new()?;
+    let node = deployment.process("", 0)?.start()?;
+    for tenant in ["main", "acme"] {
+        write(&node, tenant, hours_ago() - 20 * DAY_MS, &["a", "b"])?;
+    }
+    cut(&node)?;
+    drop(node);
+    finish(
+        compact(&deployment, "0s", &["--retention.resolution-raw=5d"])?,
+        "expired",
+    )?;
+    let reader = deployment.process("", 1)?.with("--store.sync-interval=100ms").start()?;
+    expect(&reader, "main", "ab")?;
+
+    let flags = [
+        "--retention.resolution-raw=5d",
+        "--retention.exemplars=7d",
+        "--retention.config={tenants: {acme: {exemplars: 30d}}}",
+    ];
+    finish(compact(&deployment, "0s", &flags)?, "rewritten")?;
+    expect(&reader, "main", "")?;
+    expect(&reader, "acme", "ab")
+}
+
+#[test]
+fn the_limit_applies_per_tenant_and_damage_is_reported() -> anyhow::Result<()> {
+    let deployment = Deployment::new()?;
+    let limits = deployment.dir("limits")?.join("limits.yml");
+    std::fs::write(&limits, "tenants: {acme: {exemplars_max: 1}}")?;
+    let launch = deployment.process("", 0)?.with("--write.exemplars-max=2");
+    let node = launch.with(&format!("--limits.file={}", limits.display())).start()?;
+    for (tenant, left) in [("main", "bc"), ("acme", "c")] {
+        write(&node, tenant, hours_ago(), &["a", "b", "c"])?;
+        expect(&node, tenant, left)?;
+    }
+    cut(&node)?;
+    // These evict only exemplars that a block has.
+    write(&node, "main", now_ms(), &["d", "e"])?;
+    expect(&node, "main", "bcde")?;
+    ensure!(
+        node.api()
+            .get("/metrics")?
+            .text()
+            .contains("narthex_ingest_exemplars_evicted_total 3\n")
+    );
+    drop(node);
+
+    for entry in std::fs::read_dir(deployment.dir("bucket")?)? {
+        let path = entry?.path().join("exemplars");
+        if let Ok(mut bytes) = std::fs::read(&path) {
+            bytes[3] ^= 1;
+            std::fs::write(path, bytes)?;
+        }
+    }
+    let reader = deployment.process("", 1)?.start()?;
+    let response = get(&reader, "acme", "/api/v1/query_exemplars?query=m")?;
+    ensure!(
+        response["warnings"].to_string().contains("fails its checksum"),
+        "{response}"
+    );
+    Ok(())
+}
+
+#[test]
+fn a_merge_of_ha_replicas_stores_their_exemplars_once() -> anyhow::Result<()> {
+    let (deployment, at) = (Deployment::new()?, hours_ago() - DAY_MS);
+    for (number, side) in ["a", "b"].into_iter().enumerate() {
+        let node = deployment
+            .process("", number)?
+            .with(&format!("--label=side={side}"))
+            .start()?;
+        write(&node, "main", at, &["x", side])?;
+        cut(&node)?;
+    }
+    let reader = deployment.process("", 2)?.with("--store.sync-interval=100ms").start()?;
+    expect(&reader, "main", "abxx")?;
+    finish(
+        compact(&deployment, "0s", &["--deduplication.replica-label=side"])?,
+        "compacted",
+    )?;
+    expect(&reader, "main", "abx")
+}

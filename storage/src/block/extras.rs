@@ -1,0 +1,145 @@
+//! The files of a block that hold exemplars and metric metadata. Prometheus and Thanos ignore them.
+//!
+//! Both are sequences of pages with a directory at the end, by which a reader skips the pages that a query cannot
+//! match. docs/block-format.md describes the bytes.
+
+mod pages;
+mod records;
+
+pub(crate) use pages::{Page, PageWriter, TRAILER_BYTES, directory_range, read_directory};
+pub(crate) use records::{read_exemplars, read_metadata, write_exemplars, write_metadata};
+
+use super::BlockMeta;
+use model::{
+    label::Labels,
+    matcher::Matcher,
+    metadata::Metadata,
+    quota,
+    select::{ExemplarSeries, SelectError},
+    time::TimeRange,
+};
+use std::collections::BTreeMap;
+
+pub(crate) const EXEMPLARS_FILE: &str = "exemplars";
+pub(crate) const METADATA_FILE: &str = "metadata";
+
+/// The entries that are kept of one metric family, as in the head.
+const FAMILY_ENTRIES_MAX: usize = 4;
+
+/// The memory of an exemplar or a metadata entry and of its copy in a response, besides its text.
+const ITEM_BYTES: usize = 192;
+
+/// The size that `meta.json` records for a file; `None` if the block has no such file.
+pub(crate) fn listed_size(meta: &BlockMeta, name: &str) -> Option<u64> {
+    let mut files = meta.thanos.iter().flat_map(|thanos| &thanos.files);
+    files.find(|file| file.rel_path == name).map(|file| file.size_bytes)
+}
+
+/// The pages of a whole file.
+pub(crate) fn pages_of(file: &[u8]) -> Result<Vec<Page>, String> {
+    let trailer = &file[file.len().saturating_sub(TRAILER_BYTES)..];
+    let range = directory_range(trailer, file.len() as u64)?;
+    read_directory(&file[range.start as usize..], range.start)
+}
+
+/// The warning about a file of which some or all cannot be read.
+pub(crate) fn warning(meta: &BlockMeta, file: &str, reason: &str) -> String {
+    let ulid = meta.ulid;
+    format!("the {file} file of block {ulid} cannot be read, so the result may be incomplete: {reason}")
+}
+
+/// Removes the exemplars in the intervals that `deleted` returns for their series.
+pub fn remove_exemplars(all: &mut Vec<ExemplarSeries>, deleted: impl Fn(&Labels) -> Vec<TimeRange>) {
+    all.retain_mut(|series| {
+        let deleted = deleted(&series.labels);
+        (series.exemplars).retain(|exemplar| !deleted.iter().any(|range| range.contains(exemplar.at)));
+        !series.exemplars.is_empty()
+    });
+}
+
+/// Sorts by labels and time, and keeps each series and exemplar once.
+pub fn merge_exemplars(mut all: Vec<ExemplarSeries>) -> Vec<ExemplarSeries> {
+    all.sort_by(|a, b| a.labels.cmp(&b.labels));
+    all.dedup_by(|next, kept| {
+        let is_same = next.labels == kept.labels;
+        if is_same {
+            kept.exemplars.append(&mut next.exemplars);
+        }
+        is_same
+    });
+    for ExemplarSeries { exemplars, .. } in &mut all {
+        exemplars.sort_by(|a, b| (a.at, a.value.to_bits(), &a.labels).cmp(&(b.at, b.value.to_bits(), &b.labels)));
+        exemplars.dedup_by(|a, b| (a.at, a.value.to_bits(), &a.labels) == (b.at, b.value.to_bits(), &b.labels));
+    }
+    all
+}
+
+/// Keeps the exemplars in `range` of the series that match a selector, and charges them to the current read.
+pub(crate) async fn select_exemplars(
+    page: Vec<ExemplarSeries>,
+    (selectors, range): (&[Vec<Matcher>], TimeRange),
+    pace: &mut model::matcher::Pace,
+) -> Result<Vec<ExemplarSeries>, SelectError> {
+    let mut found = Vec::new();
+    for mut series in page {
+        series.exemplars.retain(|exemplar| range.contains(exemplar.at));
+        if !series.exemplars.is_empty() && matches_any(selectors, &series.labels, pace).await? {
+            series.exemplars.shrink_to_fit();
+            let text: usize = series.exemplars.iter().map(|one| one.labels.text_len()).sum();
+            quota::hold(ITEM_BYTES * (1 + series.exemplars.len()) + 2 * (series.labels.text_len() + text))?;
+            found.push(series);
+        }
+    }
+    Ok(found)
+}
+
+/// Whether a series matches one of the selectors. Costly patterns yield to other tasks, or are refused.
+pub async fn matches_any(
+    selectors: &[Vec<Matcher>],
+    labels: &Labels,
+    pace: &mut model::matcher::Pace,
+) -> Result<bool, SelectError> {
+    'selectors: for matchers in selectors {
+        for matcher in matchers {
+            let value = labels.get(&matcher.name).unwrap_or("");
+            if pace.spend(matcher, value) {
+                pace.pause().await;
+            }
+            matcher.check_cost(value)?;
+            if !matcher.matches(value) {
+                continue 'selectors;
+            }
+        }
+        return Ok(true);
+    }
+    Ok(false)
+}
+
+/// The union of metadata from several sources, which are added newest first.
+#[derive(Debug, Default)]
+pub struct MetadataSet(BTreeMap<String, Vec<Metadata>>);
+
+impl MetadataSet {
+    /// Adds the entries of `family`, or all, and charges the new ones to the current read.
+    pub fn add(&mut self, entries: Vec<Metadata>, family: Option<&str>) -> Result<(), SelectError> {
+        for entry in entries {
+            if family.is_some_and(|family| family != entry.family) {
+                continue;
+            }
+            let known = self.0.get(&entry.family);
+            if known.is_none_or(|known| known.len() < FAMILY_ENTRIES_MAX && !known.contains(&entry)) {
+                quota::hold(ITEM_BYTES + 2 * entry.family.len() + entry.help.len() + entry.unit.len())?;
+                self.0.entry(entry.family.clone()).or_default().push(entry);
+            }
+        }
+        Ok(())
+    }
+
+    /// The entries by family, and the newest of each first.
+    pub fn into_entries(self) -> Vec<Metadata> {
+        self.0.into_values().flatten().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests;

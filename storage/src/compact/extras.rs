@@ -1,0 +1,132 @@
+//! Carries exemplars and metadata from the inputs of a job to its result, one two-hour window at a time.
+
+use super::{error::CompactError, input::LocalBlock};
+use crate::block::{
+    BlockWriter,
+    extras::{self, EXEMPLARS_FILE, METADATA_FILE, MetadataSet, Page},
+};
+use model::{
+    env::Fs,
+    label::Labels,
+    select::ExemplarSeries,
+    time::{TimeRange, block_start},
+};
+use std::{cmp::Reverse, collections::BTreeMap, io};
+
+/// One of the two files of a block. It is mapped anew for each page, so that it does not stay resident.
+struct File<'a> {
+    fs: &'a dyn Fs,
+    block: &'a LocalBlock,
+    name: &'static str,
+    /// Leave out what is damaged instead of failing.
+    salvage: bool,
+}
+
+impl<'a> File<'a> {
+    fn new(fs: &'a dyn Fs, block: &'a LocalBlock, name: &'static str, salvage: bool) -> Self {
+        Self {
+            fs,
+            block,
+            name,
+            salvage,
+        }
+    }
+
+    fn read<T>(&self, decode: impl FnOnce(&[u8]) -> Result<Vec<T>, String>) -> Result<Vec<T>, CompactError> {
+        if extras::listed_size(&self.block.meta, self.name).is_none() {
+            return Ok(Vec::new());
+        }
+        let decoded = match self.fs.map(&self.block.dir.join(self.name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => decode(&[]),
+            mapped => decode(&mapped?),
+        };
+        decoded.or_else(|reason| {
+            let error = CompactError::damaged(self.block.meta.ulid, format!("{}: {reason}", self.name));
+            if !self.salvage {
+                return Err(error);
+            }
+            tracing::warn!(%error, "dropping damaged exemplars or metadata");
+            Ok(Vec::new())
+        })
+    }
+
+    fn pages(&self) -> Result<Vec<Page>, CompactError> {
+        self.read(extras::pages_of)
+    }
+
+    fn exemplars(&self, page: &Page) -> Result<Vec<ExemplarSeries>, CompactError> {
+        self.read(|file| extras::read_exemplars(page, page.within(file)))
+    }
+
+    fn metadata(&self, page: &Page) -> Result<Vec<model::metadata::Metadata>, CompactError> {
+        self.read(|file| extras::read_metadata(page, page.within(file)))
+    }
+}
+
+/// Writes what the filters leave. `rename` gives a series its labels in the result, or drops it.
+pub(super) fn carry(
+    fs: &dyn Fs,
+    (inputs, salvage): (&[LocalBlock], bool),
+    rename: impl Fn(&Labels) -> Option<Labels>,
+    check_cancelled: impl Fn() -> Result<(), CompactError>,
+    writer: &mut BlockWriter,
+) -> Result<(), CompactError> {
+    let mut windows = BTreeMap::<_, Vec<_>>::new();
+    for block in inputs.iter().filter(|block| !block.filter.drops_exemplars) {
+        for page in File::new(fs, block, EXEMPLARS_FILE, salvage).pages()? {
+            windows
+                .entry(block_start(page.range.min))
+                .or_default()
+                .push((block, page));
+        }
+    }
+    for pages in windows.into_values() {
+        let mut all = Vec::new();
+        for (block, page) in pages {
+            check_cancelled()?;
+            let mut read = File::new(fs, block, EXEMPLARS_FILE, salvage).exemplars(&page)?;
+            extras::remove_exemplars(&mut read, |labels| block.filter.intervals(labels));
+            let renamed = |series: ExemplarSeries| {
+                let labels = rename(&series.labels)?;
+                Some(ExemplarSeries { labels, ..series })
+            };
+            all.extend(read.into_iter().filter_map(renamed));
+        }
+        writer.add_exemplars(all)?;
+    }
+
+    let (mut newest_first, mut set) = (Vec::from_iter(inputs), MetadataSet::default());
+    newest_first.sort_by_key(|block| Reverse((block.meta.max_time, block.meta.ulid)));
+    for block in newest_first {
+        let file = File::new(fs, block, METADATA_FILE, salvage);
+        for page in file.pages()? {
+            set.add(file.metadata(&page)?, None).map_err(io::Error::other)?;
+        }
+    }
+    Ok(writer.add_metadata(&set.into_entries())?)
+}
+
+/// Decodes both files.
+pub(super) fn verify(fs: &dyn Fs, block: &LocalBlock) -> Result<(), CompactError> {
+    let file = File::new(fs, block, EXEMPLARS_FILE, false);
+    (file.pages()?.iter()).try_for_each(|page| file.exemplars(page).map(drop))?;
+    let file = File::new(fs, block, METADATA_FILE, false);
+    (file.pages()?.iter()).try_for_each(|page| file.metadata(page).map(drop))
+}
+
+/// Whether the filter of a block removes one of its exemplars.
+pub(super) fn is_affected(fs: &dyn Fs, block: &LocalBlock) -> Result<bool, CompactError> {
+    if block.filter.drops_exemplars {
+        return Ok(true);
+    }
+    let file = File::new(fs, block, EXEMPLARS_FILE, false);
+    for page in file.pages()? {
+        for series in file.exemplars(&page)? {
+            let is_hit = |range: &TimeRange| series.exemplars.iter().any(|exemplar| range.contains(exemplar.at));
+            if block.filter.intervals(&series.labels).iter().any(is_hit) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
