@@ -41,9 +41,9 @@ fn write(server: &Server, end: u64) -> anyhow::Result<()> {
 fn check(path: &str, server: &Server, end: u64) -> anyhow::Result<()> {
     wait_until_complete(server)?;
     for (query, expected) in [
-        ("sum(increase(jobs[5m]))", 15),
+        ("sum(increase(jobs_total[5m]))", 15),
         ("sum(increase(runs_total[5m]))", 4),
-        ("max(start_timestamp(jobs))", end - 10),
+        ("max(start_timestamp(jobs_total))", end - 10),
         ("max(start_timestamp(took))", end - 10),
         ("max(start_timestamp(took offset 5s))", end - 20),
         ("count({__name__=~'runs.*'})", 1),

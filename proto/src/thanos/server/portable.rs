@@ -24,7 +24,7 @@ const GROUP_CHUNKS: usize = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reader {
     Thanos,
-    /// It knows all encodings. The others keep start timestamps, which re-encoding would lose.
+    /// It knows all encodings.
     Narthex,
 }
 
