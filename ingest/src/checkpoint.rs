@@ -441,12 +441,12 @@ fn write_extras(core: &Core, writer: &mut ImageWriter<'_>) -> io::Result<()> {
             // Who reads them takes the last one for the newest.
             encode_metadata(&mut payload, &tenant, metadata.iter().rev());
             writer.record(RecordKind::Metadata, &payload)?;
-            payload.clear();
         }
-        exemplars
-            .iter()
-            .for_each(|stored| put_exemplar(&mut payload, stored.number, &stored.exemplar));
-        if !payload.is_empty() {
+        // A tenant's limit may allow more than one record can hold.
+        for part in exemplars.chunks(16_384) {
+            payload.clear();
+            part.iter()
+                .for_each(|stored| put_exemplar(&mut payload, stored.number, &stored.exemplar));
             writer.record(RecordKind::Exemplars, &payload)?;
         }
     }
