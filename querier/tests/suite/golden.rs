@@ -145,6 +145,10 @@ impl Clock for AfterRecording {
 }
 
 async fn router(golden: &Path, bucket: &str, scratch: &Path) -> Option<axum::Router> {
+    router_with(golden, bucket, scratch, QuerierSettings::default()).await
+}
+
+async fn router_with(golden: &Path, bucket: &str, scratch: &Path, querier: QuerierSettings) -> Option<axum::Router> {
     let archive = golden.join(format!("{bucket}.tar.xz"));
     match Command::new("tar")
         .arg("xJf")
@@ -174,9 +178,8 @@ async fn router(golden: &Path, bucket: &str, scratch: &Path) -> Option<axum::Rou
     let gateway = Gateway::new(env.clone(), store, settings, &mut registry);
     gateway.sync().await.unwrap();
     let fanout = Arc::new(Fanout::new(vec![("bucket".to_owned(), Arc::new(gateway))]));
-    let settings = QuerierSettings::default();
     let status = Arc::new(Status::default());
-    Some(routes(Querier::new(env, settings, fanout, status, &mut registry)))
+    Some(routes(Querier::new(env, querier, fanout, status, &mut registry)))
 }
 
 /// The question as a path with parameters. Where Thanos used its default algorithm we name it.
@@ -273,6 +276,40 @@ async fn distance_from_raw(router: &axum::Router, recorded: &Value, tolerance: f
     let gaps = |recorded| question(recorded).replace("dedup=penalty", "dedup=gaps");
     let (expected, got) = (ask(router, &gaps(&raw)).await, ask(router, &gaps(recorded)).await);
     difference(&expected["data"], &got["data"], "data", tolerance)
+}
+
+#[tokio::test]
+async fn queries_that_use_start_timestamps_prefer_raw_data_and_warn_of_downsampled_data() {
+    let (Some(golden), scratch) = (golden(), tempfile::tempdir().unwrap()) else {
+        return;
+    };
+    let settings = QuerierSettings {
+        use_start_timestamps: true,
+        ..QuerierSettings::default()
+    };
+    let Some(router) = router_with(&golden, "compacted", scratch.path(), settings).await else {
+        return;
+    };
+    let run = async |function: &str, resolution: &str| {
+        let query = format!("query={function}(http_requests_total%5B6h%5D)&max_source_resolution={resolution}");
+        ask(
+            &router,
+            &format!("/api/v1/query_range?{query}&start=1790308000&end=1790408000&step=6h"),
+        )
+        .await
+    };
+    let raw = run("rate", "0s").await;
+    assert!(
+        raw["data"]["result"][0].is_object() && raw["warnings"].is_null(),
+        "{raw}"
+    );
+    assert_eq!(run("rate", "auto").await, raw);
+    assert!(
+        run("rate", "1h").await["warnings"]
+            .to_string()
+            .contains("no start timestamps")
+    );
+    assert!(run("max_over_time", "1h").await["warnings"].is_null());
 }
 
 #[tokio::test]
