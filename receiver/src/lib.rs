@@ -18,6 +18,7 @@ mod decode;
 pub mod replicate;
 mod write;
 pub mod api;
+pub mod pushgateway;
 
 pub use settings::{LabelLimits, ReceiverSettings};
 pub use write::protocol::Protocol;

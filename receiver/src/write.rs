@@ -10,6 +10,7 @@ pub(crate) mod protocol;
 pub(crate) mod response;
 mod scratch;
 mod throttle;
+mod buffered;
 
 use crate::{
     decode::{

@@ -162,6 +162,7 @@ pub async fn assemble_on_bucket(
         metrics: Shown::default(),
         rule_source: RuleSlot::default(),
         book,
+        pushgateway: None,
     };
     let thanos_data = build.find_thanos_data()?;
     let local = build
@@ -183,7 +184,8 @@ pub async fn assemble_on_bucket(
     let mut receiver = None;
     if let Some(membership) = &membership {
         let taking = build.receiver(membership)?;
-        router = router.merge(receive::routes(&taking));
+        router = router.merge(build.open_pushgateway(&local, membership, &taking)?);
+        router = router.merge(receive::routes(&taking, build.pushgateway.as_ref()));
         router = router.merge(membership::member::http::routes(membership.clone()));
         receiver = Some(taking);
     }
@@ -235,6 +237,7 @@ struct Build<'a> {
     metrics: Shown,
     rule_source: RuleSlot,
     book: Arc<LimitBook>,
+    pushgateway: Option<Arc<receiver::pushgateway::Pushgateway>>,
     /// How nodes speak to each other.
     security: Security,
 }

@@ -24,3 +24,4 @@ mod holes;
 mod backfill;
 mod outages;
 mod cost;
+mod clients;

@@ -10,6 +10,7 @@
 
 pub mod sink;
 pub mod text;
+pub mod exposition;
 pub mod otlp;
 mod document;
 #[cfg(test)]

@@ -56,14 +56,39 @@ fn utf8_body(body: &[u8]) -> Result<&[u8], String> {
         return Err("the body is UTF-16 text; convert it to UTF-8".to_owned());
     }
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+    if let Some(cause) = other_protocol(body) {
+        return Err(cause.to_owned());
+    }
     let cause = match body.trim_ascii() {
         text if text.contains(&b'\n') || text == b"# EOF" => return Ok(body),
         text if text.contains(&b'\r') => "lines end with a lone CR; use LF or CRLF",
         // Accepting this as one long comment would acknowledge samples without storing them.
-        [b'#', ..] => "the body is a single comment (curl -d removes line breaks: use --data-binary)",
+        [b'#', ..] if !body.ends_with(b"\n") => {
+            "the body is a single comment (curl -d removes line breaks: use --data-binary)"
+        }
         _ => return Ok(body),
     };
     Err(format!("line 1: {cause}"))
+}
+
+/// Recognises a binary or JSON body. Damage in a line after the first costs only that line.
+fn other_protocol(body: &[u8]) -> Option<&'static str> {
+    let head = &body[..body.len().min(64)];
+    let is_control = |byte: &u8| *byte < b' ' && !b"\t\r\n".contains(byte);
+    let controls = head.iter().filter(|byte| is_control(byte)).count();
+    // Protobuf and snappy begin with tags and lengths; the tag of field 1 is a line feed.
+    if controls >= 2 && head.iter().take(8).any(is_control) && head.iter().take(12).any(|byte| *byte == b'\n') {
+        return Some("the body is binary, not text; send remote write to /api/v1/write and OTLP to /v1/metrics");
+    }
+    let key = body.trim_ascii_start().strip_prefix(b"{")?.trim_ascii_start();
+    (key.starts_with(b"\"resourceMetrics\":") || key.starts_with(b"\"resource_metrics\":"))
+        .then_some("the body is OTLP JSON; send it to /v1/metrics")
+}
+
+/// The first line that is neither blank nor a comment.
+fn first_entry(body: &[u8]) -> &[u8] {
+    let mut lines = body.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+    lines.find(|line| !matches!(line, [] | [b'#', ..])).unwrap_or_default()
 }
 
 pub(crate) fn line_number(body: &[u8], offset: usize) -> usize {

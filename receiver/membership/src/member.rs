@@ -106,6 +106,9 @@ pub(crate) const STALE_RING: &str = "no member of the ring responds, so the list
 /// The warning of a node that is not [admitted](admission) yet.
 const UNCHECKED: &str = "this process is checking with its ring that its data directory is not a copy";
 
+/// Begins the requests about Pushgateway groups.
+pub(crate) const GROUPS_PREFIX: &[u8] = b"pushgateway/1:";
+
 type Served = (&'static [u8], Box<dyn Fn(&[u8]) -> bytes::Bytes + Send>);
 
 /// What the process knows of its ring.
@@ -159,6 +162,8 @@ pub struct Membership {
     usage: Arc<Usage>,
     /// Requests of other components that share the ring's gRPC method, and their responses.
     served: Arc<Mutex<Vec<Served>>>,
+    /// Handles requests about Pushgateway groups.
+    groups: Arc<OnceLock<Answerer>>,
     /// Deletes series for another member.
     deleter: Answerer,
     /// Deletes from this node and then from its bucket.
@@ -343,6 +348,7 @@ impl Membership {
             shut_out: OnceLock::new(),
             usage: Arc::default(),
             served: Arc::default(),
+            groups: Arc::default(),
             deleter,
             bucket_deleter,
             deletion_handler,
@@ -387,7 +393,11 @@ impl Membership {
         let asked = (self.group.clone(), self.bucket.clone(), self.gossip.clone());
         let served = self.served.clone();
         let (gate, process) = (self.gate.clone(), self.replicator.process());
+        let groups = self.groups.clone();
         let answerer: Answerer = Arc::new(move |question| {
+            if let Some(respond) = groups.get().filter(|_| question.starts_with(GROUPS_PREFIX)) {
+                return respond(question.slice(GROUPS_PREFIX.len()..));
+            }
             if let Some((prefix, respond)) = served.lock().iter().find(|(prefix, _)| question.starts_with(prefix)) {
                 return Box::pin(std::future::ready(Ok(respond(&question[prefix.len()..]))));
             }
@@ -455,6 +465,10 @@ impl Membership {
 
     pub(crate) fn serve_deletions(&self, handler: Answerer) {
         self.deletion_handler.get_or_init(|| handler);
+    }
+
+    pub(crate) fn serve_groups(&self, handler: Answerer) {
+        self.groups.get_or_init(|| handler);
     }
 
     pub(crate) fn had_peers(&self) -> bool {

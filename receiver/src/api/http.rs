@@ -79,7 +79,7 @@ pub fn take_from(receiver: Arc<Receiver>, peer: IpAddr, request: Request) -> imp
     answer(receiver, None, Some(peer), request)
 }
 
-pub(super) fn peer_of(request: &Request) -> Option<IpAddr> {
+pub(crate) fn peer_of(request: &Request) -> Option<IpAddr> {
     let peer = request.extensions().get::<ConnectInfo<SocketAddr>>();
     peer.map(|peer| peer.0.ip())
 }
@@ -106,7 +106,7 @@ async fn answer(receiver: Arc<Receiver>, tenant: Option<String>, peer: Option<Ip
 }
 
 /// Reads a request of any protocol. The body is charged to `reservation`.
-pub(super) async fn receive(
+pub(crate) async fn receive(
     receiver: &Receiver,
     peer: Option<IpAddr>,
     protocol: Protocol<'_>,

@@ -1,14 +1,17 @@
 //! The routes for Prometheus and OpenMetrics text and for Influx line protocol.
 
+mod influx;
+
+pub use influx::{influx_error, is_influx_route};
+
 use super::http::receive;
 use crate::write::{Receiver, protocol::Protocol, response::WriteAnswer};
 use axum::{
-    Json, Router,
+    Router,
     extract::{Request, State},
     response::{IntoResponse, Response},
     routing::get,
 };
-use http::{StatusCode, header};
 use std::sync::Arc;
 
 /// Where Prometheus and OpenMetrics text is accepted.
@@ -20,18 +23,29 @@ pub const INFLUX_PATHS: [&str; 2] = ["/write", "/api/v2/write"];
 /// What Influx clients call to check their connection.
 pub const PING_PATH: &str = "/ping";
 
+/// The health check of InfluxDB.
+pub const HEALTH_PATH: &str = "/health";
+
+/// Where InfluxDB 1 clients create and list databases.
+pub const INFLUX_QUERY_PATH: &str = "/query";
+
 const IMPORT_HELP: &str =
     "POST Prometheus or OpenMetrics text here: curl --data-binary 'my_metric{job=\"demo\"} 1' URL\n";
 const INFLUX_HELP: &str = "POST Influx line protocol here: curl --data-binary 'weather,city=Oslo celsius=3.5' URL\n";
 
 /// All routes of the text formats.
 pub fn routes(receiver: Arc<Receiver>) -> Router {
-    let mut router = Router::new().route(PING_PATH, get(async || StatusCode::NO_CONTENT));
-    router = router.route(IMPORT_PATH, get(async || IMPORT_HELP).post(import).put(import));
+    let mut router = Router::new()
+        .route(PING_PATH, get(influx::ping))
+        .route(HEALTH_PATH, get(influx::health))
+        .route(INFLUX_QUERY_PATH, get(influx::query).post(influx::query));
     for path in INFLUX_PATHS {
         router = router.route(path, get(async || INFLUX_HELP).post(influx));
     }
-    router.with_state(receiver)
+    router
+        .layer(axum::middleware::map_response(influx::with_version))
+        .route(IMPORT_PATH, get(async || IMPORT_HELP).post(import).put(import))
+        .with_state(receiver)
 }
 
 async fn import(State(receiver): State<Arc<Receiver>>, request: Request) -> WriteAnswer {
@@ -43,22 +57,14 @@ async fn import(State(receiver): State<Arc<Receiver>>, request: Request) -> Writ
 async fn influx(State(receiver): State<Arc<Receiver>>, request: Request) -> Response {
     let uri = request.uri().clone();
     let query = uri.query().unwrap_or_default();
-    let mut answer = ingest(&receiver, Protocol::Influx { query }, request).await;
+    let answer = ingest(&receiver, Protocol::Influx { query }, request).await;
     if answer.status.is_success() {
         return answer.into_response();
     }
     // Telegraf drops a batch whose error says "partial write", and retries it otherwise.
     let prefix = if answer.is_partial { "partial write: " } else { "" };
     let message = format!("{prefix}{}", answer.body.trim_end());
-    let code = if answer.status.is_server_error() {
-        "unavailable"
-    } else {
-        "invalid"
-    };
-    // Clients of InfluxDB 1 read `error`, and those of InfluxDB 2 `code` and `message`.
-    let body = serde_json::json!({"code": code, "message": message, "error": message});
-    answer.headers.remove(header::CONTENT_TYPE);
-    (answer.status, answer.headers, Json(body)).into_response()
+    influx_error(answer.status, answer.headers, &message)
 }
 
 async fn ingest(receiver: &Receiver, protocol: Protocol<'_>, request: Request) -> WriteAnswer {

@@ -101,7 +101,7 @@ impl Protocol<'_> {
             }
             Self::Text { query } => {
                 let document = prometheus::Document::new(body, &media_type(context.headers), query, now)?;
-                Ok((Some(Document::Prometheus(document)), 0))
+                Ok((Some(Document::Prometheus(document.require_samples()?)), 0))
             }
             Self::Influx { query } => Ok((Some(Document::Influx(influx::Document::new(body, query, now)?)), 0)),
         }

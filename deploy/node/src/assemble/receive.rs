@@ -5,6 +5,7 @@ use crate::{
     ops::traces::trace_requests,
     server::{Front, auth::Web, send_elsewhere, tenancy},
 };
+use anyhow::Context as _;
 use axum::{
     Router,
     extract::{MatchedPath, Request},
@@ -18,7 +19,7 @@ use membership::{
     deletions::{DeletionSettings, Deletions},
 };
 use proto::grpc::Routes;
-use receiver::{Receiver, api::otlp, reach::GrpcPeers};
+use receiver::{Receiver, api::otlp, pushgateway::Pushgateway, reach::GrpcPeers};
 use std::sync::Arc;
 use tower::ServiceExt as _;
 
@@ -34,11 +35,12 @@ pub(super) fn with_otlp(services: Routes, front: &Front) -> Routes {
 }
 
 /// The routes of all write protocols.
-pub(super) fn routes(receiver: &Arc<Receiver>) -> Router {
+pub(super) fn routes(receiver: &Arc<Receiver>, gateway: Option<&Arc<Pushgateway>>) -> Router {
     let closing = receiver.clone();
     receiver::http::routes(receiver.clone())
         .merge(receiver::api::text::routes(receiver.clone()))
         .merge(otlp::routes(receiver.clone()))
+        .merge(gateway.map(Pushgateway::push_routes).unwrap_or_default())
         .route_layer(map_response(move |response: Response| {
             std::future::ready(send_elsewhere(&closing, response))
         }))
@@ -74,7 +76,7 @@ impl Build<'_> {
         );
         let front = Front {
             router: tenancy::guard(
-                trace_requests(routes(receiver), &self.settings.tracing),
+                trace_requests(routes(receiver, self.pushgateway.as_ref()), &self.settings.tracing),
                 &settings,
                 &web,
                 &self.env,
@@ -123,6 +125,27 @@ impl Build<'_> {
             membership.fill_holes(self.stop.clone(), &mut self.registry);
         }
         Ok(Some(membership))
+    }
+
+    /// Starts the Pushgateway, and returns the route that lists its groups.
+    pub(super) fn open_pushgateway(
+        &mut self,
+        local: &Local,
+        membership: &Arc<Membership>,
+        receiver: &Arc<Receiver>,
+    ) -> anyhow::Result<Router> {
+        let Some(ingester) = local.ingester.clone() else {
+            return Ok(Router::new());
+        };
+        let settings = self.settings.pushgateway.with_data_dir(&self.settings.data_dir);
+        let parts = (membership.clone(), ingester, receiver.clone());
+        let gateway = membership::pushgateway::open(settings, parts, self.security.clone(), &mut self.registry);
+        let gateway = gateway.context("load the Pushgateway groups")?;
+        let run = self.stop.clone().run_until_cancelled_owned(gateway.clone().run());
+        self.env
+            .spawn
+            .task("pushgateway", Box::pin(async { run.await.unwrap_or_default() }));
+        Ok(self.pushgateway.insert(gateway).list_route())
     }
 
     /// What takes samples.

@@ -192,6 +192,7 @@ const INFLUX: OtherCall = OtherCall {
             "The lines named in the body were rejected; the others are stored.",
             "application/json",
         ),
+        ("413", "The request is too large.", "application/json"),
         ("503", "Temporary failure; retry the request.", "application/json"),
     ],
     ..WRITE
@@ -205,6 +206,63 @@ const PING: OtherCall = OtherCall {
     answers: &[("204", "The process is running.", "")],
     ..WRITE
 };
+
+const HEALTH: OtherCall = OtherCall {
+    path: text::HEALTH_PATH,
+    about: "The health check of Influx clients.",
+    answers: &[("200", "The process is running.", "application/json")],
+    ..PING
+};
+
+const INFLUX_QUERY: OtherCall = OtherCall {
+    path: text::INFLUX_QUERY_PATH,
+    methods: &["get", "post"],
+    about: "The InfluxQL statements, in the parameter q, that clients send before they write, such as CREATE DATABASE.",
+    answers: &[
+        ("200", "A result for each statement.", "application/json"),
+        ("400", "A statement is missing or not supported.", "application/json"),
+    ],
+    ..PING
+};
+
+const PUSH: OtherCall = OtherCall {
+    path: "",
+    methods: &["put", "post", "delete"],
+    tag: "write",
+    about: "Replaces, updates or deletes a Pushgateway group. The key is the job, then any /LABEL/VALUE pairs.",
+    body: "text/plain",
+    answers: &[
+        ("200", "The group and its samples are stored.", ""),
+        ("202", "The group is deleted.", ""),
+        (
+            "400",
+            "The push is invalid, inconsistent or over a limit.",
+            "text/plain",
+        ),
+        ("413", "The request is too large.", "text/plain"),
+        ("503", "Temporary failure; retry the request.", "text/plain"),
+    ],
+};
+
+const GROUPS: OtherCall = OtherCall {
+    path: receiver::pushgateway::LIST_PATH,
+    methods: &["get"],
+    about: "The tenant's Pushgateway groups.",
+    body: "",
+    answers: &[
+        ("200", "The groups.", "application/json"),
+        ("503", "Temporary failure; retry the request.", "text/plain"),
+    ],
+    ..PUSH
+};
+
+/// The routes of groups as OpenAPI writes them.
+const PUSH_PATHS: [&str; 4] = [
+    "/metrics/job/{key}",
+    "/metrics/job@base64/{key}",
+    "/api/v1/import/prometheus/metrics/job/{key}",
+    "/api/v1/import/prometheus/metrics/job@base64/{key}",
+];
 
 const OTLP: OtherCall = OtherCall {
     about: "OTLP metrics in protobuf or JSON. The response has the content type of the request.",
@@ -284,7 +342,8 @@ pub(crate) fn other_calls(takes_samples: bool) -> Vec<OtherCall> {
         calls.extend(paths.map(|path| OtherCall { path, ..WRITE }));
         calls.extend(otlp::PATHS.map(|path| OtherCall { path, ..OTLP }));
         calls.extend(text::INFLUX_PATHS.map(|path| OtherCall { path, ..INFLUX }));
-        calls.extend([TEXT, PING]);
+        calls.extend([TEXT, PING, HEALTH, INFLUX_QUERY, GROUPS]);
+        calls.extend(PUSH_PATHS.map(|path| OtherCall { path, ..PUSH }));
         calls.extend(RING);
         let methods: [&[&str]; 3] = [&["get"], &["get", "post", "delete"], &["get", "delete"]];
         calls.extend(

@@ -79,6 +79,10 @@ pub struct ServerSettings {
     #[command(flatten)]
     pub capnproto: super::ring::CapnprotoSettings,
 
+    /// The Pushgateway API.
+    #[command(flatten)]
+    pub pushgateway: super::PushgatewaySettings,
+
     /// The export of traces.
     #[command(flatten)]
     pub tracing: super::TracingSettings,

@@ -13,6 +13,7 @@ pub(crate) fn unused_by_role(role: Role, name: &str) -> Option<&'static str> {
         "remote-write.",
         "write.",
         "otlp.",
+        "pushgateway.",
         "ring.",
         "cluster.",
         "limits.",

@@ -178,6 +178,11 @@ fn requests(route: &str) -> Vec<Request> {
                 full_body(format!("text{{path=\"########{}\"}} 1\n", "p".repeat(200)).as_bytes()),
             )]
         }
+        _ if receiver::pushgateway::PUSH_PATHS.contains(&route) => {
+            let series = |number| format!("pushed{{path=\"{number}{}\"}} 1\n", "p".repeat(200));
+            vec![post("", (0..15_000).map(series).collect::<String>())]
+        }
+        "/query" => vec![post_form(&[("q", &"SHOW DATABASES;".repeat(16))])],
         "/api/v1/query" => vec![
             instant(&format!("{ALL}[1d]")),
             instant("max_over_time(sum by (path) (dense)[200s:1ms])"),
@@ -234,6 +239,8 @@ fn requests(route: &str) -> Vec<Request> {
         | "/ui/{file}"
         | "/ring"
         | "/ping"
+        | "/health"
+        | "/api/v1/metrics"
         | "/-/healthy"
         | "/-/ready"
         | "/metrics"
@@ -303,6 +310,7 @@ fn is_expected(route: &str, status: u16, text: &str) -> bool {
     match status {
         200..400 => true,
         400 if route.ends_with("/cancel_deletion") => text.contains("has no deletion"),
+        400 | 413 if route.ends_with("{*key}") => text.contains("exceed") || text.contains("limit"),
         400 => text.contains("rejected"),
         404 => route == "/ui/{file}" || route == "/graph",
         422 | 429 | 503 => true,
@@ -316,6 +324,7 @@ fn flood(target: &Server, processes: &[&Server], route: &str) {
         ("{tenant}", "noisy"),
         ("{name}", "path"),
         ("{change}", "limits"),
+        ("{*key}", "batch"),
         ("{namespace}", "space"),
         ("{group}", "group"),
         ("{file}", "index.html"),

@@ -53,6 +53,7 @@ fn start() -> anyhow::Result<(Cluster, Vec<String>)> {
         nodes.push(node);
     }
     let cluster = Cluster {
+        flags: &[],
         dir,
         nodes,
         balancer,

@@ -112,6 +112,7 @@ pub(super) fn file_ring(size: usize, copies: usize) -> Result<Cluster> {
         });
     }
     let mut cluster = Cluster {
+        flags: &[],
         dir,
         nodes,
         balancer: Balancer::start(Vec::new())?,

@@ -79,6 +79,8 @@ pub(crate) struct Cluster {
     pub(crate) balancer: Balancer,
     /// When nodes reach each other through wires that can be cut.
     pub(crate) wires: Option<Wires>,
+    /// More flags for every node.
+    pub(crate) flags: &'static [&'static str],
 }
 
 impl Cluster {
@@ -89,8 +91,23 @@ impl Cluster {
 
     /// The same over wires.
     pub(crate) fn start_over(wires: Option<Wires>, size: usize, copies: usize) -> anyhow::Result<Self> {
+        Self::launch(wires, size, copies, &[])
+    }
+
+    /// The same with more flags for every node.
+    pub(crate) fn start_with(size: usize, copies: usize, flags: &'static [&'static str]) -> anyhow::Result<Self> {
+        Self::launch(None, size, copies, flags)
+    }
+
+    fn launch(
+        wires: Option<Wires>,
+        size: usize,
+        copies: usize,
+        flags: &'static [&'static str],
+    ) -> anyhow::Result<Self> {
         let dir = tempfile::tempdir()?;
         let mut cluster = Self {
+            flags,
             wires,
             dir,
             nodes: Vec::new(),
@@ -122,6 +139,7 @@ impl Cluster {
             .with(&format!("--objstore.config={objstore}"))
             .with("--store.sync-interval=1s")
             .with("--web.enable-admin-api");
+        launch = self.flags.iter().fold(launch, |launch, flag| launch.with(flag));
         launch.binary = binary;
         let mut grpc = grpc_of(&launch)?;
         if let Some(wires) = &self.wires {

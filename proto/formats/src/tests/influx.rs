@@ -37,6 +37,14 @@ fn parameters_set_the_precision_and_the_database() {
 }
 
 #[test]
+fn a_body_without_samples_is_an_error_unless_it_is_empty() {
+    assert!(read("log text=\"a\"", "").unwrap()[0].contains("all fields are strings"));
+    assert!(read("# a\n# b\n", "").unwrap()[0].contains("only comments"));
+    assert!(read("up{job=\"a\"} 1", "").unwrap()[0].contains("/api/v1/import/prometheus"));
+    assert!(read("\n", "").unwrap().is_empty());
+}
+
+#[test]
 fn a_bad_line_names_its_cause_and_costs_no_other() {
     for (line, cause) in [
         ("a", "line 2: the fields are missing"),
@@ -48,6 +56,7 @@ fn a_bad_line_names_its_cause_and_costs_no_other() {
         ("a b=1 c=2", "line 2: invalid timestamp \"c=2\""),
         ("a b=1 1700000000", "line 2: timestamp 1700000000 is not in nanoseconds"),
         ("a,host b=1", "invalid tag \"host\""),
+        (r"a,drive=D:\\,host=b c=1", "do not end a value with a backslash"),
         (",host=a b=1", "the measurement is missing"),
     ] {
         let lines = read(format!("first v=1\n{line}\nlast v=3,s=\"text\""), "").unwrap();

@@ -39,9 +39,22 @@ fn samples_metadata_and_exemplars_are_read() {
 fn open_metrics_has_timestamps_in_seconds() {
     let expected = ["a{} 1 @1700000001001"];
     assert_eq!(read("a 1 1700000001.001\r\n# EOF\r\n", "", "").unwrap(), expected);
-    assert_eq!(
-        read("a 1 1700000001.001", "application/openmetrics-text", "").unwrap(),
-        expected
+    let truncated = read("a 1 1700000001.001", "application/openmetrics-text", "");
+    assert!(truncated.unwrap_err().contains("may be truncated"));
+}
+
+#[test]
+fn a_body_in_another_protocol_names_its_route() {
+    assert!(read("cpu,host=a idle=1", "", "").unwrap()[0].ends_with("send it to /write"));
+    assert!(
+        read("\n\x12\n\x0e\n\x08__name__", "", "")
+            .unwrap_err()
+            .contains("/api/v1/write")
+    );
+    assert!(
+        read("{\"resourceMetrics\": []}", "", "")
+            .unwrap_err()
+            .contains("/v1/metrics")
     );
 }
 

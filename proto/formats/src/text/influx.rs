@@ -2,7 +2,9 @@
 //!
 //! Each numeric or boolean field is a sample of the metric `measurement_field`, with the tags as labels.
 
-use super::{ExtraLabels, float, integer, line_end, line_number, skip_blanks, split_at_first, utf8_body};
+use super::{
+    ExtraLabels, first_entry, float, integer, line_end, line_number, skip_blanks, split_at_first, utf8_body, word,
+};
 use crate::sink::{Locator, Pair, Series, Sink, quoted};
 use model::{label::METRIC_NAME, sample::FloatSample, time::Timestamp};
 use parking_lot::Mutex;
@@ -42,6 +44,8 @@ pub(crate) struct Cursor {
     fields: Vec<(Range<usize>, Option<f64>)>,
     /// Bytes of invalid multi-line entries that were read a second time.
     reread: usize,
+    /// Whether a sample or an invalid line was reported.
+    has_result: bool,
 }
 
 impl<'a> Document<'a> {
@@ -96,13 +100,19 @@ impl<'a> Document<'a> {
                             sink.skip_string();
                             continue;
                         };
+                        cursor.has_result = true;
                         let key = sink.combine(series_key, sink.hash(&body[name.clone()]));
                         let (offset, detail, at) = (start as u32, name.start as u32, last_time.1);
                         sink.float(key, Locator { offset, detail }, FloatSample { at, value, start: 0 });
                     }
                 }
                 Err(cause) => {
-                    sink.reject(|| format!("line {}: {cause}", line_number(body, start)));
+                    let is_first = !std::mem::replace(&mut cursor.has_result, true);
+                    let hint = match is_first && is_exposition(&body[start..line_end(body, start)]) {
+                        true => "; if this is Prometheus text, send it to /api/v1/import/prometheus",
+                        false => "",
+                    };
+                    sink.reject(|| format!("line {}: {cause}{hint}", line_number(body, start)));
                     // Only this physical line is dropped, so that a stray quote does not cost the lines after it.
                     cursor.offset = line_end(body, start) + 1;
                     // A body that makes this quadratic loses the whole entry instead.
@@ -113,6 +123,13 @@ impl<'a> Document<'a> {
                     }
                 }
             }
+        }
+        // Clients test their connection with an empty write, which InfluxDB accepts.
+        if !std::mem::replace(&mut cursor.has_result, true) && !body.trim_ascii().is_empty() {
+            sink.reject(|| match first_entry(body) {
+                [] => "nothing was stored: the body has only comments".to_owned(),
+                _ => "nothing was stored: all fields are strings; only numbers and booleans become samples".to_owned(),
+            });
         }
         false
     }
@@ -203,13 +220,20 @@ impl<'a> Document<'a> {
             return Err("the measurement is missing".to_owned());
         }
         let (field, _) = token(&self.body[locator.detail as usize..], ends_field_name);
-        let name = [&*unescape(measurement), b"_", &*unescape(field)].concat();
+        let name = [&*unescape(measurement, b" ,=\""), b"_", &*unescape(field, b" ,=\"")].concat();
         let mut tags = Vec::with_capacity(16);
         while let [_comma, more @ ..] = rest {
             let tag;
             (tag, rest) = token(more, |byte| byte == b',');
             match token(tag, |byte| byte == b'=') {
-                (name @ [_, ..], [_equals, value @ ..]) => tags.push((unescape(name), unescape(value))),
+                // Typically a value that ends in a backslash, which has escaped the comma before the next tag.
+                (_, [_equals, _, value @ ..]) if has_bare_equals(&tag[tag.len() - value.len() - 1..]) => {
+                    return Err(format!(
+                        "invalid tag {}: escape \"=\" in a value, and do not end a value with a backslash",
+                        quoted(tag)
+                    ));
+                }
+                (name @ [_, ..], [_equals, value @ ..]) => tags.push((unescape(name, b" ,="), unescape(value, b" ,="))),
                 _ => return Err(format!("invalid tag {}: expected name=value", quoted(tag))),
             }
         }
@@ -226,6 +250,17 @@ impl<'a> Document<'a> {
             is_typed: false,
         }))
     }
+}
+
+/// Whether a tag value has an unescaped `=` after its first byte, which InfluxDB refuses.
+fn has_bare_equals(value: &[u8]) -> bool {
+    value.windows(2).any(|pair| pair[1] == b'=' && pair[0] != b'\\')
+}
+
+/// Whether a line looks like a sample in the Prometheus text format.
+fn is_exposition(line: &[u8]) -> bool {
+    let series_len = memchr::memrchr(b'}', line).map_or_else(|| word(line).0.len(), |brace| brace + 1);
+    (line.contains(&b'}') || !line.contains(&b',')) && float(word(&line[series_len..]).0).is_some()
 }
 
 fn precision(unit: &str) -> Result<i64, String> {
@@ -275,11 +310,13 @@ fn token(text: &[u8], ends: impl Fn(u8) -> bool) -> (&[u8], &[u8]) {
     text.split_at((0..text.len()).find(is_end).unwrap_or(text.len()))
 }
 
-fn unescape(text: &[u8]) -> Cow<'_, [u8]> {
+/// Removes the backslash before each of the `escaped` bytes.
+fn unescape<'a>(text: &'a [u8], escaped: &[u8]) -> Cow<'a, [u8]> {
     if !text.contains(&b'\\') {
         return Cow::Borrowed(text);
     }
-    let is_escape = |index: &usize| text[*index] == b'\\' && text.get(index + 1).copied().is_some_and(is_escapable);
+    let is_escape =
+        |index: &usize| text[*index] == b'\\' && text.get(index + 1).is_some_and(|next| escaped.contains(next));
     let kept = (0..text.len()).filter(|index| !is_escape(index));
     Cow::Owned(kept.map(|index| text[index]).collect())
 }

@@ -7,7 +7,8 @@ mod created;
 pub use created::Created;
 
 use super::{
-    ExtraLabels, float, integer, is_blank, line_end, line_number, skip_blanks, split_at_first, utf8_body, word,
+    ExtraLabels, first_entry, float, integer, is_blank, line_end, line_number, skip_blanks, split_at_first, utf8_body,
+    word,
 };
 use crate::sink::{Key, Locator, Pair, Series, Sink, quoted};
 use model::{
@@ -57,15 +58,20 @@ struct Line<'a> {
 }
 
 impl<'a> Document<'a> {
-    /// Prepares a body. It is OpenMetrics if `content_type` says so or if it ends with `# EOF`. `query` is the query
+    /// Prepares a body. It is OpenMetrics if it ends with `# EOF`, as it must if `content_type` says so. `query` is the query
     /// string of the URL, and `now` the time of samples without a timestamp.
     pub fn new(body: &'a [u8], content_type: &str, query: &str, now: Timestamp) -> Result<Self, String> {
         let body = utf8_body(body)?;
         let last_line = body.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
         let has_eof = last_line.is_some_and(|line| skip_blanks(line) == EOF);
+        if !has_eof && content_type.starts_with("application/openmetrics-text") {
+            return Err(
+                "the OpenMetrics page does not end with \"# EOF\" and may be truncated; nothing was stored".to_owned(),
+            );
+        }
         let mut document = Self {
             body,
-            is_open_metrics: has_eof || content_type.starts_with("application/openmetrics-text"),
+            is_open_metrics: has_eof,
             default_time: now,
             created: Created::Sample,
             extra: ExtraLabels::default(),
@@ -89,6 +95,14 @@ impl<'a> Document<'a> {
             }
         }
         Ok(document)
+    }
+
+    /// Fails if the body has no sample line, for requests whose only purpose is to store samples.
+    pub fn require_samples(self) -> Result<Self, String> {
+        match first_entry(self.body) {
+            [] => Err("nothing was stored: the body has no samples".to_owned()),
+            _ => Ok(self),
+        }
     }
 
     pub(crate) fn fill(&self, cursor: &mut Cursor, sink: &mut impl Sink) -> bool {
@@ -151,7 +165,17 @@ impl<'a> Document<'a> {
                         .first()
                         .filter(|first| **first != b'#')
                         .and_then(|_| labels(line).err());
-                    format!("line {}: {}", line_number(body, start), in_labels.unwrap_or(cause))
+                    let hint = match word(word(line).1).0 {
+                        fields if !line.contains(&b'{') && line[0] != b'#' && fields.contains(&b'=') => {
+                            "; if this is Influx line protocol, send it to /write"
+                        }
+                        _ => "",
+                    };
+                    format!(
+                        "line {}: {}{hint}",
+                        line_number(body, start),
+                        in_labels.unwrap_or(cause)
+                    )
                 });
             }
         }

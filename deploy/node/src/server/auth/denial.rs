@@ -55,6 +55,15 @@ pub(super) struct Denial {
     text: String,
 }
 
+impl Denial {
+    /// The response with the JSON body that InfluxDB clients read.
+    pub(super) fn into_influx_response(self) -> Response {
+        let text = self.text.clone();
+        let (parts, _) = self.into_response().into_parts();
+        receiver::api::text::influx_error(parts.status, parts.headers, &text)
+    }
+}
+
 impl IntoResponse for Denial {
     fn into_response(self) -> Response {
         let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"narthex\", charset=\"UTF-8\"")];

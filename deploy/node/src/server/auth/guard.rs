@@ -56,7 +56,10 @@ impl Guard {
             (Ok(()), Some(action)) => action.run(request, next).await,
             (Err(denial), action) => {
                 guard.web.denied(denial.reason).inc();
-                let mut response = denial.into_response();
+                let mut response = match is_influx(&request) {
+                    true => denial.into_influx_response(),
+                    false => denial.into_response(),
+                };
                 // The web UI offers a token first, which a browser's password dialog would hide.
                 if request.headers().contains_key("x-narthex-no-challenge") {
                     response.headers_mut().remove(header::WWW_AUTHENTICATE);
@@ -92,7 +95,10 @@ impl Guard {
             };
             return Err(reason.because("too many requests (rate_limit in the web configuration file)"));
         }
-        let credentials = credentials(request.headers());
+        let mut credentials = credentials(request.headers());
+        if is_influx(request) {
+            credentials = influx_credentials(credentials, request, &access.users);
+        }
         let names = request
             .extensions()
             .get::<PeerCertificate>()
@@ -213,6 +219,37 @@ impl Guard {
         request.headers_mut().remove(org);
         request.headers_mut().insert(thanos, value);
         Ok(())
+    }
+}
+
+fn is_influx(request: &Request) -> bool {
+    let route = request.extensions().get::<MatchedPath>();
+    route.is_some_and(|route| receiver::api::text::is_influx_route(route.as_str()))
+}
+
+/// Adds the forms that InfluxDB accepts: `Token USER:PASSWORD`, the parameters `u` and `p`, and a token as the password.
+/// Without users in the file, a proxy has checked basic authentication at most, so the other forms name no user.
+fn influx_credentials(header: Credentials, request: &Request, users: &Users) -> Credentials {
+    let parameter = |wanted: &str| {
+        let mut pairs = form_urlencoded::parse(request.uri().query()?.as_bytes());
+        pairs.find_map(|(name, value)| (name == wanted && !value.is_empty()).then(|| value.into_owned()))
+    };
+    let (user, password) = match header {
+        Credentials::Basic { user, password } => (user, password),
+        Credentials::Bearer(token) => match token.expose().split_once(':') {
+            Some((user, password)) if !users.is_empty() && users.bearer(&token).is_none() => {
+                (user.to_owned(), password.into())
+            }
+            _ => return Credentials::Bearer(token),
+        },
+        Credentials::None => match parameter("p").filter(|_| !users.is_empty()) {
+            Some(password) => (parameter("u").unwrap_or_default(), password.as_str().into()),
+            None => return Credentials::None,
+        },
+    };
+    match users.bearer(&password) {
+        Some(_) if !users.passwords.contains_key(&user) => Credentials::Bearer(password),
+        _ => Credentials::Basic { user, password },
     }
 }
 

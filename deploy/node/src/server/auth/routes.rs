@@ -57,12 +57,15 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
     (Permission::Write, &receiver::http::TENANT_PATHS),
     (Permission::Write, &otlp::PATHS),
     (Permission::Write, &text::INFLUX_PATHS),
+    (Permission::Write, &receiver::pushgateway::PUSH_PATHS),
+    (Permission::Read, &[receiver::pushgateway::LIST_PATH]),
     (
         Permission::Write,
-        &[otlp::GRPC_PATH, text::IMPORT_PATH, text::PING_PATH],
+        &[otlp::GRPC_PATH, text::IMPORT_PATH, text::INFLUX_QUERY_PATH],
     ),
     (Permission::AdminTenant, &rules::api::PATHS),
     (Permission::AdminCluster, &[rules::api::RELOAD_PATH]),
+    (Permission::Public, &[text::PING_PATH, text::HEALTH_PATH]),
     (Permission::Public, &["/graph", "/ui/{file}", "/-/healthy", "/-/ready"]),
     (
         Permission::Authenticated,

@@ -84,6 +84,7 @@ async fn check_all_routes(
             let path = route
                 .replace("{tenant}", tenant)
                 .replace("{name}", "job")
+                .replace("{*key}", "batch")
                 .replace("{change}", "limits");
             let changes = matches!(
                 permission,
@@ -159,9 +160,10 @@ async fn every_route_checks_role_and_tenant_of_every_kind_of_credential() {
         .filter(|line| line.starts_with('/'));
     assert!(paths.clone().count() > 40, "{document}");
     for path in paths {
-        let row = ROUTES.iter().find(|(_, routes)| routes.contains(&path));
+        let route = path.replace("{key}", "{*key}");
+        let row = ROUTES.iter().find(|(_, routes)| routes.contains(&route.as_str()));
         let expected = if row.expect(path).0 == Permission::Public {
-            200
+            if path == "/ping" { 204 } else { 200 }
         } else {
             401
         };

@@ -1,0 +1,100 @@
+//! Connects the Pushgateway to the ring and to series deletions.
+
+use crate::member::Membership;
+use bytes::Bytes;
+use cluster::peers::MESSAGE_BYTES_MAX;
+use futures::future::BoxFuture;
+use ingest::Ingester;
+use model::{matcher::Matcher, tenant::Tenant};
+use prometheus_client::registry::Registry;
+use proto::grpc::{
+    security::Security,
+    unary::{Topic, UnaryClient},
+};
+use receiver::{
+    Receiver,
+    pushgateway::{Erasures, Members, Pushgateway, Settings, View},
+    replicate::quorum::Rule,
+};
+use std::{io, sync::Arc};
+use storage::bucket::DeletionState;
+
+/// Opens the groups and serves them to the other members.
+pub fn open(
+    settings: Settings,
+    (membership, ingester, receiver): (Arc<Membership>, Arc<Ingester>, Arc<Receiver>),
+    security: Security,
+    registry: &mut Registry,
+) -> io::Result<Arc<Pushgateway>> {
+    let client = Arc::new(UnaryClient::new(MESSAGE_BYTES_MAX, security).with_verifier(membership.verifier()));
+    let ring = Ring {
+        membership: membership.clone(),
+        ingester,
+        client,
+    };
+    let gateway = Pushgateway::open(settings, receiver, Arc::new(ring), registry)?;
+    let served = Arc::downgrade(&gateway);
+    membership.serve_groups(Arc::new(move |request| {
+        let gateway = served.upgrade();
+        Box::pin(async move { gateway.ok_or("it is shutting down")?.respond(request).await })
+    }));
+    Ok(gateway)
+}
+
+struct Ring {
+    membership: Arc<Membership>,
+    ingester: Arc<Ingester>,
+    client: Arc<UnaryClient>,
+}
+
+impl Members for Ring {
+    fn view(&self) -> Result<View, String> {
+        if let Some(reason) = self.membership.hindrance() {
+            return Err(reason.to_owned());
+        }
+        let (replicator, mut view) = (&self.membership.replicator, View::default());
+        view.peers = replicator.peers();
+        view.is_member = replicator.own_placement().is_some();
+        view.is_storing = self.membership.is_storing() && self.ingester.is_ready() && !self.ingester.is_disk_hanging();
+        view.accepts_one_copy = Rule::new(self.membership.copies_and_nodes().0).accept_at() == 1;
+        Ok(view)
+    }
+
+    fn check_tenant(&self, tenant: &Tenant) -> Result<(), String> {
+        let placement = self.membership.replicator.placement().ok_or(crate::member::NO_RING)?;
+        placement.tenant(tenant).map(drop).map_err(|error| error.to_string())
+    }
+
+    fn send(&self, address: &str, request: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {
+        let (client, address) = (self.client.clone(), address.to_owned());
+        let request = [crate::member::GROUPS_PREFIX, &request].concat().into();
+        Box::pin(async move {
+            client
+                .ask(&address, Topic::Ring, request)
+                .await
+                .map_err(|error| error.to_string())
+        })
+    }
+
+    fn erasures(&self) -> Option<Erasures> {
+        let (mut records, ingester) = (self.ingester.deletion_records(), self.ingester.clone());
+        records.retain(|record| {
+            record.state != DeletionState::Cancelled && record.request.requested_range().max >= record.request.created()
+        });
+        if records.is_empty() {
+            return None;
+        }
+        Some(Box::new(move |tenant, labels| {
+            let labels = labels.overridden_by(&ingester.visible_labels(tenant));
+            let holds = |matcher: &Matcher| matcher.matches(labels.get(&matcher.name).unwrap_or_default());
+            let requests = records.iter().map(|record| &record.request);
+            let matching = requests.filter(|request| {
+                request.tenant() == tenant.as_str()
+                    && request
+                        .matchers()
+                        .is_ok_and(|selectors| selectors.iter().any(|all| all.iter().all(holds)))
+            });
+            matching.map(storage::bucket::DeletionRequest::created).max()
+        }))
+    }
+}

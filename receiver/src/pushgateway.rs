@@ -1,0 +1,182 @@
+//! The Pushgateway API: groups of series that are written again at every interval until they are replaced or deleted.
+//!
+//! Every ring member holds every [`group`] in its [`store`]. A change reads the group from a majority and is
+//! acknowledged when a majority has it on disk. Before each interval's samples are written, the members [`sync`], so a
+//! member that missed a change never writes the old state. Those samples have aligned timestamps: if two members write
+//! them, the second copy is a duplicate.
+
+mod group;
+mod body;
+mod store;
+mod sync;
+mod samples;
+mod change;
+mod http;
+
+pub use self::http::{LIST_PATH, PUSH_PATHS};
+
+use crate::write::{Receiver, response::WriteAnswer};
+use ::http::StatusCode;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use model::{env::Env, label::Labels, tenant::Tenant, time::Timestamp};
+use prometheus_client::{
+    metrics::{counter::Counter, family::Family, gauge::Gauge},
+    registry::Registry,
+};
+use std::{
+    io,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicI64},
+    },
+    time::Duration,
+};
+use store::Store;
+
+/// Timestamps of other members are ignored if they are further ahead than this many milliseconds.
+const SKEW_MAX: i64 = 60_000;
+
+/// Settings of a [`Pushgateway`].
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Settings {
+    /// The directory of the groups.
+    pub dir: PathBuf,
+    /// How often their samples are written.
+    pub interval: Duration,
+    /// How long a group stays after its last push; zero for no expiry.
+    pub expiry: Duration,
+    /// Groups per tenant; 0 for no limit.
+    pub tenant_groups_max: usize,
+    /// Bytes per tenant; 0 for a share of the memory budget.
+    pub tenant_bytes_max: usize,
+}
+
+/// The members of a ring, as one node sees them.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct View {
+    /// The addresses of the other members, and whether they are connected.
+    pub peers: Vec<(String, bool)>,
+    /// Whether this node is a member.
+    pub is_member: bool,
+    /// Whether it stores samples at present.
+    pub is_storing: bool,
+    /// Whether the ring acknowledges a write with one copy.
+    pub accepts_one_copy: bool,
+}
+
+impl View {
+    fn members(&self) -> usize {
+        self.peers.len() + usize::from(self.is_member)
+    }
+
+    /// A majority, except in a pair that is meant to work with one member.
+    fn quorum(&self) -> usize {
+        if self.members() == 2 && self.accepts_one_copy {
+            1
+        } else {
+            self.members() / 2 + 1
+        }
+    }
+}
+
+/// Gives the time of the latest series deletion that matches these labels of a tenant and reaches into the present.
+pub type Erasures = Box<dyn Fn(&Tenant, &Labels) -> Option<Timestamp> + Send>;
+
+/// What a [`Pushgateway`] needs from its ring.
+pub trait Members: Send + Sync {
+    /// The members, or why they are not known.
+    fn view(&self) -> Result<View, String>;
+
+    /// Fails if the ring has no place for the tenant's series.
+    fn check_tenant(&self, tenant: &Tenant) -> Result<(), String>;
+
+    /// Calls [`Pushgateway::respond`] on another member.
+    fn send(&self, address: &str, request: Bytes) -> BoxFuture<'static, Result<Bytes, String>>;
+
+    /// The series deletions that this node knows, if there are any.
+    fn erasures(&self) -> Option<Erasures>;
+}
+
+/// Keeps the pushed groups of all tenants.
+pub struct Pushgateway {
+    env: Env,
+    settings: Settings,
+    receiver: Arc<Receiver>,
+    members: Arc<dyn Members>,
+    store: Arc<Store>,
+    /// Identifies this process among the members.
+    process: u64,
+    /// The latest interval whose samples any member may be writing.
+    claimed: AtomicI64,
+    /// Whether this node has seen every change that was acknowledged before it became a member or started.
+    is_caught_up: AtomicBool,
+    /// Whether its last sync succeeded, so that it writes its share of the samples.
+    is_writing: AtomicBool,
+    /// Order the changes of a group.
+    group_locks: store::Locks,
+    /// Make the checks against a tenant's other groups atomic.
+    tenant_locks: store::Locks,
+    refused: Family<[(&'static str, &'static str); 1], Counter>,
+    write_failures: Counter,
+    out_of_sync: Gauge,
+}
+
+impl Pushgateway {
+    /// Loads the groups. Their samples are written while [`Self::run`] is polled.
+    pub fn open(
+        settings: Settings,
+        receiver: Arc<Receiver>,
+        members: Arc<dyn Members>,
+        registry: &mut Registry,
+    ) -> io::Result<Arc<Self>> {
+        let env = receiver.env.clone();
+        let gateway = Self {
+            store: Store::open(settings.dir.clone(), env.clone(), registry)?,
+            process: env.rng.next_u64(),
+            claimed: AtomicI64::new(0),
+            is_caught_up: AtomicBool::new(false),
+            is_writing: AtomicBool::new(false),
+            group_locks: store::Locks::default(),
+            tenant_locks: store::Locks::default(),
+            refused: Family::default(),
+            write_failures: Counter::default(),
+            out_of_sync: Gauge::default(),
+            env,
+            settings,
+            receiver,
+            members,
+        };
+        let help = "Pushgateway pushes that were refused as inconsistent or at a limit";
+        registry.register("narthex_pushgateway_pushes_refused", help, gateway.refused.clone());
+        let help = "Periodic writes of a tenant's Pushgateway groups that failed or had samples rejected";
+        registry.register(
+            "narthex_pushgateway_write_failures",
+            help,
+            gateway.write_failures.clone(),
+        );
+        let help =
+            "1 if this member holds Pushgateway groups but cannot sync them, and so writes none of their samples";
+        registry.register("narthex_pushgateway_out_of_sync", help, gateway.out_of_sync.clone());
+        Ok(Arc::new(gateway))
+    }
+
+    fn unavailable(&self, text: String) -> WriteAnswer {
+        WriteAnswer::unavailable(text, Duration::from_secs(1), &*self.env.rng)
+    }
+}
+
+fn bad_request(text: String) -> WriteAnswer {
+    WriteAnswer::refused(StatusCode::BAD_REQUEST, text)
+}
+
+/// Runs `work` to its end even if the caller stops waiting.
+async fn detached<T: Send + 'static>(env: &Env, work: impl Future<Output = T> + Send + 'static) -> Result<T, String> {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    env.spawn
+        .task("pushgateway", Box::pin(async move { drop(sender.send(work.await)) }));
+    receiver.await.map_err(|_| "the node is shutting down".to_owned())
+}

@@ -1,0 +1,213 @@
+//! Turns a pushed body into families, and checks that they are consistent.
+
+use super::{
+    bad_request,
+    group::{FAILURE_TIME, Family, GROUP_BYTES_MAX, Group, PUSH_TIME},
+};
+use crate::{
+    limits::Allowance,
+    series::validate::{Refusal, admit, show},
+    write::response::WriteAnswer,
+};
+use bytes::Bytes;
+use formats::exposition::{self, Sample, Value};
+use http::StatusCode;
+use model::{
+    label::{Labels, METRIC_NAME},
+    metadata::{Metadata, MetricType},
+};
+use proto::{
+    protobuf::{put_bytes, put_double},
+    remote_write::{encode::V1Encoder, v1},
+};
+use std::collections::{BTreeMap, HashSet};
+
+/// Why a body is not stored.
+pub(super) enum Invalid {
+    /// It cannot be parsed or exceeds a limit. The group does not change.
+    Unreadable(Box<WriteAnswer>),
+    /// It breaks a rule of the Pushgateway, which is recorded as the group's failure time.
+    Inconsistent(String),
+}
+
+impl From<String> for Invalid {
+    fn from(text: String) -> Self {
+        bad_request(text).into()
+    }
+}
+
+impl From<WriteAnswer> for Invalid {
+    fn from(answer: WriteAnswer) -> Self {
+        Self::Unreadable(Box::new(answer))
+    }
+}
+
+fn encode_series(labels: &Labels, value: Value<'_>) -> Vec<u8> {
+    let (mut series, mut message) = (Vec::new(), Vec::new());
+    for (name, value) in labels.iter() {
+        put_bytes(&mut message, 1, name.as_bytes());
+        put_bytes(&mut message, 2, value.as_bytes());
+        put_bytes(&mut series, 1, &message);
+        message.clear();
+    }
+    match value {
+        Value::Float(value) => {
+            put_double(&mut message, 1, value);
+            put_bytes(&mut series, 2, &message);
+        }
+        Value::Histogram(histogram) => put_bytes(&mut series, 4, histogram),
+    }
+    series
+}
+
+fn encode_metadata(metadata: &Metadata) -> Vec<u8> {
+    let mut encoder = V1Encoder::default();
+    encoder.metadata(metadata);
+    encoder.finish()
+}
+
+pub(super) fn gauge(labels: &Labels, value: f64, help: &str) -> Family {
+    let mut data = encode_metadata(&Metadata {
+        family: labels.metric_name().to_owned(),
+        kind: MetricType::Gauge,
+        help: help.to_owned(),
+        unit: String::new(),
+    });
+    put_bytes(&mut data, 1, &encode_series(labels, Value::Float(value)));
+    Family {
+        data: data.into(),
+        ..Family::default()
+    }
+}
+
+/// Parses a body. The labels of `key` override those of its series. `reserve` is told the size so far.
+pub(super) fn parse(
+    body: &[u8],
+    media_type: &str,
+    key: &[(String, String)],
+    allowance: &Allowance,
+    mut reserve: impl FnMut(usize) -> Result<(), WriteAnswer>,
+) -> Result<BTreeMap<String, Family>, Invalid> {
+    let mut families = BTreeMap::<String, (MetricType, Vec<u8>)>::new();
+    let (mut bytes, mut count) = (0, 0);
+    let count_max = allowance.samples_max.into_iter().chain(allowance.series_max).min();
+    let too_large = |text| Invalid::from(WriteAnswer::refused(StatusCode::PAYLOAD_TOO_LARGE, text));
+    let take = |sample: Sample<'_>| {
+        if sample.has_timestamp {
+            return Err(Invalid::Inconsistent(
+                "pushed metrics must not have timestamps".to_owned(),
+            ));
+        }
+        let own = sample.labels.iter().copied();
+        let own = own.filter(|(name, _)| key.iter().all(|(other, _)| other.as_bytes() != *name));
+        let pairs = own.chain(key.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())));
+        let labels = admit(pairs.map(Ok::<_, Refusal>), &allowance.labels).map_err(|refusal| match refusal {
+            Refusal::Invalid { text, .. } => Invalid::Inconsistent(text),
+            Refusal::Wire(error) => error.to_string().into(),
+        })?;
+        if labels
+            .iter()
+            .any(|(name, _)| name.starts_with("__") && name != METRIC_NAME)
+        {
+            return Err(Invalid::Inconsistent(format!(
+                "{} has a reserved label name",
+                show(&labels)
+            )));
+        }
+        let series = encode_series(&labels, sample.value);
+        let (name, kind) = sample
+            .metadata
+            .map_or((labels.metric_name(), MetricType::Unknown), |metadata| {
+                (&*metadata.family, metadata.kind)
+            });
+        let is_new = !families.contains_key(name);
+        let metadata = sample
+            .metadata
+            .filter(|_| is_new)
+            .map(encode_metadata)
+            .unwrap_or_default();
+        bytes += series.len() + 4 + metadata.len() + if is_new { 160 + name.len() } else { 0 };
+        count += 1;
+        if bytes > GROUP_BYTES_MAX {
+            return Err(too_large(format!(
+                "the group exceeds {GROUP_BYTES_MAX} bytes; split it by a grouping label"
+            )));
+        }
+        if let Some(max) = count_max.filter(|max| count > *max) {
+            return Err(too_large(format!(
+                "the request exceeds the tenant's limit of {max} samples or series"
+            )));
+        }
+        reserve(bytes)?;
+        if name == PUSH_TIME || name == FAILURE_TIME {
+            return Ok(());
+        }
+        let (known, data) = families.entry(name.to_owned()).or_insert((kind, metadata));
+        if *known != kind {
+            return Err(format!("metric {name:?} has two types, or a TYPE line after its samples").into());
+        }
+        put_bytes(data, 1, &series);
+        Ok(())
+    };
+    match media_type {
+        "application/vnd.google.protobuf" => exposition::read_protobuf(body, take)?,
+        _ => exposition::read_text(body, media_type, take)?,
+    }
+    let family = |(kind, data): (MetricType, Vec<u8>)| Family {
+        kind: (0..8)
+            .find(|number| MetricType::from_wire(*number) == kind)
+            .unwrap_or(0),
+        data: Bytes::copy_from_slice(&data),
+        ..Family::default()
+    };
+    Ok(families
+        .into_iter()
+        .map(|(name, parts)| (name, family(parts)))
+        .collect())
+}
+
+fn describe(series: &[u8]) -> String {
+    let pairs = Vec::from_iter(v1::labels(series).map_while(Result::ok));
+    Labels::from_pairs(&pairs)
+        .map(|labels| show(&labels))
+        .unwrap_or_default()
+}
+
+/// Fails if a series is in `group` twice or also in another group, or if a `pushed` family has another type elsewhere.
+pub(super) fn check<'a>(group: &Group, pushed: &Group, others: impl Iterator<Item = &'a Group>) -> Result<(), String> {
+    let twice = |series| {
+        format!(
+            "series {} was collected before with the same name and label values",
+            describe(series)
+        )
+    };
+    let mut own = HashSet::new();
+    if let Some(series) = group
+        .families
+        .values()
+        .flat_map(Family::series)
+        .find(|series| !own.insert(*series))
+    {
+        return Err(twice(series));
+    }
+    for other in others {
+        for (name, theirs) in &other.families {
+            if let Some(ours) = pushed.families.get(name).filter(|ours| ours.kind != theirs.kind) {
+                let [ours, theirs] = [ours, theirs].map(|family| MetricType::from_wire(family.kind).as_str());
+                return Err(format!(
+                    "metric {name:?} has type {ours}, but {theirs} in group {}",
+                    show(&other.key)
+                ));
+            }
+        }
+        let series = other.families.values().flat_map(Family::series);
+        if let Some(series) = group
+            .may_overlap(other)
+            .then(|| series.into_iter().find(|series| own.contains(series)))
+            .flatten()
+        {
+            return Err(format!("{}, in group {}", twice(series), show(&other.key)));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,306 @@
+//! Carries out a client's request: on this node if it can, and otherwise on another member.
+
+use super::{
+    Pushgateway, SKEW_MAX, View, bad_request, body, detached,
+    group::{FAILURE_TIME, GROUP_BYTES_MAX, Group, Id, Input, PUSH_TIME, Version, Writer},
+    samples::Batch,
+    store::Entry,
+    sync::{CHANGE, DESCRIBE},
+};
+use crate::write::response::WriteAnswer;
+use bytes::Bytes;
+use http::StatusCode;
+use model::{metadata::MetricType, tenant::Tenant, time::Timestamp};
+use serde_json::{Map, Value, json};
+use std::{
+    sync::{Arc, atomic::Ordering::SeqCst},
+    time::Duration,
+};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Marks the fields of a change that get its version.
+pub(super) const PENDING: Version = Version { at: 1, tie: 0 };
+
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(15);
+const FORWARD_ATTEMPTS: usize = 3;
+const PAGE_BYTES: usize = 1 << 20;
+
+fn stamped(mut change: Group, version: Version) -> Group {
+    let fields = [
+        &mut change.pushed,
+        &mut change.failed,
+        &mut change.replaced,
+        &mut change.deleted,
+        &mut change.bound,
+    ];
+    for field in fields.into_iter().filter(|field| **field == PENDING) {
+        *field = version;
+    }
+    for family in change.families.values_mut() {
+        family.version = version;
+    }
+    change
+}
+
+impl Pushgateway {
+    /// Applies a change and writes its samples.
+    pub(super) async fn change(self: &Arc<Self>, change: Group) -> WriteAnswer {
+        let cause = match self.change_here(change.clone()).await {
+            Ok(answer) => return answer,
+            Err(cause) => cause,
+        };
+        let response = self.forward(CHANGE, cause, |request| change.write(request)).await;
+        let answer = response.and_then(|response| {
+            let mut input = Input::new(&response);
+            let status = StatusCode::from_u16(input.number()? as u16).map_err(|error| error.to_string())?;
+            match (status, input.text()?.trim_end().to_owned()) {
+                (status, _) if status.is_success() => Ok(WriteAnswer::stored()),
+                (status, text) if status.is_server_error() => Err(text),
+                (status, text) => Ok(WriteAnswer::refused(status, text)),
+            }
+        });
+        answer.unwrap_or_else(|cause| self.unavailable(cause))
+    }
+
+    pub(super) async fn respond_to_change(
+        self: &Arc<Self>,
+        input: &mut Input<'_>,
+        out: &mut Writer,
+    ) -> Result<(), String> {
+        let answer = self.change_here(Group::read(input)?).await?;
+        out.number(answer.status.as_u16().into()).bytes(answer.body.as_bytes());
+        Ok(())
+    }
+
+    /// Asks other members until one succeeds. `cause` is why this node did not.
+    async fn forward(&self, kind: u64, cause: String, write: impl FnOnce(&mut Writer)) -> Result<Bytes, String> {
+        let mut view = self.members.view()?;
+        let mut request = self.request(kind);
+        write(request.number(view.members() as u64));
+        let (request, mut cause) = (Bytes::from(request.0), cause);
+        view.peers
+            .sort_by_cached_key(|(_, is_up)| (!is_up, self.env.rng.next_u64()));
+        for (address, _) in view.peers.iter().take(FORWARD_ATTEMPTS) {
+            match self.call(address, request.clone(), FORWARD_TIMEOUT).await {
+                Ok(reply) => return Ok(reply.payload),
+                Err(_) if view.is_member => {}
+                Err(error) => {
+                    cause = format!(
+                        "no ring member took the Pushgateway request (Thanos receivers and earlier releases cannot): {error}"
+                    );
+                }
+            }
+        }
+        Err(cause)
+    }
+
+    fn own_view(&self) -> Result<View, String> {
+        let view = self.members.view()?;
+        match view.is_member && view.is_storing {
+            true => Ok(view),
+            false => Err("this node does not store samples at present".to_owned()),
+        }
+    }
+
+    /// An error means that another member may succeed.
+    async fn change_here(self: &Arc<Self>, change: Group) -> Result<WriteAnswer, String> {
+        let this = self.clone();
+        detached(&self.env, async move { this.apply(change).await }).await?
+    }
+
+    async fn apply(self: &Arc<Self>, change: Group) -> Result<WriteAnswer, String> {
+        let (view, id) = (self.own_view()?, change.id());
+        self.members.check_tenant(&change.tenant)?;
+        if !self.is_caught_up.load(SeqCst) {
+            self.sync(&view).await?;
+        }
+        let _in_order = self.group_locks.lock(id as u64).await;
+        self.read_group(&view, id).await?;
+        self.remove_due(Vec::from_iter(self.store.get(id))).await?;
+        let checking = self.tenant_locks.lock(xxh3_64(change.tenant.as_str().as_bytes())).await;
+        let before = self
+            .store
+            .get(id)
+            .map_or_else(|| change.emptied(), |entry| entry.group.clone());
+        if change.deleted == PENDING && before.newest() == Version::default() {
+            return Ok(WriteAnswer::stored());
+        }
+        let at = self
+            .env
+            .clock
+            .now()
+            .max(self.claimed.load(SeqCst) + 2)
+            .max(before.newest().at + 1);
+        let version = Version {
+            at,
+            tie: self.env.rng.next_u64(),
+        };
+        let (mut change, mut refusal) = (stamped(change, version), None);
+        if let Err((reason, text)) = self.admit(&before, &change) {
+            self.refused.get_or_create(&[("reason", reason)]).inc();
+            change = Group {
+                failed: version,
+                bound: change.bound,
+                ..change.emptied()
+            };
+            if self.admit(&before, &change).is_err() {
+                return Ok(bad_request(text));
+            }
+            refusal = Some(bad_request(text));
+        }
+        self.store.merge(change).await?;
+        drop(checking);
+        let entry = self.store.get(id).ok_or("the group was removed meanwhile")?;
+        if let Err(cause) = self.replicate(&view, &entry.group).await {
+            return Ok(self.unavailable(cause));
+        }
+        let now = self.env.clock.now();
+        let at = if at > now + SKEW_MAX { now } else { at };
+        let mut written = self.write_change(&entry, version, at).await;
+        if let (Ok(Some(_)), Some(entry)) = (&written, self.store.get(id)) {
+            // A concurrent write may have taken the timestamp or passed it.
+            written = self
+                .write_change(&entry, version, self.env.clock.now().max(at + 1))
+                .await;
+        }
+        Ok(match (refusal, written) {
+            (Some(answer), _) | (None, Err(answer)) => answer,
+            (None, Ok(Some(rejection))) if entry.group.is_live() => bad_request(format!(
+                "the group is stored, but not all its samples: {}",
+                rejection.body.trim_end()
+            )),
+            (None, Ok(_)) => WriteAnswer::stored(),
+        })
+    }
+
+    async fn write_change(
+        &self,
+        entry: &Entry,
+        version: Version,
+        at: Timestamp,
+    ) -> Result<Option<WriteAnswer>, WriteAnswer> {
+        let at = at.max(self.claimed.load(SeqCst) + 1);
+        let mut batch = Batch::new(self, &entry.group.tenant, at, entry.group.is_bound());
+        batch.add_group(&entry.group, version).await?;
+        batch.add_ended(entry).await?;
+        let rejection = batch.finish().await?;
+        if rejection.is_none() {
+            entry.clear_ended();
+        }
+        Ok(rejection)
+    }
+
+    /// Checks limits and consistency. An error has the reason for the metric, and the text.
+    fn admit(&self, before: &Group, change: &Group) -> Result<(), (&'static str, String)> {
+        let (group, id) = (before.merged(change), change.id());
+        if !group.is_live() {
+            return Ok(());
+        }
+        let mut others = self.store.of_tenant(&group.tenant);
+        others.retain(|entry| entry.id != id);
+        let live = || others.iter().map(|entry| &entry.group).filter(|group| group.is_live());
+        let max = self.settings.tenant_groups_max;
+        if !before.is_live() && max > 0 && live().count() >= max {
+            return Err((
+                "groups",
+                format!("the tenant has reached its limit of {max} groups (--pushgateway.tenant-groups-max)"),
+            ));
+        }
+        if group.bytes() > before.bytes() || !before.is_live() {
+            let (memory, explicit) = (self.env.memory().limit(), self.settings.tenant_bytes_max);
+            let max = if explicit > 0 {
+                explicit
+            } else {
+                (memory / 64).min(256 << 20)
+            };
+            if group.bytes() > GROUP_BYTES_MAX {
+                return Err((
+                    "group_bytes",
+                    format!("the group exceeds {GROUP_BYTES_MAX} bytes; split it by a grouping label"),
+                ));
+            }
+            if others.iter().map(|entry| entry.bytes()).sum::<usize>() + group.bytes() > max {
+                return Err((
+                    "tenant_bytes",
+                    format!("the tenant's groups exceed {max} bytes (--pushgateway.tenant-bytes-max)"),
+                ));
+            }
+            let max = (memory / 8).max(max);
+            if (self.store.bytes.get() as usize + group.bytes()).saturating_sub(before.bytes()) > max {
+                return Err((
+                    "memory",
+                    format!("the groups of all tenants exceed {max} bytes, their share of --memory.limit"),
+                ));
+            }
+        }
+        if change.families.is_empty() {
+            return Ok(());
+        }
+        body::check(&group, change, live()).map_err(|cause| ("inconsistent", inconsistent(&cause)))
+    }
+
+    /// Descriptions of the tenant's groups from the id `from` on, each followed by a comma, and the id to continue from.
+    pub(super) async fn list(self: &Arc<Self>, tenant: &Tenant, from: Id) -> Result<(Vec<u8>, Id), String> {
+        let mut out = Writer::default();
+        let page = match self.describe(tenant, from, &mut out).await {
+            Ok(()) => out.0.into(),
+            Err(cause) => {
+                let write = |request: &mut Writer| {
+                    request.bytes(tenant.as_str().as_bytes()).id(from);
+                };
+                self.forward(DESCRIBE, cause, write).await?
+            }
+        };
+        let mut input = Input::new(&page);
+        Ok((input.bytes()?.to_vec(), input.id()?))
+    }
+
+    pub(super) async fn describe(self: &Arc<Self>, tenant: &Tenant, from: Id, out: &mut Writer) -> Result<(), String> {
+        self.sync(&self.own_view()?).await?;
+        self.remove_due(self.store.of_tenant(tenant)).await?;
+        let (mut page, mut next) = (String::new(), 0);
+        for entry in self.store.of_tenant(tenant) {
+            if page.len() > PAGE_BYTES {
+                next = entry.id;
+                break;
+            }
+            if entry.id >= from && entry.group.is_live() {
+                page += &description(&entry.group).to_string();
+                page.push(',');
+            }
+        }
+        out.bytes(page.as_bytes()).id(next);
+        Ok(())
+    }
+}
+
+pub(super) fn inconsistent(cause: &str) -> String {
+    format!("pushed metrics are invalid or inconsistent with existing metrics: {cause}")
+}
+
+/// A group as the Pushgateway lists it, but with values only for its two gauges.
+fn description(group: &Group) -> Value {
+    let labels: Map<_, _> = group
+        .key
+        .iter()
+        .map(|(name, value)| (name.to_owned(), value.into()))
+        .collect();
+    let mut all = Map::new();
+    for (name, family) in &group.families {
+        let kind = MetricType::from_wire(family.kind)
+            .as_str()
+            .replace("unknown", "untyped")
+            .to_uppercase();
+        all.insert(name.clone(), json!({"type": kind, "series": family.series().count()}));
+    }
+    for (name, version) in [(PUSH_TIME, group.pushed), (FAILURE_TIME, group.failed)] {
+        let value = (version.at as f64 / 1000.0).to_string();
+        all.insert(
+            name.to_owned(),
+            json!({"type": "GAUGE", "metrics": [{"labels": labels, "value": value}]}),
+        );
+    }
+    all.insert("last_push_successful".to_owned(), (group.pushed > group.failed).into());
+    all.insert("labels".to_owned(), labels.into());
+    all.into()
+}

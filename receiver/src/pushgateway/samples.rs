@@ -1,0 +1,299 @@
+//! Writes the samples of groups through the normal write path, after a change and at every interval.
+//!
+//! A member *claims* an interval's timestamp before it syncs, and every message carries the latest claim. So either
+//! that member sees a concurrent change, or the change sees the claim and writes its samples after it.
+
+use super::{
+    Pushgateway, SKEW_MAX,
+    group::{Family, Group, PUSH_TIME, Version},
+    store::Entry,
+};
+use crate::write::{WriteRequest, response::WriteAnswer};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use http::{HeaderMap, HeaderValue, header};
+use model::{
+    sample::STALE_NAN,
+    tenant::{TENANT_HEADERS, Tenant},
+    time::Timestamp,
+};
+use proto::{
+    protobuf::{put_bytes, put_double, put_integer},
+    remote_write::v1,
+};
+use std::{
+    collections::HashSet,
+    sync::{Arc, atomic::Ordering::SeqCst},
+    time::Duration,
+};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+const REQUEST_BYTES_MAX: usize = 256 << 10;
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Samples of one tenant at one time, split into requests within the tenant's limits.
+pub(super) struct Batch<'a> {
+    gateway: &'a Pushgateway,
+    tenant: &'a Tenant,
+    at: Timestamp,
+    is_bound: bool,
+    body: Vec<u8>,
+    count: u64,
+    limits: (usize, u64),
+    /// The first rejection of samples.
+    rejection: Option<WriteAnswer>,
+}
+
+impl<'a> Batch<'a> {
+    pub(super) fn new(gateway: &'a Pushgateway, tenant: &'a Tenant, at: Timestamp, is_bound: bool) -> Self {
+        let allowance = gateway.receiver.allowance_of(tenant);
+        let bytes_max = allowance.body_bytes_max.unwrap_or(usize::MAX).min(REQUEST_BYTES_MAX);
+        let count_max = allowance.samples_max.into_iter().chain(allowance.series_max).min();
+        let limits = (bytes_max, count_max.unwrap_or(u64::MAX));
+        Self {
+            gateway,
+            tenant,
+            at,
+            is_bound,
+            body: Vec::new(),
+            count: 0,
+            limits,
+            rejection: None,
+        }
+    }
+
+    async fn add(&mut self, field: u32, message: &[u8]) -> Result<(), WriteAnswer> {
+        if self.body.len() + message.len() + 6 > self.limits.0 || self.count == self.limits.1 {
+            self.flush().await?;
+        }
+        put_bytes(&mut self.body, field, message);
+        self.count += u64::from(field == 1);
+        Ok(())
+    }
+
+    async fn add_series(&mut self, labels: &[u8], field: u32, mut point: Vec<u8>) -> Result<(), WriteAnswer> {
+        put_integer(&mut point, if field == 2 { 2 } else { 15 }, self.at as u64);
+        let mut series = labels.to_vec();
+        put_bytes(&mut series, field, &point);
+        self.add(1, &series).await
+    }
+
+    async fn add_float(&mut self, labels: &[u8], value: f64) -> Result<(), WriteAnswer> {
+        let mut point = Vec::with_capacity(20);
+        put_double(&mut point, 1, value);
+        self.add_series(labels, 2, point).await
+    }
+
+    async fn add_family(&mut self, family: &Family) -> Result<(), WriteAnswer> {
+        let mut entries = v1::entries(&family.data);
+        while let Ok(Some(entry)) = entries.next_entry() {
+            match entry {
+                v1::Entry::Metadata(metadata) => self.add(3, metadata).await?,
+                v1::Entry::Series(series) => match (series.leading_labels(), series.points().next_point()) {
+                    (labels, Ok(Some(v1::Point::Sample(sample)))) => self.add_float(labels, sample.value).await?,
+                    (labels, Ok(Some(v1::Point::Histogram(point)))) => {
+                        self.add_series(labels, 4, point.to_vec()).await?
+                    }
+                    _ => {}
+                },
+                v1::Entry::Version2 => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the two gauges of a group, and its families from the version `since` on.
+    pub(super) async fn add_group(&mut self, group: &Group, since: Version) -> Result<(), WriteAnswer> {
+        for family in &group.gauges() {
+            self.add_family(family).await?;
+        }
+        for family in group.families.values() {
+            if family.version >= since {
+                self.add_family(family).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds stale markers for the ended series of an entry, unless they are in another group now.
+    pub(super) async fn add_ended(&mut self, entry: &Entry) -> Result<(), WriteAnswer> {
+        let ended = entry.ended.lock().clone();
+        if ended.is_empty() {
+            return Ok(());
+        }
+        let mut stale: HashSet<&[u8]> = ended.iter().map(|series| &**series).collect();
+        for other in self.gateway.store.of_tenant(self.tenant) {
+            if other.group.may_overlap(&entry.group) {
+                for series in other.group.families.values().flat_map(Family::series) {
+                    stale.remove(series);
+                }
+            }
+        }
+        for series in &ended {
+            if stale.contains(&**series) {
+                self.add_float(series, STALE_NAN).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn flush(&mut self) -> Result<(), WriteAnswer> {
+        if self.body.is_empty() {
+            return Ok(());
+        }
+        let mut headers = HeaderMap::new();
+        headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("identity"));
+        headers.insert(header::USER_AGENT, HeaderValue::from_static("narthex-pushgateway"));
+        let tenant = HeaderValue::from_str(self.tenant.as_str()).expect("tenant ids are printable ASCII");
+        headers.insert(TENANT_HEADERS[0], tenant);
+        let (body, bound) = (Bytes::from(std::mem::take(&mut self.body)), self.is_bound);
+        self.count = 0;
+        let answer = self
+            .gateway
+            .receiver
+            .write(WriteRequest {
+                headers,
+                tenant: None,
+                bound,
+                body,
+            })
+            .await;
+        if answer.status.is_server_error() {
+            return Err(answer);
+        }
+        if !answer.status.is_success() {
+            self.rejection.get_or_insert(answer);
+        }
+        Ok(())
+    }
+
+    /// Writes the rest, and returns the first rejection. An error is temporary.
+    pub(super) async fn finish(mut self) -> Result<Option<WriteAnswer>, WriteAnswer> {
+        self.flush().await?;
+        Ok(self.rejection)
+    }
+}
+
+impl Pushgateway {
+    /// Syncs the groups and writes their samples at every interval. Never returns.
+    pub async fn run(self: Arc<Self>) {
+        let interval = (self.settings.interval.as_millis() as i64).max(1);
+        let mut written = None;
+        loop {
+            let now = self.env.clock.now();
+            let at = now - now.rem_euclid(interval);
+            if self.claimed.fetch_max(at, SeqCst) > now + SKEW_MAX {
+                self.claimed.store(at, SeqCst);
+            }
+            let is_due = written != Some(at) || !self.is_caught_up.load(SeqCst);
+            match self.round(at, is_due).await {
+                Ok(()) => {
+                    written = Some(at);
+                    self.out_of_sync.set(0);
+                }
+                Err(error) => {
+                    self.is_writing.store(false, SeqCst);
+                    // Without groups, one attempt per interval is enough once the node has started.
+                    let has_groups = self.store.bytes.get() > 0;
+                    if self.out_of_sync.set(has_groups.into()) == 0 && has_groups && written.is_some() {
+                        tracing::warn!(
+                            error,
+                            "cannot sync the Pushgateway groups; this node does not write their samples"
+                        );
+                    }
+                }
+            }
+            let until_next = Duration::from_millis((at + interval - self.env.clock.now()).max(0) as u64);
+            self.env.clock.sleep(until_next.min(RETRY_AFTER)).await;
+        }
+    }
+
+    async fn round(self: &Arc<Self>, at: Timestamp, is_due: bool) -> Result<(), String> {
+        let view = self.members.view()?;
+        if !view.is_member {
+            self.is_writing.store(false, SeqCst);
+            self.is_caught_up.store(false, SeqCst);
+            return self.hand_over(&view).await;
+        }
+        if !view.is_storing {
+            return Err("this node does not store samples at present".to_owned());
+        }
+        if !is_due {
+            return Ok(());
+        }
+        let writers = &self.sync(&view).await?;
+        self.remove_due(self.store.all()).await?;
+        self.is_writing.store(true, SeqCst);
+        let write = |tenant: Tenant| async move {
+            for is_bound in [false, true] {
+                if !matches!(self.write_interval(&tenant, at, is_bound, writers).await, Ok(None)) {
+                    self.write_failures.inc();
+                }
+            }
+        };
+        stream::iter(self.store.tenants()).for_each_concurrent(16, write).await;
+        Ok(())
+    }
+
+    async fn write_interval(
+        &self,
+        tenant: &Tenant,
+        at: Timestamp,
+        is_bound: bool,
+        writers: &[u64],
+    ) -> Result<Option<WriteAnswer>, WriteAnswer> {
+        let mut entries = self.store.of_tenant(tenant);
+        // A change from this time on writes its own samples.
+        entries.retain(|entry| {
+            entry.group.is_bound() == is_bound && !(at..at + SKEW_MAX).contains(&entry.group.newest().at)
+        });
+        // A rate limit must not always cut off the same groups.
+        let first = xxh3_64_with_seed(&[], at as u64) as usize % entries.len().max(1);
+        entries.rotate_left(first);
+        let mut batch = Batch::new(self, tenant, at, is_bound);
+        for entry in &entries {
+            let rank = |process: u64| xxh3_64_with_seed(&entry.id.to_le_bytes(), process);
+            if writers.iter().all(|writer| rank(*writer) < rank(self.process)) {
+                batch.add_group(&entry.group, Version::default()).await?;
+            }
+            batch.add_ended(entry).await?;
+        }
+        let rejection = batch.finish().await?;
+        for entry in &entries {
+            entry.clear_ended();
+        }
+        Ok(rejection)
+    }
+
+    /// Deletes the groups that have expired or whose series were deleted. Every member derives the same tombstones.
+    pub(super) async fn remove_due(&self, entries: Vec<Arc<Entry>>) -> Result<(), String> {
+        let (erasures, now) = (self.members.erasures(), self.env.clock.now());
+        let expiry = i64::try_from(self.settings.expiry.as_millis()).unwrap_or(i64::MAX);
+        let mut tombstones = Vec::new();
+        for group in entries.iter().map(|entry| &entry.group).filter(|group| group.is_live()) {
+            let (mut tombstone, version) = (group.emptied(), |at| Version { at, tie: u64::MAX });
+            let erased = erasures
+                .as_ref()
+                .and_then(|of| of(&group.tenant, &group.gauge_labels(PUSH_TIME)));
+            let oldest = group
+                .families
+                .values()
+                .map(|family| family.version)
+                .fold(group.newest(), Version::min);
+            let expires = group.newest().at.saturating_add(expiry);
+            if let Some(erased) = erased.filter(|erased| *erased >= oldest.at) {
+                (tombstone.deleted, tombstone.erased) = (version(erased), version(erased));
+            } else if expiry > 0 && expires <= now {
+                tombstone.deleted = version(expires);
+            } else {
+                continue;
+            }
+            tombstones.push(tombstone);
+        }
+        drop(erasures);
+        for tombstone in tombstones {
+            self.store.merge(tombstone).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,390 @@
+//! This node's copy of the groups: in memory, and in one checksummed file each.
+//!
+//! Tombstones are dropped after [`TOMBSTONE_LIFE`], which advances the ring's *horizon*. A node that last synced before
+//! the horizon may have missed one, so it discards its older groups and fetches them again.
+
+use super::{
+    detached,
+    group::{Family, Group, Id, Input, Writer},
+};
+use bytes::Bytes;
+use model::{
+    env::Env,
+    memory::{Charge, Consumer, Demand},
+    tenant::Tenant,
+    time::Timestamp,
+};
+use parking_lot::Mutex;
+use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
+use std::{
+    collections::{BTreeMap, HashSet},
+    io,
+    path::PathBuf,
+    sync::Arc,
+};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// In milliseconds.
+const TOMBSTONE_LIFE: i64 = 30 * 60_000;
+
+/// A tombstone is dropped when it is this much older than the horizon, which allows for clock skew.
+const HORIZON_MARGIN: i64 = 5 * 60_000;
+
+/// Series that ended longer ago need no stale marker.
+const ENDED_LIFE: i64 = 10 * 60_000;
+
+const MAGIC: &[u8] = b"NXPG\x01";
+const PROGRESS_FILE: &str = "progress";
+
+/// Locks that keys share by hash.
+pub(super) struct Locks(Vec<tokio::sync::Mutex<()>>);
+
+impl Default for Locks {
+    fn default() -> Self {
+        Self((0..64).map(|_| tokio::sync::Mutex::default()).collect())
+    }
+}
+
+impl Locks {
+    pub(super) async fn lock(&self, hash: u64) -> tokio::sync::MutexGuard<'_, ()> {
+        self.0[hash as usize % self.0.len()].lock().await
+    }
+}
+
+pub(super) struct Entry {
+    pub(super) id: Id,
+    pub(super) group: Group,
+    pub(super) hash: u64,
+    /// The encoded labels of series that left the group and still need a stale marker.
+    pub(super) ended: Mutex<Vec<Bytes>>,
+    charge: Charge,
+}
+
+impl Entry {
+    pub(super) fn bytes(&self) -> usize {
+        self.charge.bytes()
+    }
+
+    pub(super) fn clear_ended(&self) {
+        *self.ended.lock() = Vec::new();
+        self.charge.set(self.group.bytes());
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) struct Progress {
+    /// When this node last synced with a ring of several members; 0 if never.
+    pub(super) synced: Timestamp,
+    pub(super) horizon: Timestamp,
+}
+
+#[derive(Default)]
+struct Entries {
+    by_id: BTreeMap<Id, Arc<Entry>>,
+    by_tenant: BTreeMap<Tenant, BTreeMap<Id, Arc<Entry>>>,
+    digest: u64,
+}
+
+pub(super) struct Store {
+    dir: PathBuf,
+    env: Env,
+    entries: Mutex<Entries>,
+    /// The current progress, and the saved one.
+    progress: Mutex<(Progress, Progress)>,
+    progress_lock: tokio::sync::Mutex<()>,
+    locks: Locks,
+    live: Gauge,
+    pub(super) bytes: Gauge,
+}
+
+impl Store {
+    pub(super) fn open(dir: PathBuf, env: Env, registry: &mut Registry) -> io::Result<Arc<Self>> {
+        let store = Self {
+            dir,
+            env,
+            entries: Mutex::default(),
+            progress: Mutex::default(),
+            progress_lock: tokio::sync::Mutex::default(),
+            locks: Locks::default(),
+            live: Gauge::default(),
+            bytes: Gauge::default(),
+        };
+        let damaged = Gauge::<i64>::default();
+        registry.register(
+            "narthex_pushgateway_groups",
+            "Pushgateway groups of all tenants",
+            store.live.clone(),
+        );
+        registry.register(
+            "narthex_pushgateway_bytes",
+            "Memory of the Pushgateway groups",
+            store.bytes.clone(),
+        );
+        let help = "Pushgateway files that could not be loaded at start-up";
+        registry.register("narthex_pushgateway_damaged_files", help, damaged.clone());
+        let files = match store.env.fs.list(&store.dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            files => files?,
+        };
+        for file in files {
+            let path = store.dir.join(&file.name);
+            if path.extension().is_some_and(|extension| extension == "tmp") {
+                drop(store.env.fs.remove_file(&path));
+            } else if let Err(error) = store.load(&file.name) {
+                tracing::error!(path = %path.display(), error, "cannot load a Pushgateway group; it is missing until another member or a push restores it");
+                damaged.inc();
+            }
+        }
+        Ok(Arc::new(store))
+    }
+
+    fn load(&self, name: &str) -> Result<(), String> {
+        let file = self
+            .env
+            .fs
+            .read(&self.dir.join(name))
+            .map_err(|error| error.to_string())?;
+        let parts = file.strip_prefix(MAGIC).and_then(|rest| rest.split_first_chunk::<8>());
+        let parts = parts.filter(|(sum, content)| xxh3_64(content).to_le_bytes() == **sum);
+        let mut input = Input::new(parts.ok_or("wrong checksum or unknown format")?.1);
+        if name == PROGRESS_FILE {
+            let progress = Progress {
+                synced: input.time()?,
+                horizon: input.time()?,
+            };
+            *self.progress.lock() = (progress, progress);
+            return Ok(());
+        }
+        let (group, mut ended) = (Group::read(&mut input)?, Vec::new());
+        while !input.rest().is_empty() && group.newest().at > self.env.clock.now() - ENDED_LIFE {
+            ended.push(Bytes::copy_from_slice(input.bytes()?));
+        }
+        let entry = self.entry(group, ended).0;
+        self.set(entry.id, Some(entry));
+        Ok(())
+    }
+
+    /// An entry, and the content of its file.
+    fn entry(&self, group: Group, ended: Vec<Bytes>) -> (Arc<Entry>, Vec<u8>) {
+        let mut out = Writer::default();
+        group.write(&mut out);
+        let (hash, charge) = (xxh3_64(&out.0), self.env.memory().charge(Consumer::Series));
+        charge.set(group.bytes());
+        for series in &ended {
+            charge.grow(series.len() + size_of::<Bytes>());
+            out.bytes(series);
+        }
+        (
+            Arc::new(Entry {
+                id: group.id(),
+                group,
+                hash,
+                ended: Mutex::new(ended),
+                charge,
+            }),
+            out.0,
+        )
+    }
+
+    fn set(&self, id: Id, entry: Option<Arc<Entry>>) {
+        let entries = &mut *self.entries.lock();
+        let old = entries.by_id.remove(&id);
+        for (entry, sign) in old.iter().map(|old| (old, -1)).chain(entry.iter().map(|new| (new, 1))) {
+            entries.digest ^= entry.hash;
+            self.live.inc_by(sign * i64::from(entry.group.is_live()));
+            self.bytes.inc_by(sign * entry.group.bytes() as i64);
+            let of_tenant = entries.by_tenant.entry(entry.group.tenant.clone()).or_default();
+            if sign > 0 {
+                of_tenant.insert(id, entry.clone());
+                entries.by_id.insert(id, entry.clone());
+            } else if of_tenant.remove(&id).is_some() && of_tenant.is_empty() {
+                entries.by_tenant.remove(&entry.group.tenant);
+            }
+        }
+    }
+
+    pub(super) fn get(&self, id: Id) -> Option<Arc<Entry>> {
+        self.entries.lock().by_id.get(&id).cloned()
+    }
+
+    /// Up to `limit` entries from the id `from` on.
+    pub(super) fn page(&self, from: Id, limit: usize) -> Vec<Arc<Entry>> {
+        self.entries
+            .lock()
+            .by_id
+            .range(from..)
+            .take(limit)
+            .map(|(_, entry)| entry.clone())
+            .collect()
+    }
+
+    pub(super) fn all(&self) -> Vec<Arc<Entry>> {
+        self.page(0, usize::MAX)
+    }
+
+    pub(super) fn tenants(&self) -> Vec<Tenant> {
+        self.entries.lock().by_tenant.keys().cloned().collect()
+    }
+
+    pub(super) fn of_tenant(&self, tenant: &Tenant) -> Vec<Arc<Entry>> {
+        self.entries
+            .lock()
+            .by_tenant
+            .get(tenant)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .cloned()
+            .collect()
+    }
+
+    pub(super) fn digest(&self) -> u64 {
+        self.entries.lock().digest
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        self.progress.lock().0
+    }
+
+    /// Merges a change, durably. After an error, the group in memory is unchanged.
+    pub(super) async fn merge(self: &Arc<Self>, change: Group) -> Result<(), String> {
+        let store = self.clone();
+        detached(&self.env, async move { store.merge_now(&change).await }).await?
+    }
+
+    async fn merge_now(&self, change: &Group) -> Result<(), String> {
+        let id = change.id();
+        let _locked = self.locks.lock(id as u64).await;
+        let old = self.get(id);
+        let before = old.as_ref().map_or_else(|| change.emptied(), |old| old.group.clone());
+        let group = before.merged(change);
+        let is_obsolete = old.is_none() && is_droppable(&group, self.progress().horizon);
+        if group == before || is_obsolete {
+            return Ok(());
+        }
+        if let Some(more @ 1..) = group.bytes().checked_sub(before.bytes()) {
+            self.env
+                .memory()
+                .check(Demand::NewSeries, more)
+                .map_err(|error| error.to_string())?;
+        }
+        let mut ended = Vec::new();
+        if group.erased == before.erased && group.newest().at > self.env.clock.now() - ENDED_LIFE {
+            let earlier = old.as_ref().map(|old| old.ended.lock().clone()).unwrap_or_default();
+            let gauges = [before.gauges(), group.gauges()];
+            let mut seen: HashSet<&[u8]> = group
+                .families
+                .values()
+                .chain(&gauges[1])
+                .flat_map(Family::series)
+                .collect();
+            let left = before.families.values().chain(&gauges[0]).flat_map(Family::series);
+            // Bounds a backlog from many replacements. The node that took each has written its markers.
+            let mut room = 3 * before.bytes() + group.bytes();
+            for series in left
+                .chain(earlier.iter().map(|series| &**series))
+                .filter(|series| seen.insert(*series))
+            {
+                let Some(rest) = room.checked_sub(series.len()) else {
+                    break;
+                };
+                room = rest;
+                ended.push(Bytes::copy_from_slice(series));
+            }
+        }
+        let (entry, content) = self.entry(group, ended);
+        self.write(format!("{id:032x}"), Some(content)).await?;
+        self.set(id, Some(entry));
+        Ok(())
+    }
+
+    /// Removes the groups for which `is_unwanted` holds, without tombstones.
+    pub(super) async fn discard(&self, is_unwanted: impl Fn(&Entry) -> bool) -> Result<(), String> {
+        for entry in self.all().into_iter().filter(|entry| is_unwanted(entry)) {
+            let _locked = self.locks.lock(entry.id as u64).await;
+            if self.get(entry.id).is_some_and(|entry| is_unwanted(&entry)) {
+                self.write(format!("{:032x}", entry.id), None).await?;
+                self.set(entry.id, None);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adopts the horizon of another member.
+    pub(super) async fn adopt(&self, horizon: Timestamp) -> Result<(), String> {
+        if horizon <= self.progress().horizon || horizon > self.env.clock.now() {
+            return Ok(());
+        }
+        let _locked = self.progress_lock.lock().await;
+        let own = self.progress();
+        if own.synced != 0 && own.synced < horizon {
+            self.discard(|entry| entry.group.newest().at <= horizon).await?;
+        }
+        let synced = if own.synced == 0 { 0 } else { own.synced.max(horizon) };
+        self.progress.lock().0 = Progress {
+            synced,
+            horizon: own.horizon.max(horizon),
+        };
+        Ok(())
+    }
+
+    /// Records a sync that began at `at`, and drops old tombstones.
+    pub(super) async fn note_sync(&self, at: Timestamp, has_peers: bool) -> Result<(), String> {
+        let _locked = self.progress_lock.lock().await;
+        let (mut progress, saved) = *self.progress.lock();
+        let (entries, due) = (self.all(), at - TOMBSTONE_LIFE);
+        if has_peers || progress.synced != 0 {
+            progress.synced = at;
+            if entries.iter().any(|entry| is_droppable(&entry.group, due)) {
+                progress.horizon = progress.horizon.max(due);
+            }
+        }
+        self.progress.lock().0 = progress;
+        let is_first = saved.synced == 0 && progress.synced != 0 && !entries.is_empty();
+        if is_first || progress.horizon != saved.horizon {
+            let mut out = Writer::default();
+            out.time(progress.synced).time(progress.horizon);
+            self.write(PROGRESS_FILE.to_owned(), Some(out.0)).await?;
+            self.progress.lock().1 = progress;
+        }
+        let horizon = if progress.synced == 0 { due } else { progress.horizon };
+        self.discard(|entry| is_droppable(&entry.group, horizon)).await
+    }
+
+    /// Replaces or removes a file, durably.
+    async fn write(&self, name: String, content: Option<Vec<u8>>) -> Result<(), String> {
+        let (fs, dir) = (self.env.fs.clone(), self.dir.clone());
+        let is_first = self.entries.lock().by_id.is_empty();
+        let work = move || {
+            let (path, temporary) = (dir.join(&name), dir.join(name + ".tmp"));
+            let Some(content) = content else {
+                return match fs.remove_file(&path) {
+                    Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+                    _ => fs.sync_dir(&dir),
+                };
+            };
+            if let Some(parent) = dir.parent().filter(|_| is_first) {
+                fs.create_dir(&dir)?;
+                fs.sync_dir(parent)?;
+            }
+            let written = fs.create(&temporary).and_then(|mut file| {
+                file.append(&[MAGIC, &xxh3_64(&content).to_le_bytes()].concat())?;
+                file.append(&content)?;
+                file.sync()?;
+                fs.rename(&temporary, &path)
+            });
+            written.inspect_err(|_| drop(fs.remove_file(&temporary)))?;
+            fs.sync_dir(&dir)
+        };
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        self.env
+            .spawn
+            .blocking("pushgateway", Box::new(move || drop(sender.send(work()))))
+            .await;
+        let result = receiver.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+        result.map_err(|error| format!("cannot store the group on disk: {error}"))
+    }
+}
+
+fn is_droppable(group: &Group, horizon: Timestamp) -> bool {
+    !group.is_live() && group.newest().at < horizon - HORIZON_MARGIN
+}

@@ -1,0 +1,32 @@
+//! For requests that are read as a whole before any sample is written.
+
+use super::{
+    Receiver, Stop, WriteRequest, budget::Reservation, outcome::Tally, protocol::Protocol, response::WriteAnswer,
+};
+use crate::limits::Allowance;
+use model::tenant::Tenant;
+use proto::compression::Decompressor;
+
+impl Receiver {
+    /// What a request of `tenant` may contain.
+    pub(crate) fn allowance_of(&self, tenant: &Tenant) -> Allowance {
+        self.limits.allowance(tenant, &self.settings.labels)
+    }
+
+    /// Applies the tenant's request limits and decompresses the body, which is charged to `reservation`.
+    pub(crate) fn open_body<'a>(
+        &self,
+        tenant: &Tenant,
+        request: &'a WriteRequest,
+        decompressor: &'a mut Decompressor,
+        reservation: &mut Reservation<'_>,
+    ) -> Result<&'a [u8], WriteAnswer> {
+        let refuse = |stop: Stop| self.answer(Err(stop), &Tally::default());
+        let encoding = Protocol::Text { query: "" }.encoding(&request.headers, &request.body);
+        let encoding = encoding.map_err(|refusal| refuse(refusal.into()))?;
+        self.admit_request(tenant, &self.allowance_of(tenant), request.body.len())
+            .map_err(refuse)?;
+        self.decompress(encoding, &request.body, decompressor, reservation)
+            .map_err(refuse)
+    }
+}
