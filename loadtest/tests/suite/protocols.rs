@@ -1,6 +1,7 @@
 //! OTLP, Prometheus text and Influx line protocol against a real process, sent by hand and by the official clients.
 
 mod interop;
+mod pushgateway;
 
 use crate::interop::fleet::{Node, TIMEOUT};
 use anyhow::{Result, ensure};

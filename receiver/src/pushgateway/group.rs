@@ -299,7 +299,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn changes_merge_alike_in_any_order(kinds in prop::collection::vec((0..4, 0..3), 1..8), turn in 0..8usize) {
+        fn changes_merge_alike_in_any_order(kinds in prop::collection::vec((0..4u8, 0..3u8), 1..8), turn in 0..8usize) {
             let mut changes = Vec::from_iter(kinds.iter().zip(1..).map(|((kind, name), at)| {
                 let (mut group, version) = (Group::default(), Version { at, tie: 1 });
                 match kind {

@@ -193,7 +193,6 @@ impl Pushgateway {
                 }
                 Err(error) => {
                     self.is_writing.store(false, SeqCst);
-                    // Without groups, one attempt per interval is enough once the node has started.
                     let has_groups = self.store.bytes.get() > 0;
                     if self.out_of_sync.set(has_groups.into()) == 0 && has_groups && written.is_some() {
                         tracing::warn!(

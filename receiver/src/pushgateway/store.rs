@@ -388,3 +388,88 @@ impl Store {
 fn is_droppable(group: &Group, horizon: Timestamp) -> bool {
     !group.is_live() && group.newest().at < horizon - HORIZON_MARGIN
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{super::group::Version, *};
+    use model::{
+        env::{
+            Rng,
+            memory::MemoryFs,
+            testing::{TestClock, TestSpawn},
+        },
+        label::Labels,
+    };
+
+    const NOW: Timestamp = 1_800_000_000_000;
+    const HOUR: i64 = 3_600_000;
+
+    struct Zero;
+
+    impl Rng for Zero {
+        fn next_u64(&self) -> u64 {
+            0
+        }
+    }
+
+    fn open(fs: &Arc<MemoryFs>) -> Arc<Store> {
+        let env = Env {
+            clock: TestClock::new(NOW),
+            rng: Arc::new(Zero),
+            fs: fs.clone(),
+            spawn: Arc::new(TestSpawn::Tokio),
+        };
+        Store::open("/pushgateway".into(), env, &mut Registry::default()).unwrap()
+    }
+
+    fn push(job: &str, at: Timestamp) -> Group {
+        let key = Labels::new([("job", job)]).unwrap();
+        Group {
+            pushed: Version { at, tie: 1 },
+            ..Group::empty(Tenant::default(), key)
+        }
+    }
+
+    #[tokio::test]
+    async fn an_acknowledged_change_survives_a_full_disk_and_a_power_loss() {
+        let fs = Arc::new(MemoryFs::new());
+        let store = open(&fs);
+        store.merge(push("a", NOW)).await.unwrap();
+        fs.set_capacity(Some(fs.used()));
+        assert!(store.merge(push("a", NOW + 1)).await.is_err());
+        assert_eq!(store.all()[0].group, push("a", NOW));
+        fs.set_capacity(None);
+        store.merge(push("a", NOW + 2)).await.unwrap();
+        for seed in 0..10 {
+            assert_eq!(open(&Arc::new(fs.power_loss(seed))).all()[0].group, push("a", NOW + 2));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_node_that_missed_a_dropped_tombstone_discards_its_copy() {
+        let disks = [(); 3].map(|()| Arc::new(MemoryFs::new()));
+        let [current, absent, standalone] = disks.each_ref().map(open);
+        let group = push("a", NOW - 3 * HOUR);
+        for (store, has_peers) in [(&current, true), (&absent, true), (&standalone, false)] {
+            store.merge(group.clone()).await.unwrap();
+            store.note_sync(NOW - 3 * HOUR, has_peers).await.unwrap();
+        }
+        let deleted = Version {
+            at: NOW - 2 * HOUR,
+            tie: 1,
+        };
+        current
+            .merge(Group {
+                deleted,
+                ..group.emptied()
+            })
+            .await
+            .unwrap();
+        current.note_sync(NOW, true).await.unwrap();
+        assert!(current.all().is_empty());
+        let (horizon, returned) = (open(&disks[0]).progress().horizon, open(&disks[1]));
+        returned.adopt(horizon).await.unwrap();
+        standalone.adopt(horizon).await.unwrap();
+        assert_eq!((returned.all().len(), standalone.all().len()), (0, 1));
+    }
+}
