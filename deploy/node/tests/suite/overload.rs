@@ -324,7 +324,7 @@ fn flood(target: &Server, processes: &[&Server], route: &str) {
         ("{tenant}", "noisy"),
         ("{name}", "path"),
         ("{change}", "limits"),
-        ("{*key}", "batch"),
+        ("{*key}", "YmF0Y2g"),
         ("{namespace}", "space"),
         ("{group}", "group"),
         ("{file}", "index.html"),
@@ -421,7 +421,8 @@ fn no_route_takes_a_process_beyond_its_memory_limit() {
     for (permission, routes) in rows {
         for route in routes {
             flood(&node, &[&node], route);
-            if permission == Permission::Read {
+            // Only receivers have Pushgateway groups.
+            if permission == Permission::Read && *route != receiver::pushgateway::LIST_PATH {
                 flood(&querier, &[&querier, &node], route);
             }
         }
