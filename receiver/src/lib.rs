@@ -16,10 +16,13 @@ pub mod series;
 pub mod ring;
 mod decode;
 pub mod replicate;
+pub mod deltas;
+mod resources;
 mod write;
 pub mod api;
 pub mod pushgateway;
 
+pub use resources::MERGED_RESOURCES;
 pub use settings::{LabelLimits, ReceiverSettings};
 pub use write::protocol::Protocol;
 pub use write::response::WriteAnswer;

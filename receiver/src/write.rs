@@ -11,6 +11,7 @@ pub(crate) mod response;
 mod scratch;
 mod throttle;
 mod buffered;
+mod otlp;
 
 use crate::{
     decode::{
@@ -18,9 +19,11 @@ use crate::{
         headers::{self, Refusal, Version},
         v1, v2,
     },
+    deltas::Totals,
     limits::{Allowance, LimitMetrics, LimitSource, TenantLimits, TooMuch},
     metrics::{KindLabel, Metrics, ReasonLabel, RequestLabels},
     rejections::RejectionLog,
+    resources::{MERGED_RESOURCES, Resources},
     senders::{Failure, Observation, REFUSED, Senders, UNAVAILABLE},
     series::{
         cache::{Resolver, Routes},
@@ -30,7 +33,7 @@ use crate::{
 };
 use budget::{Budget, Overload, Reservation};
 use bytes::Bytes;
-use formats::otlp;
+use formats::otlp::Options;
 use futures::FutureExt as _;
 use http::{HeaderMap, StatusCode};
 use model::env::Env;
@@ -74,9 +77,10 @@ pub struct Receiver {
     push: Arc<dyn Push>,
     limits: Arc<TenantLimits>,
     shaping: RwLock<Option<Arc<Shaping>>>,
-    otlp: RwLock<Arc<otlp::Options>>,
+    otlp: RwLock<Arc<Options>>,
     created: RwLock<formats::text::prometheus::Created>,
-    deltas: otlp::Accumulator,
+    totals: Arc<Totals>,
+    resources: Resources,
     log: RejectionLog,
     senders: Arc<Senders>,
     pool: ScratchPool,
@@ -105,6 +109,10 @@ pub struct Ingested {
     pub answer: WriteAnswer,
     /// The OTLP data points that are not stored completely.
     pub rejected_points: u64,
+    /// Whether that is all of them.
+    pub(crate) is_all_rejected: bool,
+    /// What an OTLP sender should know about samples that were stored.
+    pub(crate) warning: Option<String>,
 }
 
 /// Why a request ends early.
@@ -136,9 +144,8 @@ impl From<CompressionError> for Stop {
     fn from(error: CompressionError) -> Self {
         let status = match error {
             CompressionError::WrongEncoding(_) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            CompressionError::TooLarge { .. } | CompressionError::Corrupt { .. } | CompressionError::SnappyFramed => {
-                StatusCode::BAD_REQUEST
-            }
+            CompressionError::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
+            CompressionError::Corrupt { .. } | CompressionError::SnappyFramed => StatusCode::BAD_REQUEST,
         };
         Stop::Refused(status, error.to_string())
     }
@@ -156,12 +163,13 @@ impl Receiver {
             budget: Arc::new(Budget::new(settings.in_flight_bytes_max, env.memory())),
             metrics: Metrics::new(registry),
             resolver: Resolver::new(&*env.rng, settings.spellings_max, settings.tenants_max).charged_to(env.memory()),
+            totals: Arc::new(Totals::new(env.clone(), push.clone())),
             push,
             limits,
             shaping: RwLock::default(),
             otlp: RwLock::default(),
             created: RwLock::default(),
-            deltas: otlp::Accumulator::within(env.memory()),
+            resources: Resources::default(),
             log: RejectionLog::default(),
             senders: Arc::new(Senders::new(env.memory())),
             throttle: Throttle::default(),
@@ -182,12 +190,13 @@ impl Receiver {
             metrics: self.metrics.clone(),
             resolver: Resolver::new(&*self.env.rng, settings.spellings_max, settings.tenants_max)
                 .charged_to(self.env.memory()),
+            totals: Arc::new(Totals::new(self.env.clone(), push.clone())),
             push,
             limits: Arc::default(),
             shaping: RwLock::default(),
             otlp: RwLock::default(),
             created: RwLock::default(),
-            deltas: otlp::Accumulator::default(),
+            resources: Resources::default(),
             log: RejectionLog::default(),
             senders: Arc::clone(&self.senders),
             throttle: Throttle::default(),
@@ -221,7 +230,7 @@ impl Receiver {
     }
 
     /// Translates OTLP by these options from now on.
-    pub fn translate_otlp_by(&self, options: otlp::Options) {
+    pub fn translate_otlp_by(&self, options: Options) {
         *self.otlp.write() = Arc::new(options);
         self.resolver.forget();
     }
@@ -276,6 +285,7 @@ impl Receiver {
         };
         let answer = self
             .answer(result, &tally)
+            .in_terms_of(protocol)
             .understood_by(&request.headers)
             .with_written(*version.as_ref().unwrap_or(&Version::V1), tally.told());
         let name = version.map_or("unknown", |version| protocol.name(version));
@@ -293,6 +303,8 @@ impl Receiver {
         Ingested {
             answer,
             rejected_points,
+            is_all_rejected: rejected_points > 0 && rejected_points >= tally.points,
+            warning: tally.warning,
         }
     }
 
@@ -305,7 +317,10 @@ impl Receiver {
         answer: WriteAnswer,
     ) -> WriteAnswer {
         let version = protocol.version(headers).unwrap_or(Version::V1);
-        let answer = answer.understood_by(headers).with_written(version, Written::default());
+        let answer = answer
+            .in_terms_of(protocol)
+            .understood_by(headers)
+            .with_written(version, Written::default());
         self.observe(protocol.name(version), &answer, &Tally::default());
         self.track(
             (peer, headers, None),
@@ -355,7 +370,12 @@ impl Receiver {
             symbols,
             slice,
         } = &mut scratch.inner;
-        let body = self.decompress(encoding, &request.body, decompressor, &mut reservation)?;
+        let explain = |stop, body| match protocol {
+            Protocol::RemoteWrite => otlp::explain_misdirected(stop, body),
+            _ => stop,
+        };
+        let body = self.decompress(encoding, &request.body, decompressor, &mut reservation);
+        let body = body.map_err(|stop| explain(stop, &request.body))?;
         symbols.clear();
         if version == Version::V2 {
             let resolver = &self.resolver;
@@ -373,10 +393,8 @@ impl Receiver {
             options = self.otlp.read().clone();
             let context = protocol::Context {
                 headers: &request.headers,
-                tenant: &tenant,
                 received,
                 options: &options,
-                deltas: &self.deltas,
                 decoded_bytes_max: self.settings.decoded_bytes_max,
             };
             self.reserve(&mut reservation, body.len() + protocol.opening_bytes(body.len()))?;
@@ -414,7 +432,8 @@ impl Receiver {
         tally.rejections.explain(&*self.push);
         self.log.note(&tally.rejections, &tenant, self.env.clock.monotonic());
         (tally.tenant, tally.received) = (Some(tenant), received);
-        stored?;
+        stored.map_err(|stop| explain(stop, body))?;
+        self.finish_otlp(&request, tally);
         if tally.counts.own_fields == 0 && tally.counts.foreign_fields > 0 {
             return Err(other_version(version));
         }
@@ -426,7 +445,7 @@ impl Receiver {
         if let Some(max) = allowance.body_bytes_max.filter(|max| body_bytes > *max) {
             self.metrics.count_limited("request_bytes");
             let text = format!("the request exceeds the tenant's limit of {max} bytes; send smaller requests");
-            return Err(Stop::Refused(StatusCode::BAD_REQUEST, text));
+            return Err(Stop::Refused(StatusCode::PAYLOAD_TOO_LARGE, text));
         }
         let now = self.env.clock.monotonic();
         self.limits.may_send(tenant, allowance, now).map_err(|too_much| {
@@ -509,7 +528,7 @@ impl Receiver {
             if let Some(max) = max.filter(|max| found > *max) {
                 self.metrics.count_limited(limit);
                 let text = format!("the request exceeds the tenant's limit of {max} {what}; send smaller requests");
-                return Err(Stop::Refused(StatusCode::BAD_REQUEST, text));
+                return Err(Stop::Refused(StatusCode::PAYLOAD_TOO_LARGE, text));
             }
         }
         Ok(())
@@ -539,7 +558,7 @@ impl Receiver {
             parts.push((slice, routes));
         }
         // At the same time, so that they share an fsync.
-        let pushes = parts.iter().map(|(slice, _)| self.push.push(&slice.batch, received));
+        let pushes = parts.iter().map(|(slice, _)| self.push_batch(slice, request, received));
         let outcomes = futures::future::join_all(pushes).await;
         for ((slice, routes), outcome) in parts.iter().zip(outcomes) {
             self.settle(slice, outcome?, received, request, routes, tally).await?;
@@ -559,7 +578,7 @@ impl Receiver {
         if slice.batch.series.is_empty() && slice.batch.metadata.is_empty() {
             return Ok(());
         }
-        let pushed = self.push.push(&slice.batch, received);
+        let pushed = self.push_batch(slice, request, received);
         let outcome = pushed.instrument(trace_span!(target: "spans", "commit")).await?;
         self.settle(slice, outcome, received, request, routes, tally).await
     }
@@ -576,6 +595,7 @@ impl Receiver {
     ) -> Result<(), Stop> {
         tally.settle(slice, &outcome, request);
         self.learn(slice, &outcome, routes);
+        self.note_resources(slice, &outcome, request, received);
         if outcome.unknown.is_empty() {
             return Ok(());
         }
@@ -587,7 +607,7 @@ impl Receiver {
                 let text = "the tenant rules changed during the request; retry it";
                 return Err(Stop::Unavailable(text.to_owned(), OVERLOAD_RETRY_AFTER));
             }
-            let outcome = self.push.push(&again.batch, received).await?;
+            let outcome = self.push_batch(&again, request, received).await?;
             if !outcome.unknown.is_empty() {
                 let text = "internal error: the ingester did not recognise series that were sent with their labels";
                 return Err(Stop::Unavailable(text.to_owned(), OVERLOAD_RETRY_AFTER));
@@ -640,7 +660,7 @@ impl Receiver {
     fn out_of_memory(&self, overload: Overload) -> Stop {
         self.metrics.overloads.inc();
         match overload {
-            Overload::TooLarge { .. } => Stop::Refused(StatusCode::BAD_REQUEST, overload.to_string()),
+            Overload::TooLarge { .. } => Stop::Refused(StatusCode::PAYLOAD_TOO_LARGE, overload.to_string()),
             _ => Stop::Unavailable(format!("overloaded: {overload}; retry later"), OVERLOAD_RETRY_AFTER),
         }
     }
@@ -674,7 +694,10 @@ impl Receiver {
             }
         };
         let failure = match answer.status {
-            StatusCode::NO_CONTENT => None,
+            StatusCode::NO_CONTENT => tally
+                .warning
+                .as_deref()
+                .map(|text| Failure::Request(MERGED_RESOURCES, text)),
             StatusCode::SERVICE_UNAVAILABLE => Some(Failure::Request(UNAVAILABLE, &answer.body)),
             _ if answer.is_partial => Some(Failure::Samples(&tally.rejections)),
             _ => Some(Failure::Request(REFUSED, &answer.body)),

@@ -181,12 +181,13 @@ pub async fn assemble_on_bucket(
     let service = build.store_service(&local, &reading, membership.as_ref(), is_ready);
     build.start_compactor(&local)?;
     let mut router = blocks::routes(local.bucket.clone(), settings.compactor(&build.env)?, &build.env);
-    let mut receiver = None;
+    let (mut receiver, mut deltas) = (None, Router::new());
     if let Some(membership) = &membership {
         let taking = build.receiver(membership)?;
         router = router.merge(build.open_pushgateway(&local, membership, &taking)?);
         router = router.merge(receive::routes(&taking, build.pushgateway.as_ref()));
         router = router.merge(membership::member::http::routes(membership.clone()));
+        deltas = build.connect_deltas(&local, membership, &taking);
         receiver = Some(taking);
     }
     router = router.merge(build.views(&local, &reading, membership.as_ref(), receiver.as_ref()));
@@ -208,7 +209,7 @@ pub async fn assemble_on_bucket(
     let ready = background::follow_writes(ready, writes, &build.env, build.stop.clone());
     let mut assembly = build.finish(router, service, local, membership.clone(), receiver, ready)?;
     let views = reading.cluster.clone().routes(role == Role::Query);
-    let services = assembly.services.into_axum_router().merge(views);
+    let services = assembly.services.into_axum_router().merge(views).merge(deltas);
     assembly.services = match membership {
         Some(membership) => membership.identify(services).into(),
         None => services.into(),

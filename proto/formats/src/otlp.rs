@@ -6,6 +6,7 @@
 mod options;
 mod names;
 mod attributes;
+mod source;
 mod point;
 mod index;
 mod histogram;
@@ -16,8 +17,10 @@ pub mod json;
 pub mod response;
 
 pub use delta::Accumulator;
+pub use index::is_export;
 pub use opentelemetry_proto::{tonic as messages, transform};
 pub use options::{Delta, Options, Promoted};
 pub use prost::Message;
+pub use source::Fingerprint;
 pub use walk::Document;
 pub(crate) use {labels::TARGET_INFO, walk::Cursor};

@@ -4,7 +4,7 @@
 use super::{
     identity::Verified,
     raw::{Answering, Raw, unary},
-    unary::Answerer,
+    unary::{Answerer, UnaryClient},
 };
 use axum::{Router, routing::post};
 use bytes::Bytes;
@@ -28,6 +28,11 @@ pub enum InspectError {
 
 /// The route that passes each payload to `handler`.
 pub fn routes(handler: Answerer) -> Router {
+    route(PATH, handler)
+}
+
+/// The same for another method, which [`UnaryClient::call`](super::unary::UnaryClient::call) reaches.
+pub fn route(path: &'static str, handler: Answerer) -> Router {
     let serve = async move |request: http::Request<axum::body::Body>| {
         let handle = Box::new(move |payload| -> Answering {
             let response = handler(payload);
@@ -35,14 +40,31 @@ pub fn routes(handler: Answerer) -> Router {
         });
         unary(request.map(Body::new), MESSAGE_BYTES_MAX, handle).await
     };
-    Router::new().route(PATH, post(serve))
+    Router::new().route(path, post(serve))
 }
 
 pub(crate) async fn call(channel: Verified, payload: Bytes) -> Result<Bytes, InspectError> {
+    call_path(channel, PATH, payload).await
+}
+
+impl UnaryClient {
+    /// Calls a method of [`route`] at `address`. The caller sets the timeout by dropping the future.
+    pub async fn call(&self, address: &str, path: &'static str, payload: Bytes) -> Result<Bytes, InspectError> {
+        let channel = self.channel(address);
+        call_path(
+            channel.map_err(|error| InspectError::Failed(error.to_string()))?,
+            path,
+            payload,
+        )
+        .await
+    }
+}
+
+async fn call_path(channel: Verified, path: &'static str, payload: Bytes) -> Result<Bytes, InspectError> {
     let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let ready = grpc.ready().await;
     ready.map_err(|error| InspectError::Failed(super::causes(&error)))?;
-    let response = grpc.unary(Request::new(payload), PathAndQuery::from_static(PATH), Raw);
+    let response = grpc.unary(Request::new(payload), PathAndQuery::from_static(path), Raw);
     match response.await {
         Ok(response) => Ok(response.into_inner()),
         Err(status) if status.code() == Code::Unimplemented => Err(InspectError::Unsupported),

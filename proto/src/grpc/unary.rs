@@ -89,7 +89,7 @@ impl UnaryClient {
         }
     }
 
-    fn channel(&self, address: &str) -> Result<Verified, AskError> {
+    pub(super) fn channel(&self, address: &str) -> Result<Verified, AskError> {
         let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());

@@ -15,6 +15,7 @@ pub mod readers;
 pub mod admin;
 pub mod deletions;
 pub mod limits;
+pub mod deltas;
 pub mod pushgateway;
 
 pub use member::Membership;

@@ -212,7 +212,7 @@ fn declared_len(headers: &HeaderMap) -> Option<usize> {
 async fn too_large(body: Body, limit: usize) -> WriteAnswer {
     throw_away(body).await;
     let text = format!("the request body exceeds the limit of {limit} bytes; send smaller requests");
-    WriteAnswer::refused(StatusCode::BAD_REQUEST, text)
+    WriteAnswer::refused(StatusCode::PAYLOAD_TOO_LARGE, text)
 }
 
 /// Reads the rest of a body, within bounds: who is still sending when the connection ends never sees the answer.

@@ -15,6 +15,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
+use base64::{Engine as _, prelude::BASE64_STANDARD_NO_PAD};
 use bytes::Bytes;
 use formats::otlp::response;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -39,8 +40,9 @@ const PROTOBUF: &str = "application/x-protobuf";
 const JSON: &str = "application/json";
 const GRPC: &str = "application/grpc";
 
-/// gRPC status codes. Senders retry only the last.
+/// gRPC status codes. Senders retry the last, and `RESOURCE_EXHAUSTED` only with a `RetryInfo`.
 const INVALID_ARGUMENT: u8 = 3;
+const RESOURCE_EXHAUSTED: u8 = 8;
 const UNIMPLEMENTED: u8 = 12;
 const UNAVAILABLE: u8 = 14;
 
@@ -60,7 +62,11 @@ async fn http(State(receiver): State<Arc<Receiver>>, request: Request) -> Respon
     let media_type = media_type(request.headers());
     let is_json = media_type == JSON;
     let protocol = if is_json { Protocol::OtlpJson } else { Protocol::Otlp };
-    let result = export(&receiver, protocol, request, |_| match &*media_type {
+    let result = export(&receiver, protocol, request, |request| match &*media_type {
+        _ if request.headers.contains_key("x-prometheus-remote-write-version") => {
+            let text = "the request is remote write, not OTLP; send it to /api/v1/write";
+            Err((StatusCode::BAD_REQUEST, text.to_owned()))
+        }
         JSON | PROTOBUF | "application/protobuf" => Ok(()),
         other => {
             let text = format!("content type {other:?} is not supported; OTLP is {PROTOBUF} or {JSON}");
@@ -73,7 +79,7 @@ async fn http(State(receiver): State<Arc<Receiver>>, request: Request) -> Respon
         // The sender may understand neither form.
         Err(answer) if answer.status == StatusCode::UNSUPPORTED_MEDIA_TYPE => answer.into_response(),
         Err(answer) => {
-            let status = response::failure(grpc_code(&answer), answer.body.trim_end(), is_json);
+            let status = status(&answer, answer.body.trim_end(), is_json);
             (answer.status, answer.headers, content_type, status).into_response()
         }
     }
@@ -92,14 +98,20 @@ async fn grpc(State(receiver): State<Arc<Receiver>>, request: Request) -> Respon
         }
         Err(answer) => {
             trailers.insert("grpc-status", HeaderValue::from(u16::from(grpc_code(&answer))));
-            trailers.insert("grpc-message", grpc_message(answer.body.trim_end()));
+            let text = answer.body.trim_end();
+            let text = &text[..text.floor_char_boundary(GRPC_MESSAGE_BYTES_MAX)];
+            trailers.insert("grpc-message", grpc_message(text));
+            if answer.headers.contains_key(header::RETRY_AFTER) {
+                let details = BASE64_STANDARD_NO_PAD.encode(status(&answer, text, false));
+                trailers.insert("grpc-status-details-bin", details.try_into().expect("base64 is ASCII"));
+            }
             (headers, trailers, Body::empty()).into_response()
         }
     }
 }
 
 /// Reads a request, lets `prepare` check and adapt it, and stores it. Rejected points are a partial success, with their
-/// number and a message.
+/// number and a message, unless all were rejected: SDKs do not report a partial success.
 async fn export(
     receiver: &Receiver,
     protocol: Protocol<'_>,
@@ -114,12 +126,24 @@ async fn export(
         return Err(receiver.answer_unread(peer, protocol, &request.headers, WriteAnswer::refused(status, text)));
     }
     let Ingested {
-        answer,
+        mut answer,
         rejected_points,
+        is_all_rejected,
+        warning,
     } = receiver.ingest_from(peer, protocol, &request).await;
-    match answer.status.is_success() || answer.is_partial {
+    answer.body.extend(warning);
+    match answer.status.is_success() || (answer.is_partial && !is_all_rejected) {
         true => Ok((rejected_points, answer.body.trim_end().to_owned())),
         false => Err(answer),
+    }
+}
+
+/// The `google.rpc.Status` of a failure.
+fn status(answer: &WriteAnswer, text: &str, as_json: bool) -> Vec<u8> {
+    let retry_after = answer.headers.get(header::RETRY_AFTER);
+    match retry_after.and_then(|value| value.to_str().ok()?.parse().ok()) {
+        Some(seconds) => response::retryable_failure(grpc_code(answer), text, seconds, as_json),
+        None => response::failure(grpc_code(answer), text, as_json),
     }
 }
 
@@ -154,13 +178,14 @@ fn grpc_code(answer: &WriteAnswer) -> u8 {
     match answer.status {
         StatusCode::SERVICE_UNAVAILABLE => UNAVAILABLE,
         StatusCode::UNSUPPORTED_MEDIA_TYPE => UNIMPLEMENTED,
+        StatusCode::PAYLOAD_TOO_LARGE => RESOURCE_EXHAUSTED,
         _ => INVALID_ARGUMENT,
     }
 }
 
 fn grpc_message(text: &str) -> HeaderValue {
     let mut encoded = String::new();
-    for byte in text[..text.floor_char_boundary(GRPC_MESSAGE_BYTES_MAX)].bytes() {
+    for byte in text.bytes() {
         match byte {
             b' '..=b'~' if byte != b'%' => encoded.push(byte.into()),
             _ => drop(write!(encoded, "%{byte:02X}")),

@@ -125,7 +125,7 @@ impl Sink for SliceSink<'_> {
 }
 
 impl Origin {
-    pub(super) fn locator(&self) -> Locator {
+    pub(crate) fn locator(&self) -> Locator {
         Locator {
             offset: self.start,
             detail: self.len,

@@ -29,6 +29,10 @@ pub(crate) struct Tally {
     pub(crate) last_sample: Option<Timestamp>,
     /// When it arrived.
     pub(crate) received: Timestamp,
+    /// Its OTLP data points.
+    pub(crate) points: u64,
+    /// What the sender should know although its samples are stored.
+    pub(crate) warning: Option<String>,
 }
 
 impl Tally {

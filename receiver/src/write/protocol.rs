@@ -6,7 +6,7 @@ use formats::{
     text::{influx, prometheus},
 };
 use http::{HeaderMap, header};
-use model::{tenant::Tenant, time::Timestamp};
+use model::time::Timestamp;
 use proto::compression::Encoding;
 
 /// The protocol of a request body.
@@ -34,10 +34,8 @@ pub enum Protocol<'a> {
 /// What a decoder needs besides the body.
 pub(super) struct Context<'a> {
     pub(super) headers: &'a HeaderMap,
-    pub(super) tenant: &'a Tenant,
     pub(super) received: Timestamp,
     pub(super) options: &'a otlp::Options,
-    pub(super) deltas: &'a otlp::Accumulator,
     pub(super) decoded_bytes_max: usize,
 }
 
@@ -88,7 +86,7 @@ impl Protocol<'_> {
     ) -> Result<(Option<Document<'a>>, usize), String> {
         let now = context.received;
         let otlp = |body, more: usize| {
-            let document = otlp::Document::new(body, context.options, context.deltas, context.tenant.clone(), now)?;
+            let document = otlp::Document::with_deltas(body, context.options, now)?;
             let bytes = document.bytes() + more;
             Ok((Some(Document::Otlp(Box::new(document))), bytes))
         };
@@ -97,6 +95,9 @@ impl Protocol<'_> {
             Self::Otlp => otlp(body, 0),
             Self::OtlpJson => {
                 otlp::json::transcode(body, transcoded, context.decoded_bytes_max)?;
+                if transcoded.is_empty() {
+                    check_json_keys(body)?;
+                }
                 otlp(transcoded, transcoded.len())
             }
             Self::Text { query } => {
@@ -105,6 +106,22 @@ impl Protocol<'_> {
             }
             Self::Influx { query } => Ok((Some(Document::Influx(influx::Document::new(body, query, now)?)), 0)),
         }
+    }
+}
+
+/// Refuses a JSON object that has keys, but not that of OTLP metrics.
+fn check_json_keys(body: &[u8]) -> Result<(), String> {
+    /// The keys are skipped, so a large object needs no memory.
+    #[derive(serde::Deserialize)]
+    struct Export {
+        #[serde(rename = "resourceMetrics", alias = "resource_metrics")]
+        _metrics: serde::de::IgnoredAny,
+    }
+    match body.contains(&b':') && serde_json::from_slice::<Export>(body).is_err() {
+        true => {
+            Err("the body is not OTLP metrics: it has no resourceMetrics; logs and traces are not accepted".to_owned())
+        }
+        false => Ok(()),
     }
 }
 

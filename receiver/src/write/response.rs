@@ -1,10 +1,10 @@
 //! Responses to writes. Senders keep, drop or retry data by the status code.
 //!
 //! 204: all stored. 400: some samples can never be accepted, and the rest are stored (409 for vmagent with zstd). 415:
-//! unsupported encoding or message type. 503 with `Retry-After`: retry. Other codes are avoided, because some senders
-//! drop data on them and others retry for ever.
+//! unsupported encoding or message type. 503 with `Retry-After`: retry. 413, except for remote write: too large. Other
+//! codes are avoided, because some senders drop data on them and others retry for ever.
 
-use super::outcome::Written;
+use super::{outcome::Written, protocol::Protocol};
 use crate::decode::headers::{Version, gives_up_zstd};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use model::env::Rng;
@@ -69,6 +69,15 @@ impl WriteAnswer {
         let seconds = least + rng.next_u64() % (least + 1);
         answer.headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
         answer
+    }
+
+    /// Remote write has no 413: some of its senders retry it for ever.
+    #[inline]
+    pub(crate) fn in_terms_of(mut self, protocol: Protocol<'_>) -> Self {
+        if self.status == StatusCode::PAYLOAD_TOO_LARGE && protocol == Protocol::RemoteWrite {
+            self.status = StatusCode::BAD_REQUEST;
+        }
+        self
     }
 
     /// Puts another code in the place of 400 for who would misunderstand it.

@@ -148,12 +148,24 @@ impl Build<'_> {
         Ok(self.pushgateway.insert(gateway).list_route())
     }
 
+    /// Coordinates the totals of OTLP deltas with the ring, and returns the gRPC routes for that.
+    pub(super) fn connect_deltas(&self, local: &Local, membership: &Arc<Membership>, receiver: &Receiver) -> Router {
+        let Some(ingester) = local.ingester.clone() else {
+            return Router::new();
+        };
+        let bucket = local.gateway.clone().map(|gateway| gateway as _);
+        let parts = (membership.clone(), ingester, bucket);
+        membership::deltas::connect(receiver.totals(), parts, self.security.clone(), self.env.clone())
+    }
+
     /// What takes samples.
     pub(super) fn receiver(&mut self, membership: &Arc<Membership>) -> anyhow::Result<Arc<Receiver>> {
         let sink = membership.replicator.clone();
         let settings = translate::receiver(self.settings, &self.env);
         let receiver = Receiver::new(self.env.clone(), settings, sink, &mut self.registry);
-        receiver.translate_otlp_by(self.settings.otlp.options(&self.settings.enable_feature)?);
+        let mut options = self.settings.otlp.options(&self.settings.enable_feature)?;
+        options.lookback = self.settings.query_lookback_delta;
+        receiver.translate_otlp_by(options);
         if let Some(keeps_series) = translate::created_series(self.settings) {
             receiver.read_created_as_starts(keeps_series);
         }

@@ -47,6 +47,10 @@ pub struct OtlpSettings {
     #[arg(long = "otlp.keep-identifying-resource-attributes", env = "NARTHEX_OTLP_KEEP_IDENTIFYING_RESOURCE_ATTRIBUTES", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = ArgAction::Set)]
     pub otlp_keep_identifying_resource_attributes: bool,
 
+    /// Use the resource attribute host.name as the label instance where service.instance.id is missing
+    #[arg(long = "otlp.host-name-as-instance", env = "NARTHEX_OTLP_HOST_NAME_AS_INSTANCE", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = ArgAction::Set)]
+    pub otlp_host_name_as_instance: bool,
+
     /// Store explicit-bucket histograms as native histograms with custom buckets
     #[arg(long = "otlp.convert-histograms-to-nhcb", env = "NARTHEX_OTLP_CONVERT_HISTOGRAMS_TO_NHCB", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = ArgAction::Set)]
     pub otlp_convert_histograms_to_nhcb: bool,
@@ -104,6 +108,7 @@ impl OtlpSettings {
         };
         options.keep_identifying_attributes = self.otlp_keep_identifying_resource_attributes;
         options.histograms_to_nhcb = self.otlp_convert_histograms_to_nhcb;
+        options.host_as_instance = self.otlp_host_name_as_instance;
         options.promote_scope = self.otlp_promote_scope_metadata;
         options.prefix_underscore_labels = self.otlp_label_name_underscore_sanitization;
         options.preserve_underscores = self.otlp_label_name_preserve_multiple_underscores;

@@ -1,4 +1,5 @@
-//! Converts delta temporality to running totals.
+//! Converts delta temporality to running totals in memory, for programs that use [`Document::new`](super::Document::new).
+//! The receiver keeps its totals in the ring instead.
 //!
 //! A delta is added once: a point with the timestamp of the one before it is a retry, and yields the same total.
 

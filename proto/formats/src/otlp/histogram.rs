@@ -9,7 +9,7 @@ use model::{
 const SCALE_MIN: i32 = -4;
 const SCALE_MAX: i32 = 8;
 
-/// Prometheus gives every OTLP histogram this zero bucket.
+/// The zero bucket of a histogram that states none, as in Prometheus.
 const ZERO_THRESHOLD: f64 = 1e-128;
 
 /// An exponential histogram. Buckets of a scale above 8 are merged.
@@ -17,13 +17,19 @@ pub(super) fn exponential(point: &Point) -> Result<Histogram, String> {
     if point.scale < SCALE_MIN {
         return Err(format!("scale {} is below the minimum of {SCALE_MIN}", point.scale));
     }
+    if !(0.0..f64::INFINITY).contains(&point.zero_threshold) {
+        return Err(format!(
+            "the zero threshold {} is negative or not finite",
+            point.zero_threshold
+        ));
+    }
     let schema = point.scale.min(SCALE_MAX);
     let shift = (point.scale - schema).min(63);
     let (positive_spans, positive_buckets) = side(&point.positive, shift)?;
     let (negative_spans, negative_buckets) = side(&point.negative, shift)?;
     let histogram = Histogram {
         schema,
-        zero_threshold: ZERO_THRESHOLD,
+        zero_threshold: point.zero_threshold.max(ZERO_THRESHOLD),
         zero_count: point.zero_count as f64,
         positive_spans,
         positive_buckets,

@@ -2,7 +2,10 @@
 //!
 //! Protobuf fields come in any order, so the temporality may follow the points, and the resource its metrics.
 
-use super::point::{Kind, bytes, varint};
+use super::{
+    point::{Kind, bytes, varint},
+    source::resource_hash,
+};
 use proto::protobuf::{Fault, Reader, WireError};
 
 /// Metrics of one request that have data points.
@@ -37,6 +40,7 @@ impl Span {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Metric {
     pub(super) resource: Span,
+    pub(super) resource_hash: u32,
     pub(super) scope: Span,
     pub(super) schema_url: Span,
     pub(super) name: Span,
@@ -63,6 +67,21 @@ pub(super) fn metrics(body: &[u8]) -> Result<Vec<Metric>, WireError> {
     Ok(metrics)
 }
 
+/// Whether `body` is an `ExportMetricsServiceRequest` with data points.
+pub fn is_export(body: &[u8]) -> bool {
+    metrics(body).is_ok_and(|metrics| !metrics.is_empty())
+}
+
+/// Whether `body` has fields, but none of an `ExportMetricsServiceRequest`.
+pub(super) fn is_other_message(body: &[u8]) -> bool {
+    let mut has_own = false;
+    let read = super::attributes::for_each_field(body, 1, |_| {
+        has_own = true;
+        Ok(())
+    });
+    read.is_ok() && !body.is_empty() && !has_own
+}
+
 /// Protobuf merges the occurrences of a singular message. No encoder writes several, and keeping one would lose data.
 fn set_once(span: &mut Option<Span>, field: u32, value: Span) -> Result<(), Fault> {
     match span.replace(value) {
@@ -80,8 +99,10 @@ fn resource_metrics(message: &[u8], body: &[u8], metrics: &mut Vec<Metric>) -> R
             _ => reader.skip(tag)?,
         }
     }
+    let resource = resource.unwrap_or_default();
+    let hash = resource_hash(resource.get(body));
     for metric in &mut metrics[first..] {
-        metric.resource = resource.unwrap_or_default();
+        (metric.resource, metric.resource_hash) = (resource, hash);
     }
     Ok(())
 }
@@ -126,6 +147,7 @@ fn metric(message: &[u8], body: &[u8]) -> Result<Option<Metric>, Fault> {
     let [name, description, unit] = texts;
     let mut metric = Metric {
         resource: none,
+        resource_hash: 0,
         scope: none,
         schema_url: none,
         name,

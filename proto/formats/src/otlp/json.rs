@@ -109,6 +109,7 @@ static EXPONENTIAL_POINT: Schema = Schema(&[
     ("negative", 9, Message(&BUCKETS)),
     ("flags", 10, Uint),
     ("exemplars", 11, Repeated(&Message(&EXEMPLAR))),
+    ("zeroThreshold", 14, Double),
 ]);
 static BUCKETS: Schema = Schema(&[("offset", 1, Sint32), ("bucketCounts", 2, Repeated(&Uint))]);
 static SUMMARY_POINT: Schema = Schema(&[

@@ -27,6 +27,7 @@ pub(crate) const TARGET_INFO: u32 = u32::MAX;
 const SERVICE_NAME: &str = "service.name";
 const SERVICE_NAMESPACE: &str = "service.namespace";
 const SERVICE_INSTANCE: &str = "service.instance.id";
+pub(super) const HOST_NAME: &str = "host.name";
 pub(super) const IDENTIFYING: [&str; 3] = [SERVICE_NAME, SERVICE_NAMESPACE, SERVICE_INSTANCE];
 
 /// Bytes of a metric's name or unit.
@@ -194,7 +195,9 @@ fn resource(attributes: &Attributes, options: &Options) -> Result<Resource, Stri
         Some(namespace) => format!("{namespace}/{name}"),
         None => name.clone(),
     });
-    let identity = [("job", job), ("instance", get(SERVICE_INSTANCE).cloned())].into_iter();
+    let host = get(HOST_NAME).filter(|_| options.host_as_instance);
+    let instance = get(SERVICE_INSTANCE).filter(|id| !id.is_empty()).or(host);
+    let identity = [("job", job), ("instance", instance.cloned())].into_iter();
     let identity = identity.filter_map(|(name, value)| Some((name.to_owned(), value.filter(|text| !text.is_empty())?)));
     let mut promoted = BTreeMap::new();
     for (name, value) in attributes.iter().filter(|(name, _)| options.promoted.contains(name)) {

@@ -1,6 +1,6 @@
 //! How OTLP is translated. The defaults are those of Prometheus.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 /// The counterpart of the `otlp` section of Prometheus's configuration.
 #[derive(Debug, Clone)]
@@ -24,6 +24,10 @@ pub struct Options {
     pub preserve_underscores: bool,
     /// What happens to metrics with delta temporality.
     pub delta: Delta,
+    /// Use `host.name` as `instance` where `service.instance.id` is missing.
+    pub host_as_instance: bool,
+    /// The lookback delta of queries, within which every point finds a sample of `target_info`.
+    pub lookback: Duration,
 }
 
 impl Default for Options {
@@ -38,6 +42,8 @@ impl Default for Options {
             prefix_underscore_labels: true,
             preserve_underscores: true,
             delta: Delta::Reject,
+            host_as_instance: false,
+            lookback: Duration::from_secs(300),
         }
     }
 }
@@ -67,6 +73,6 @@ pub enum Delta {
     Reject,
     /// Store each delta as it is.
     Native,
-    /// Store running totals, which this process keeps in memory.
+    /// Store running totals.
     Cumulative,
 }

@@ -74,6 +74,7 @@ pub(super) struct Point {
     pub(super) quantile_values: Vec<f64>,
     pub(super) scale: i32,
     pub(super) zero_count: u64,
+    pub(super) zero_threshold: f64,
     pub(super) positive: Buckets,
     pub(super) negative: Buckets,
     /// Whether a list was cut at [`BUCKETS_MAX`].
@@ -126,7 +127,7 @@ impl Point {
         (self.start_nanos, self.time_nanos, self.value) = (0, 0, None);
         (self.is_stale, self.has_exemplars, self.is_truncated) = (false, false, false);
         if !matches!(kind, Kind::Gauge | Kind::Sum) {
-            (self.count, self.scale, self.zero_count) = (0, 0, 0);
+            (self.count, self.scale, self.zero_count, self.zero_threshold) = (0, 0, 0, 0.0);
             self.bounds.clear();
             self.bucket_counts.clear();
             self.quantile_values.clear();
@@ -154,6 +155,7 @@ impl Point {
             })?,
             (Exponential, 6) => self.scale = sint32(tag, reader)?,
             (Exponential, 7) => self.zero_count = fixed64(tag, reader)?,
+            (Exponential, 14) => self.zero_threshold = double(tag, reader)?,
             (Exponential, 8) => self.positive.read(bytes(tag, reader)?, truncated)?,
             (Exponential, 9) => self.negative.read(bytes(tag, reader)?, truncated)?,
             (Summary, 6) => {

@@ -23,6 +23,25 @@ pub fn success(rejected_points: u64, message: &str, as_json: bool) -> Vec<u8> {
     ExportMetricsServiceResponse { partial_success }.encode_to_vec()
 }
 
+/// The same as [`failure`], with a `RetryInfo` that tells the sender how long to wait.
+pub fn retryable_failure(code: u8, message: &str, seconds: u64, as_json: bool) -> Vec<u8> {
+    const TYPE_URL: &str = "type.googleapis.com/google.rpc.RetryInfo";
+    if as_json {
+        let details = json!([{"@type": TYPE_URL, "retryDelay": format!("{seconds}s")}]);
+        return json!({"code": code, "message": message, "details": details})
+            .to_string()
+            .into_bytes();
+    }
+    let (mut delay, mut info, mut any, mut status) =
+        (Vec::new(), Vec::new(), Vec::new(), failure(code, message, false));
+    put_integer(&mut delay, 1, seconds);
+    put_bytes(&mut info, 1, &delay);
+    put_bytes(&mut any, 1, TYPE_URL.as_bytes());
+    put_bytes(&mut any, 2, &info);
+    put_bytes(&mut status, 3, &any);
+    status
+}
+
 /// A `google.rpc.Status` with a gRPC status code.
 pub fn failure(code: u8, message: &str, as_json: bool) -> Vec<u8> {
     if as_json {

@@ -5,9 +5,10 @@ use super::{
     delta::Accumulator,
     histogram,
     index::{self, CUMULATIVE, DELTA, Metric, Span},
-    labels::{self, COUNT, FIRST_BOUND, IDENTIFYING, INFINITE_BUCKET, Labeller, PLAIN, SUM, TARGET_INFO},
+    labels::{self, COUNT, FIRST_BOUND, HOST_NAME, IDENTIFYING, INFINITE_BUCKET, Labeller, PLAIN, SUM, TARGET_INFO},
     options::{Delta, Options},
     point::{BUCKETS_MAX, Kind, Point, bytes, milliseconds},
+    source::Fingerprint,
 };
 use crate::sink::{Key, Locator, Series, Sink, quoted};
 use model::{
@@ -20,9 +21,12 @@ use opentelemetry_proto::tonic::metrics::v1::{Exemplar, exemplar};
 use parking_lot::Mutex;
 use prost::Message;
 use proto::protobuf::{Fault, Reader, WireError};
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
 
-/// `target_info` gets a sample this often over the time of its resource's points: half the default lookback delta.
+/// `target_info` gets a sample at least this often over the time of its resource's points, and twice per lookback delta.
 const TARGET_INFO_STEP_MS: Timestamp = 150_000;
 
 /// It gets none between two points that are further apart than this.
@@ -47,8 +51,10 @@ const EXEMPLAR_CHARS_MAX: usize = 128;
 pub struct Document<'a> {
     body: &'a [u8],
     options: &'a Options,
-    accumulator: &'a Accumulator,
-    tenant: Tenant,
+    /// Without one, deltas are left for the caller to add.
+    accumulator: Option<(&'a Accumulator, Tenant)>,
+    has_deltas: bool,
+    points_read: AtomicU64,
     now: Timestamp,
     metrics: Vec<Metric>,
     labeller: Mutex<Labeller>,
@@ -68,6 +74,7 @@ pub(crate) struct Cursor {
     /// Whether the current resource has a `target_info`, once that was needed.
     has_target_info: Option<bool>,
     point: Point,
+    points_read: u64,
 }
 
 /// A decoded exemplar: labels, value and time.
@@ -83,14 +90,87 @@ impl<'a> Document<'a> {
         now: Timestamp,
     ) -> Result<Self, String> {
         Ok(Self {
-            metrics: index::metrics(body).map_err(|error| error.to_string())?,
+            accumulator: Some((accumulator, tenant)),
+            has_deltas: false,
+            ..Self::with_deltas(body, options, now)?
+        })
+    }
+
+    /// Like [`Self::new`], but with [`Delta::Cumulative`] the caller adds up the deltas; see [`Self::fingerprints`].
+    pub fn with_deltas(body: &'a [u8], options: &'a Options, now: Timestamp) -> Result<Self, String> {
+        let metrics = index::metrics(body).map_err(|error| format!("the body is not OTLP metrics: {error}"))?;
+        if metrics.is_empty() && index::is_other_message(body) {
+            return Err("the body is not OTLP metrics: it is another protobuf message".to_owned());
+        }
+        Ok(Self {
+            has_deltas: options.delta == Delta::Cumulative && metrics.iter().any(|metric| metric.temporality == DELTA),
+            metrics,
             labeller: Mutex::default(),
+            points_read: AtomicU64::new(0),
+            accumulator: None,
             body,
             options,
-            accumulator,
-            tenant,
             now,
         })
+    }
+
+    /// Whether it has deltas for the caller to add up.
+    pub fn has_deltas(&self) -> bool {
+        self.has_deltas
+    }
+
+    /// The fingerprint of each series that is such a delta.
+    pub fn fingerprints(&self, locators: impl Iterator<Item = Locator>) -> Vec<Option<Fingerprint>> {
+        let (mut metric, mut latest) = (&self.metrics[..0], None);
+        let fingerprint = |Locator { offset, detail }| {
+            // Consecutive series mostly share their metric, and those of a classic histogram their point.
+            let is_within = |metrics: &[Metric]| match metrics {
+                [] => false,
+                [one, rest @ ..] => {
+                    one.data.start <= offset && rest.first().is_none_or(|next| offset < next.data.start)
+                }
+            };
+            if !is_within(metric) {
+                metric = &self.metrics[self.metric_at(offset)..];
+            }
+            if detail == TARGET_INFO || metric[0].temporality != DELTA {
+                return None;
+            }
+            if latest.is_none_or(|(known, _)| known != offset) {
+                let point = self.point_at(offset).unwrap_or_default();
+                latest = Some((offset, Fingerprint::new(metric[0].resource_hash, point)));
+            }
+            latest.map(|(_, fingerprint)| fingerprint)
+        };
+        locators.map(fingerprint).collect()
+    }
+
+    /// A hash of the resource of a series, and whether the series is such a delta; `None` for `target_info`.
+    pub fn resource_of(&self, locator: Locator) -> Option<(u32, bool)> {
+        let metric = &self.metrics[self.metric_at(locator.offset)];
+        (locator.detail != TARGET_INFO)
+            .then_some((metric.resource_hash, self.has_deltas && metric.temporality == DELTA))
+    }
+
+    /// The hashes of its resources.
+    pub fn resources(&self) -> impl Iterator<Item = u32> {
+        let runs = self.metrics.chunk_by(|one, next| one.resource == next.resource);
+        runs.map(|run| run[0].resource_hash)
+    }
+
+    /// The number of its data points, once all were read.
+    pub fn points_read(&self) -> u64 {
+        self.points_read.load(Ordering::Relaxed)
+    }
+
+    fn metric_at(&self, offset: u32) -> usize {
+        self.metrics.partition_point(|metric| metric.data.start <= offset) - 1
+    }
+
+    #[inline]
+    fn point_at(&self, offset: u32) -> Result<&'a [u8], Fault> {
+        let mut reader = Reader::new(&self.body[offset as usize..]);
+        reader.tag().and_then(|_| reader.bytes())
     }
 
     /// The memory that it holds besides the body.
@@ -118,6 +198,7 @@ impl<'a> Document<'a> {
                 self.target_info(metric, cursor, sink);
             }
         }
+        self.points_read.store(cursor.points_read, Ordering::Relaxed);
         Ok(false)
     }
 
@@ -156,6 +237,7 @@ impl<'a> Document<'a> {
                 return Ok(true);
             }
             let message = bytes(tag, &mut reader)?;
+            cursor.points_read += 1;
             let (point, mut key) = (&mut cursor.point, metric_key);
             point.read(metric.kind, message, |run| key = sink.combine(key, sink.hash(run)))?;
             let at = milliseconds(point.time_nanos);
@@ -243,8 +325,8 @@ impl<'a> Document<'a> {
         }
     }
 
-    /// Replaces a delta with its total. A stream is identified by its labels, whatever order its attributes come in.
-    #[cold]
+    /// Checks a delta, and with an accumulator replaces it with its total.
+    #[inline]
     fn accumulate(
         &self,
         metric: &Metric,
@@ -261,9 +343,13 @@ impl<'a> Document<'a> {
         if point.value.is_some_and(|value| !value.is_finite()) {
             return Err("the delta is not a finite number".to_owned());
         }
+        let Some((accumulator, tenant)) = &self.accumulator else {
+            return Ok(());
+        };
         self.native(metric.kind, point)?;
         sink.count_labels(0)?;
-        let tenant = sink.hash(self.tenant.as_str().as_bytes());
+        // A stream is identified by its labels, whatever order its attributes come in.
+        let tenant = sink.hash(tenant.as_str().as_bytes());
         let first = sink.combine(tenant, metric.kind as Key);
         let stream = |series: Series<'_>| {
             let texts = series.labels.iter().flat_map(|(name, value)| [name, value]);
@@ -276,20 +362,24 @@ impl<'a> Document<'a> {
             .lock()
             .series((self.body, self.options), metric, series, stream)?;
         sink.count_labels(bytes)?;
-        self.accumulator
-            .add((tenant as u64, stream), metric.kind, point, self.now)
+        accumulator.add((tenant as u64, stream), metric.kind, point, self.now)
     }
 
     /// Adds `target_info` for the points of a resource that were read so far.
     fn target_info(&self, metric: &Metric, cursor: &mut Cursor, sink: &mut impl Sink) {
         let resource = metric.resource.get(self.body);
-        if !cursor.times.is_empty() && *cursor.has_target_info.get_or_insert_with(|| has_target_info(resource)) {
+        if !cursor.times.is_empty()
+            && *cursor
+                .has_target_info
+                .get_or_insert_with(|| has_target_info(resource, self.options))
+        {
             let key = sink.combine(cursor.resource_key, TARGET_INFO.into());
             let (offset, detail) = (metric.data.start, TARGET_INFO);
+            let step = (self.options.lookback.as_millis() / 2).clamp(1_000, TARGET_INFO_STEP_MS as u128);
             cursor.times.sort_unstable();
             for run in cursor.times.chunk_by(|one, next| next - one <= TARGET_INFO_GAP_MS_MAX) {
                 let (first, last) = (run[0], run[run.len() - 1]);
-                for at in (first..last).step_by(TARGET_INFO_STEP_MS as usize).chain([last]) {
+                for at in (first..last).step_by(step as usize).chain([last]) {
                     let (value, start) = (1.0, 0);
                     sink.float(key, Locator { offset, detail }, FloatSample { at, value, start });
                 }
@@ -299,18 +389,11 @@ impl<'a> Document<'a> {
     }
 
     pub(crate) fn series<R>(&self, locator: Locator, read: impl FnOnce(Series<'_>) -> R) -> Result<R, String> {
-        let after = self
-            .metrics
-            .partition_point(|metric| metric.data.start <= locator.offset);
-        let metric = &self.metrics[after - 1];
+        let metric = &self.metrics[self.metric_at(locator.offset)];
         if locator.detail == TARGET_INFO {
             return labels::target_info(metric.resource.get(self.body), self.options, read);
         }
-        let mut reader = Reader::new(&self.body[locator.offset as usize..]);
-        let message = reader
-            .tag()
-            .and_then(|_| reader.bytes())
-            .map_err(|fault| fault.to_string())?;
+        let message = self.point_at(locator.offset).map_err(|fault| fault.to_string())?;
         let series = (Span::of(message, self.body), locator.detail);
         self.labeller
             .lock()
@@ -371,11 +454,12 @@ fn classic<S: Sink>(
 }
 
 /// Whether a resource has an identity to join on, and further attributes to offer.
-fn has_target_info(resource: &[u8]) -> bool {
+fn has_target_info(resource: &[u8], options: &Options) -> bool {
     let (mut has_identity, mut has_others) = (false, false);
     let result = attributes::for_each_field(resource, 1, |attribute| {
         attributes::for_each_field(attribute, 1, |name| {
             has_identity |= matches!(name, b"service.name" | b"service.instance.id" | b"job" | b"instance");
+            has_identity |= options.host_as_instance && name == HOST_NAME.as_bytes();
             has_others |= IDENTIFYING.iter().all(|known| known.as_bytes() != name);
             Ok(())
         })

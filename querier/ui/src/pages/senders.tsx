@@ -18,7 +18,9 @@ export const recentRejections = (sender: Sender, now: number) =>
   sender.rejections.filter((rejection) => now - rejection.lastAt < RECENT_MS);
 
 function State({ sender, now }: { sender: Sender; now: number }) {
-  if (recentRejections(sender, now).length) return <Badge tone="bad">rejected</Badge>;
+  const reasons = recentRejections(sender, now).map((rejection) => rejection.reason);
+  if (reasons.some((reason) => reason !== "merged_resources")) return <Badge tone="bad">rejected</Badge>;
+  if (reasons.length) return <Badge tone="warn">merged</Badge>;
   if (now - sender.lastSeen > RECENT_MS) return <Badge tone="warn">silent</Badge>;
   if ((sender.lagMs ?? 0) > RECENT_MS) return <Badge tone="warn">behind</Badge>;
   return <Badge tone="good">sending</Badge>;

@@ -91,7 +91,7 @@ impl Membership {
         }))
     }
 
-    fn read_refusal(&self) -> Option<&'static str> {
+    pub(crate) fn read_refusal(&self) -> Option<&'static str> {
         if !self.has_ring() {
             None
         } else if !self.ingester.is_ready() {

@@ -142,6 +142,10 @@ fn fix(reason: &str, example: &str) -> &'static str {
         "series_limit" => "Drop series at the sender, or raise active_series_max in --limits.file.",
         "invalid_symbol_ref" | "no_samples" => "Update the sender: it writes invalid remote write 2.0.",
         "invalid_exemplar" => "Send exemplars in time order and with short labels, or turn them off at the sender.",
+        receiver::MERGED_RESOURCES => {
+            "Give each resource a service.instance.id, or set --otlp.host-name-as-instance or \
+             --otlp.promote-resource-attributes. The samples are stored, but mixed."
+        }
         "invalid_input" => "Correct the line or data point in the example.",
         REFUSED if says("tenant's limit") => {
             "Send smaller batches (Prometheus: max_samples_per_send), or raise the request_*_max limit in --limits.file."

@@ -1,0 +1,360 @@
+//! Connects the running totals of OTLP deltas to the ring: coordinators, forwarding and lookups.
+//!
+//! Both calls carry the messages of a push session, with labels instead of references.
+
+use crate::{member::Membership, readers::Ring};
+use axum::Router;
+use bytes::{Buf as _, BufMut as _, Bytes};
+use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use ingest::Ingester;
+use model::{
+    env::Env,
+    label::Labels,
+    memory::{Consumer, Demand},
+    push::{PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
+    select::SelectTenants,
+    tenant::Tenant,
+    time::Timestamp,
+};
+use parking_lot::Mutex;
+use proto::{
+    grpc::{
+        inspect::{self, InspectError},
+        security::Security,
+        unary::UnaryClient,
+    },
+    push::{
+        ClientMessage, MESSAGE_BYTES_MAX, Name, PushRequest, PushWriter, Sent, ServerMessage, Written,
+        read_client_message, read_server_message, write_outcome,
+    },
+};
+use receiver::{
+    deltas::{DeltaRing, Fingerprint, Totals, read_totals},
+    replicate::Link,
+    ring::Placement,
+};
+use std::{
+    pin::pin,
+    sync::{Arc, Once, Weak},
+    time::Duration,
+};
+
+const ADD_PATH: &str = "/narthex.v1.Deltas/Add";
+const LOOK_UP_PATH: &str = "/narthex.v1.Deltas/LookUp";
+
+/// Together below the 10 s after which SDKs give up.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
+const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a lookup waits for the remaining members once enough have responded.
+const GRACE: Duration = Duration::from_millis(200);
+
+/// A decoded message takes up to this many times its size.
+const EXPANSION: usize = 8;
+
+/// Coordinates `totals` with the other members, and returns the gRPC routes that they call. `bucket` holds the samples
+/// of members that have left.
+pub fn connect(
+    totals: &Arc<Totals>,
+    (membership, ingester, bucket): (Arc<Membership>, Arc<Ingester>, Option<Arc<dyn SelectTenants>>),
+    security: Security,
+    env: Env,
+) -> Router {
+    let members = Arc::new(Members {
+        client: UnaryClient::new(MESSAGE_BYTES_MAX, security).with_verifier(membership.verifier()),
+        placement: Mutex::default(),
+        unsupported: Once::new(),
+        membership,
+        ingester,
+        bucket,
+        env,
+    });
+    totals.join(members.clone());
+    let (totals, adding) = (totals.clone(), members.clone());
+    let add = inspect::route(
+        ADD_PATH,
+        Arc::new(move |request| Box::pin(adding.clone().serve_add(totals.clone(), request))),
+    );
+    let look_up = Arc::new(move |request| Box::pin(members.clone().serve_look_up(request)) as BoxFuture<'_, _>);
+    add.merge(inspect::route(LOOK_UP_PATH, look_up))
+}
+
+struct Members {
+    membership: Arc<Membership>,
+    ingester: Arc<Ingester>,
+    bucket: Option<Arc<dyn SelectTenants>>,
+    client: UnaryClient,
+    env: Env,
+    /// The placement that was seen last, and its generation.
+    placement: Mutex<(Weak<Placement>, u64)>,
+    unsupported: Once,
+}
+
+/// All series of a batch, each under its own id.
+struct Whole<'a>(&'a WriteBatch);
+
+impl Sent for Whole<'_> {
+    fn count(&self) -> usize {
+        self.0.series.len()
+    }
+
+    fn series(&self, place: usize) -> (usize, Option<Name>) {
+        match self.0.series[place].id {
+            SeriesId::New(_) => (place, Some(Name::Labels)),
+            SeriesId::Known(SeriesRef(number)) => (place, Some(Name::Number(number as u32))),
+        }
+    }
+}
+
+/// The messages of a batch, each with the index of its first series.
+fn encode(batch: &WriteBatch, received: Timestamp) -> Vec<(usize, Written)> {
+    let (mut writer, mut messages, mut first) = (PushWriter::default(), Vec::new(), 0);
+    while first < batch.series.len() {
+        let written = writer.write(0, batch, received, first, &Whole(batch));
+        let next = written.next;
+        messages.push((first, written));
+        first = next;
+    }
+    messages
+}
+
+fn decode(message: &[u8]) -> Result<PushRequest, String> {
+    match read_client_message(message, WriteBatch::default()).map_err(|error| error.to_string())? {
+        ClientMessage::Push(request) => Ok(request),
+        ClientMessage::Ping { .. } => Err("the message has no samples".to_owned()),
+    }
+}
+
+fn put_framed(out: &mut Vec<u8>, message: &[u8]) {
+    out.put_u32(message.len() as u32);
+    out.put_slice(message);
+}
+
+fn take_framed(bytes: &mut Bytes) -> Result<PushRequest, String> {
+    let len = bytes.try_get_u32().ok().filter(|len| *len as usize <= bytes.len());
+    decode(&bytes.split_to(len.ok_or("the message is truncated")? as usize))
+}
+
+fn unavailable(reason: String) -> PushError {
+    let retry_after = Duration::from_secs(1);
+    PushError::Unavailable { reason, retry_after }
+}
+
+impl Members {
+    async fn within<T>(&self, timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            result = future => Some(result),
+            () = self.env.clock.sleep(timeout) => None,
+        }
+    }
+
+    /// Fails while this node's samples do not count for the ring. Otherwise charges a request to the memory budget.
+    fn admit(&self, request: &[u8]) -> Result<impl Send + use<>, String> {
+        if let Some(reason) = self.membership.read_refusal() {
+            return Err(reason.to_owned());
+        }
+        let charge = self.env.memory().charge(Consumer::Writes);
+        let charged = charge.try_grow(Demand::Write, EXPANSION * request.len());
+        charged.map(|()| charge).map_err(|error| error.to_string())
+    }
+
+    async fn serve_add(self: Arc<Self>, totals: Arc<Totals>, mut request: Bytes) -> Result<Bytes, String> {
+        let _charge = self.admit(&request)?;
+        let PushRequest { batch, received, .. } = take_framed(&mut request)?;
+        let fingerprints = Vec::from_iter(std::iter::from_fn(|| request.try_get_u64().ok().map(Fingerprint)));
+        let mut response = Vec::new();
+        write_outcome(
+            0,
+            &totals.add_forwarded(&batch, &fingerprints, received).await,
+            &mut response,
+        );
+        Ok(response.into())
+    }
+
+    async fn serve_look_up(self: Arc<Self>, request: Bytes) -> Result<Bytes, String> {
+        let _charge = self.admit(&request)?;
+        let found = self.read_head(&decode(&request)?.batch).await?;
+        let mut response = Vec::new();
+        for (_, written) in encode(&found, 0) {
+            put_framed(&mut response, &written.message);
+        }
+        Ok(response.into())
+    }
+
+    async fn read_head(&self, wanted: &WriteBatch) -> Result<WriteBatch, String> {
+        let found = read_totals(&*self.ingester.tenant(&wanted.tenant), &Labels::empty(), wanted).await;
+        found.map_err(|error| error.to_string())
+    }
+
+    /// Blocks of the last hour exist only after a member has left or flushed. Writes do not wait for the bucket.
+    async fn read_bucket(&self, wanted: &WriteBatch) -> Option<WriteBatch> {
+        let source = self.bucket.as_ref()?.tenant(&wanted.tenant);
+        let external = self.ingester.visible_labels(&wanted.tenant);
+        self.within(LOOK_UP_TIMEOUT / 3, read_totals(&*source, &external, wanted))
+            .await?
+            .ok()
+    }
+
+    async fn read_member(&self, address: &str, requests: &[(usize, Bytes)]) -> Result<Vec<WriteBatch>, String> {
+        let mut all = Vec::new();
+        for (first, request) in requests {
+            let mut response = match self.client.call(address, LOOK_UP_PATH, request.clone()).await {
+                Ok(response) => response,
+                Err(InspectError::Unsupported) => {
+                    self.unsupported.call_once(|| {
+                        tracing::warn!(
+                            address,
+                            "a ring member runs Thanos or an older Narthex; OTLP delta totals are not exact until it is upgraded"
+                        );
+                    });
+                    break;
+                }
+                Err(InspectError::Failed(reason)) => return Err(format!("{address}: {reason}")),
+            };
+            while !response.is_empty() {
+                let mut found = take_framed(&mut response)?.batch;
+                for series in &mut found.series {
+                    if let SeriesId::Known(SeriesRef(position)) = &mut series.id {
+                        *position += *first as u64;
+                    }
+                }
+                all.push(found);
+            }
+        }
+        Ok(all)
+    }
+
+    /// Reads the other members. Each acknowledged sample is on more members than may fail here.
+    async fn read_members(&self, wanted: &WriteBatch, mut failures: Vec<String>) -> Result<Vec<WriteBatch>, String> {
+        let ring = Ring::Own(self.membership.clone());
+        let (others, tolerated) = (ring.others(), ring.tolerated_failures(self.env.clock.now()));
+        let messages = if others.is_empty() {
+            Vec::new()
+        } else {
+            encode(wanted, 0)
+        };
+        let requests = Vec::from_iter(
+            messages
+                .into_iter()
+                .map(|(first, one)| (first, Bytes::from(one.message))),
+        );
+        let mut reads = FuturesUnordered::from_iter(others.iter().map(|address| self.read_member(address, &requests)));
+        let (mut found, mut timeout, mut is_enough) = (Vec::new(), pin!(self.env.clock.sleep(LOOK_UP_TIMEOUT)), false);
+        while !reads.is_empty() {
+            if !is_enough && failures.len() + reads.len() <= tolerated {
+                is_enough = true;
+                timeout.set(self.env.clock.sleep(GRACE));
+            }
+            tokio::select! {
+                biased;
+                Some(result) = reads.next() => match result {
+                    Ok(batches) => found.extend(batches),
+                    Err(reason) => failures.push(reason),
+                },
+                () = &mut timeout => break,
+            }
+        }
+        match failures.len() + reads.len() {
+            missing if missing <= tolerated => Ok(found),
+            missing => Err(format!(
+                "cannot read the running totals of deltas: {missing} of {} members did not respond ({tolerated} may \
+                 fail); {}",
+                others.len() + 1,
+                failures.first().map_or("the lookup timed out", String::as_str)
+            )),
+        }
+    }
+}
+
+impl DeltaRing for Members {
+    fn generation(&self) -> (u64, bool) {
+        let Some(placement) = self.membership.replicator.placement() else {
+            return (0, false);
+        };
+        let (seen, generation) = &mut *self.placement.lock();
+        if seen.as_ptr() != Arc::as_ptr(&placement) {
+            (*seen, *generation) = (Arc::downgrade(&placement), *generation + 1);
+        }
+        let is_alone = placement.nodes().len() == 1 && self.membership.replicator.own_placement().is_some();
+        (*generation, is_alone)
+    }
+
+    fn coordinators(&self, tenant: &Tenant, hashes: &[u64], excluded: &[Arc<str>]) -> Vec<Option<Arc<str>>> {
+        let replicator = &self.membership.replicator;
+        let (placement, links) = (replicator.placement(), replicator.links());
+        let Some(owners) = placement.as_ref().and_then(|placement| placement.tenant(tenant).ok()) else {
+            return vec![None; hashes.len()];
+        };
+        // The outer option tells whether the node is usable.
+        let addresses = Vec::from_iter(links.iter().map(|(node, link)| {
+            match link {
+                Link::Local => Some(None),
+                Link::Connected => Some(Some(Arc::from(&*node.address)))
+                    .filter(|address| address.as_ref().is_some_and(|address| !excluded.contains(address))),
+                _ => None,
+            }
+        }));
+        let usable = |node: u16| addresses.get(usize::from(node)).and_then(Option::as_ref);
+        let coordinator = |hash: &u64| {
+            let substituted = || owners.owners_among(*hash, |node| usable(node).is_some());
+            let first = owners.owners(*hash).iter().find_map(|node| usable(*node));
+            first
+                .or_else(|| substituted().iter().find_map(|node| usable(*node)))?
+                .clone()
+        };
+        hashes.iter().map(coordinator).collect()
+    }
+
+    fn forward<'a>(
+        &'a self,
+        address: &'a str,
+        (batch, fingerprints): (&'a WriteBatch, &'a [Fingerprint]),
+        received: Timestamp,
+    ) -> BoxFuture<'a, Option<Result<WriteOutcome, PushError>>> {
+        Box::pin(async move {
+            let mut merged = WriteOutcome::default();
+            for (first, written) in encode(batch, received) {
+                let mut request = Vec::new();
+                put_framed(&mut request, &written.message);
+                fingerprints[first..written.next]
+                    .iter()
+                    .for_each(|one| request.put_u64(one.0));
+                let call = self.client.call(address, ADD_PATH, request.into());
+                let response = self.within(FORWARD_TIMEOUT, call).await?.ok()?;
+                let Ok(ServerMessage::Outcome { result, .. }) = read_server_message(&response) else {
+                    return None;
+                };
+                let mut outcome = match result {
+                    Ok(outcome) => outcome,
+                    failure => return Some(failure),
+                };
+                let ends = first.checked_sub(1).map(|before| &batch.series[before]);
+                let ends = ends.map_or([0; 3], |ends| {
+                    [ends.floats_end, ends.histograms_end, ends.exemplars_end]
+                });
+                for exception in &mut outcome.exceptions {
+                    exception.series = exception.series.saturating_add(first as u32);
+                    exception.sample = exception.sample.saturating_add(ends[exception.kind as usize]);
+                }
+                merged.exceptions.append(&mut outcome.exceptions);
+            }
+            Some(Ok(merged))
+        })
+    }
+
+    fn look_up<'a>(&'a self, wanted: &'a WriteBatch) -> BoxFuture<'a, Result<Vec<WriteBatch>, PushError>> {
+        Box::pin(async move {
+            let own = match self.membership.read_refusal() {
+                Some(reason) => Err(reason.to_owned()),
+                None if !self.ingester.is_ready() => Err("the write-ahead log is being replayed".to_owned()),
+                None => self.read_head(wanted).await,
+            };
+            let failures = Vec::from_iter(own.as_ref().err().cloned());
+            let (members, bucket) = tokio::join!(self.read_members(wanted, failures), self.read_bucket(wanted));
+            let mut found = members.map_err(unavailable)?;
+            found.extend(own.into_iter().chain(bucket));
+            Ok(found)
+        })
+    }
+}

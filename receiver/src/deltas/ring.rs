@@ -1,0 +1,30 @@
+//! What running totals need from the ring.
+
+use formats::otlp::Fingerprint;
+use futures::future::BoxFuture;
+use model::{
+    push::{PushError, WriteBatch, WriteOutcome},
+    tenant::Tenant,
+    time::Timestamp,
+};
+use std::sync::Arc;
+
+/// The ring, for [`Totals`](super::Totals).
+pub trait DeltaRing: Send + Sync {
+    /// A number that changes with the placement, and whether this node is the only member.
+    fn generation(&self) -> (u64, bool);
+
+    /// For each hash, the address of its first reachable owner that is not `excluded`; `None` for this node.
+    fn coordinators(&self, tenant: &Tenant, hashes: &[u64], excluded: &[Arc<str>]) -> Vec<Option<Arc<str>>>;
+
+    /// Has the node at `address` add deltas, whose series all have labels. `None` if it gave no response.
+    fn forward<'a>(
+        &'a self,
+        address: &'a str,
+        deltas: (&'a WriteBatch, &'a [Fingerprint]),
+        received: Timestamp,
+    ) -> BoxFuture<'a, Option<Result<WriteOutcome, PushError>>>;
+
+    /// The results of [`read_totals`](super::read_totals) on enough nodes to include every acknowledged sample.
+    fn look_up<'a>(&'a self, wanted: &'a WriteBatch) -> BoxFuture<'a, Result<Vec<WriteBatch>, PushError>>;
+}

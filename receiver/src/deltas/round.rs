@@ -1,0 +1,298 @@
+//! Adds the deltas that this node coordinates: lock the series, read missing totals, compute, write, unlock.
+
+use super::{
+    part::{Part, exception_of},
+    ring::DeltaRing,
+    rule::{self, Step},
+    table::{Entry, Table, Total},
+    value::Sample,
+};
+use formats::otlp::Fingerprint;
+use model::{
+    push::{Push, PushError, SampleKind, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
+    sample::FloatSample,
+    time::Timestamp,
+    verdict::{Reason, Verdict},
+};
+use parking_lot::Mutex;
+use std::collections::{HashMap, HashSet};
+use tokio::sync::Notify;
+
+#[derive(Default)]
+pub(super) struct TenantTotals {
+    pub(super) table: Mutex<Table>,
+    unlocked: Notify,
+}
+
+/// A series of the batch that is a delta.
+#[derive(Clone, Copy)]
+pub(super) struct Delta {
+    pub(super) index: u32,
+    pub(super) slot: u32,
+    pub(super) fingerprint: Fingerprint,
+}
+
+pub(super) struct Round<'a> {
+    pub(super) tenant: &'a TenantTotals,
+    pub(super) ring: Option<&'a dyn DeltaRing>,
+    pub(super) push: &'a dyn Push,
+    pub(super) batch: &'a WriteBatch,
+    pub(super) received: Timestamp,
+}
+
+/// Locked series. Unless the write is confirmed, their totals are dropped, because it may or may not have happened.
+struct Locks<'a> {
+    tenant: &'a TenantTotals,
+    deltas: &'a [Delta],
+    is_confirmed: bool,
+}
+
+impl<'a> Locks<'a> {
+    /// Takes all locks at once, so that requests cannot deadlock.
+    async fn acquire(tenant: &'a TenantTotals, deltas: &'a [Delta]) -> Self {
+        loop {
+            let unlocked = tenant.unlocked.notified();
+            {
+                let mut table = tenant.table.lock();
+                if deltas.iter().all(|delta| !table.get(delta.slot).is_locked) {
+                    deltas.iter().for_each(|delta| table.get(delta.slot).is_locked = true);
+                    let is_confirmed = false;
+                    return Self {
+                        tenant,
+                        deltas,
+                        is_confirmed,
+                    };
+                }
+            }
+            unlocked.await;
+        }
+    }
+}
+
+impl Drop for Locks<'_> {
+    fn drop(&mut self) {
+        let mut table = self.tenant.table.lock();
+        for delta in self.deltas {
+            let entry = table.get(delta.slot);
+            entry.is_locked = false;
+            entry.total.take_if(|_| !self.is_confirmed);
+        }
+        self.tenant.unlocked.notify_waiters();
+    }
+}
+
+/// The stored samples of the series whose cached total is not enough, by slot.
+type Histories = HashMap<u32, Vec<Sample>>;
+
+impl Round<'_> {
+    fn sample(&self, delta: &Delta) -> Sample {
+        let sample = Sample::all_of(self.batch, delta.index as usize).next();
+        sample.expect("a delta has one sample")
+    }
+
+    /// Writes the totals of `deltas`, and the series `others` as they are. Returns the deltas whose reference the
+    /// replicator did not know; a second round sends them with labels.
+    pub(super) async fn run(
+        &self,
+        deltas: &[Delta],
+        others: &[u32],
+        merged: &mut WriteOutcome,
+    ) -> Result<Vec<Delta>, PushError> {
+        let mut locks = Locks::acquire(self.tenant, deltas).await;
+        let (generation, is_alone) = self.ring.map_or((0, true), DeltaRing::generation);
+        let histories = self.histories(deltas, generation, is_alone).await?;
+        let mut part = Part::of(self.batch, deltas.len() + others.len());
+        let written = self.compute(deltas, histories, generation, &mut part, merged);
+        for &index in others {
+            part.copy(self.batch, index, self.batch.series[index as usize].id.clone());
+        }
+        let outcome = match part.origins.is_empty() {
+            true => WriteOutcome::default(),
+            false => self.push.push(&part.batch, self.received).await?,
+        };
+        part.translate(self.batch, &outcome, merged);
+        let mut table = self.tenant.table.lock();
+        let (mut is_stored, mut again) = (vec![true; written.len()], Vec::new());
+        for &(series, reference) in &outcome.refs {
+            match written.get(series as usize) {
+                Some(delta) => table.get(delta.slot).reference = Some(reference),
+                None => merged.refs.push((part.origins[series as usize], reference)),
+            }
+        }
+        for series in outcome.unknown.iter().map(|series| *series as usize) {
+            let Some(delta) = written.get(series) else {
+                merged.unknown.push(part.origins[series]);
+                continue;
+            };
+            (table.get(delta.slot).reference, is_stored[series]) = (None, false);
+            again.push(*delta);
+        }
+        let rejected = outcome.exceptions.iter().filter(|exception| {
+            matches!(exception.verdict, Verdict::Rejected(_)) && exception.kind != SampleKind::Exemplar
+        });
+        for exception in rejected {
+            let series = exception.series as usize;
+            let [floats, histograms, _] = crate::decode::columns(&part.batch, series);
+            let end = if histograms.is_empty() {
+                floats.end
+            } else {
+                histograms.end
+            };
+            // A rejected marker leaves the adjustment stored.
+            if series < written.len() && exception.sample as usize + 1 == end {
+                is_stored[series] = false;
+            }
+        }
+        for (delta, is_stored) in written.iter().zip(is_stored) {
+            let entry = table.get(delta.slot);
+            entry.is_admitted |= is_stored;
+            entry.total.take_if(|_| !is_stored);
+        }
+        drop(table);
+        locks.is_confirmed = true;
+        again.sort_by_key(|delta| delta.index);
+        Ok(again)
+    }
+
+    /// Reads the stored samples of each series whose cached total may be outdated, or is not older than a delta.
+    async fn histories(&self, deltas: &[Delta], generation: u64, is_alone: bool) -> Result<Histories, PushError> {
+        let mut histories = Histories::new();
+        let mut wanted = WriteBatch {
+            tenant: self.batch.tenant.clone(),
+            ..WriteBatch::default()
+        };
+        let mut slots = Vec::new();
+        {
+            let mut table = self.tenant.table.lock();
+            // The time of the newest sample after the deltas so far, for series that occur several times.
+            let mut newest = HashMap::<u32, Timestamp, foldhash::fast::RandomState>::default();
+            for delta in deltas {
+                let (entry, sample) = (table.get(delta.slot), self.sample(delta));
+                let before = entry.has_several_users().then(|| newest.insert(delta.slot, sample.at));
+                let is_enough = entry.total.as_ref().is_some_and(|total| {
+                    let last = before.flatten().unwrap_or(total.sample.at);
+                    // Another coordinator may have added to it, unless its only source continues without a gap.
+                    let is_current = is_alone || (sample.start == last && !total.is_shared);
+                    total.generation == generation && sample.at > last && is_current
+                });
+                if !is_enough {
+                    let cached = entry.total.iter().map(|total| total.sample.clone());
+                    histories.entry(delta.slot).or_insert_with(|| cached.collect());
+                }
+            }
+            if histories.is_empty() {
+                return Ok(histories);
+            }
+            for delta in deltas.iter().filter(|delta| histories.contains_key(&delta.slot)) {
+                wanted.floats.push(FloatSample {
+                    at: self.sample(delta).at,
+                    ..FloatSample::default()
+                });
+                wanted.finish_series(SeriesId::New(table.get(delta.slot).labels.clone()));
+                slots.push(delta.slot);
+            }
+        }
+        let Some(ring) = self.ring else { return Ok(histories) };
+        for found in ring.look_up(&wanted).await? {
+            for (index, series) in found.series.iter().enumerate() {
+                if let SeriesId::Known(SeriesRef(position)) = series.id
+                    && let Some(history) = slots.get(position as usize).and_then(|slot| histories.get_mut(slot))
+                {
+                    Sample::all_of(&found, index).for_each(|sample| rule::insert(history, sample));
+                }
+            }
+        }
+        Ok(histories)
+    }
+
+    /// Appends the totals to `part` and updates the cached ones. Returns the delta of each appended series.
+    fn compute(
+        &self,
+        deltas: &[Delta],
+        mut histories: Histories,
+        generation: u64,
+        part: &mut Part,
+        merged: &mut WriteOutcome,
+    ) -> Vec<Delta> {
+        let mut table = self.tenant.table.lock();
+        let (mut written, mut seen) = (Vec::with_capacity(deltas.len()), HashSet::new());
+        for delta in deltas {
+            let (entry, sample) = (table.get(delta.slot), self.sample(delta));
+            let history = if histories.is_empty() {
+                None
+            } else {
+                histories.get_mut(&delta.slot)
+            };
+            let step = match &history {
+                _ if sample.value.is_stale() => Step::Repeat(sample.clone(), None),
+                None => Step::Add(rule::next_total(
+                    entry.total.as_ref().map(|total| &total.sample),
+                    &sample,
+                )),
+                // One request cannot contain its own retry.
+                Some(_) if !seen.insert((delta.slot, sample.at)) => Step::Reject(Reason::DuplicateTimestamp),
+                Some(history) => checked_step(entry.total.as_ref(), history, &sample, delta.fingerprint),
+            };
+            let (first, second) = match step {
+                Step::Add(total) => {
+                    record(entry, total.clone(), (&sample, delta.fingerprint), generation);
+                    (total, None)
+                }
+                Step::AddLate { marker, adjustment } => {
+                    record(entry, adjustment.clone(), (&sample, delta.fingerprint), generation);
+                    (marker, Some(adjustment))
+                }
+                Step::Repeat(first, second) => (first, second),
+                Step::Reject(reason) => {
+                    let verdict = Verdict::Rejected(reason);
+                    merged.exceptions.push(exception_of(self.batch, delta.index, verdict));
+                    continue;
+                }
+            };
+            first.append_to(&mut part.batch);
+            second.iter().for_each(|second| second.append_to(&mut part.batch));
+            if let Some(history) = history.filter(|_| !sample.value.is_stale()) {
+                [first]
+                    .into_iter()
+                    .chain(second)
+                    .for_each(|sample| rule::insert(history, sample));
+            }
+            let id = entry
+                .reference
+                .map_or_else(|| SeriesId::New(entry.labels.clone()), SeriesId::Known);
+            part.finish(self.batch, delta.index, id);
+            written.push(*delta);
+        }
+        written
+    }
+}
+
+/// [`rule::step`], corrected by the fingerprints: an equal delta from another source is no retry.
+fn checked_step(total: Option<&Total>, history: &[Sample], delta: &Sample, fingerprint: Fingerprint) -> Step {
+    let step = rule::step(history, delta);
+    let Some(total) = total else { return step };
+    let (latest, latest_at) = total.latest;
+    if (latest, latest_at) == (fingerprint, delta.at) {
+        return Step::Repeat(total.sample.clone(), None);
+    }
+    let is_known = (total.same_resource_since..=total.sample.at).contains(&delta.at);
+    let is_other = latest_at == delta.at || (is_known && !latest.has_resource_of(fingerprint));
+    match step {
+        Step::Repeat(..) if is_other => Step::Reject(Reason::DuplicateTimestamp),
+        step => step,
+    }
+}
+
+#[inline]
+fn record(entry: &mut Entry, sample: Sample, (delta, fingerprint): (&Sample, Fingerprint), generation: u64) {
+    let before = entry.total.as_ref();
+    let overlaps = |total: &Total| delta.at < total.sample.at || (delta.start != 0 && delta.start < total.sample.at);
+    let same_resource = before.filter(|total| total.latest.0.has_resource_of(fingerprint));
+    entry.total = Some(Total {
+        generation,
+        latest: (fingerprint, delta.at),
+        same_resource_since: same_resource.map_or(sample.at, |total| total.same_resource_since),
+        is_shared: before.is_some_and(|total| total.is_shared || overlaps(total)),
+        sample,
+    });
+}

@@ -1,0 +1,157 @@
+//! One tenant's delta series with their latest totals. It is a cache: a missing total is read from storage.
+
+use super::{rule::LOOKBACK_MS, value::Sample};
+use formats::otlp::Fingerprint;
+use model::{
+    label::Labels,
+    push::{SeriesId, SeriesRef},
+    time::Timestamp,
+};
+use std::collections::HashMap;
+
+pub(super) struct Entry {
+    pub(super) labels: Labels,
+    /// The hash that selects its coordinator.
+    pub(super) placement_hash: u64,
+    /// Its reference in the replicator.
+    pub(super) reference: Option<SeriesRef>,
+    pub(super) total: Option<Total>,
+    /// Whether a sample of it was ever stored. Otherwise it lasts only as long as its request.
+    pub(super) is_admitted: bool,
+    /// Whether a request is adding to it.
+    pub(super) is_locked: bool,
+    /// Requests that hold its index.
+    users: u32,
+    serial: u32,
+    used_at: Timestamp,
+    bytes: usize,
+}
+
+/// The newest sample of a series, and what is known about the deltas in it.
+#[derive(Clone)]
+pub(super) struct Total {
+    pub(super) sample: Sample,
+    /// The ring generation in which it was written.
+    pub(super) generation: u64,
+    /// The delta that was added last, and its timestamp.
+    pub(super) latest: (Fingerprint, Timestamp),
+    /// All deltas from this time on came from the resource of `latest`.
+    pub(super) same_resource_since: Timestamp,
+    /// Whether deltas have overlapped in time, so that the series has several sources.
+    pub(super) is_shared: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Table {
+    slots: Vec<Option<Entry>>,
+    free: Vec<u32>,
+    by_labels: HashMap<Labels, u32, foldhash::fast::RandomState>,
+    pub(super) bytes: usize,
+}
+
+impl Table {
+    /// Holds the entry of a series until [`Self::release`]; `None` for an unknown reference. `create` returns the serial
+    /// number and the placement hash of a new entry.
+    #[inline]
+    pub(super) fn hold(&mut self, id: &SeriesId, create: impl FnOnce(&Labels) -> (u32, u64)) -> Option<u32> {
+        let slot = match id {
+            SeriesId::Known(SeriesRef(number)) => {
+                let entry = self.slots.get(*number as u32 as usize)?.as_ref()?;
+                (entry.serial == (number >> 32) as u32).then_some(*number as u32)?
+            }
+            SeriesId::New(labels) => match self.by_labels.get(labels) {
+                Some(slot) => *slot,
+                None => self.insert(labels, create(labels)),
+            },
+        };
+        self.get(slot).users += 1;
+        Some(slot)
+    }
+
+    fn insert(&mut self, labels: &Labels, (serial, placement_hash): (u32, u64)) -> u32 {
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(None);
+            self.slots.len() as u32 - 1
+        });
+        self.by_labels.insert(labels.clone(), slot);
+        self.slots[slot as usize] = Some(Entry {
+            labels: labels.clone(),
+            placement_hash,
+            reference: None,
+            total: None,
+            is_admitted: false,
+            is_locked: false,
+            users: 0,
+            serial,
+            used_at: 0,
+            bytes: 0,
+        });
+        slot
+    }
+
+    #[inline]
+    pub(super) fn get(&mut self, slot: u32) -> &mut Entry {
+        self.slots[slot as usize].as_mut().expect("a held entry exists")
+    }
+
+    pub(super) fn reference(&mut self, slot: u32) -> SeriesRef {
+        SeriesRef(u64::from(self.get(slot).serial) << 32 | u64::from(slot))
+    }
+
+    /// Releases a held entry. It stays if it is admitted and its growth fits in `room`.
+    #[inline]
+    pub(super) fn release(&mut self, slot: u32, now: Timestamp, room: &mut usize) {
+        let entry = self.get(slot);
+        (entry.users, entry.used_at) = (entry.users - 1, now);
+        if entry.users > 0 {
+            return;
+        }
+        let total = entry.total.as_ref().map_or(0, |total| total.sample.value.heap_bytes());
+        // The vector and the map are at least half full.
+        let bytes = 2 * (size_of::<Entry>() + 16) + entry.labels.text_len() + 8 * entry.labels.len() + total;
+        let before = entry.bytes;
+        if !entry.is_admitted || bytes > before.saturating_add(*room) {
+            return self.remove(slot);
+        }
+        entry.bytes = bytes;
+        *room -= bytes.saturating_sub(before);
+        self.bytes = self.bytes + bytes - before;
+    }
+
+    fn remove(&mut self, slot: u32) {
+        if let Some(entry) = self.slots[slot as usize].take() {
+            self.by_labels.remove(&entry.labels);
+            self.bytes -= entry.bytes;
+            self.free.push(slot);
+        }
+    }
+
+    /// Removes idle entries and frees unused capacity.
+    pub(super) fn sweep(&mut self, now: Timestamp) {
+        for slot in 0..self.slots.len() {
+            let is_idle = |entry: &Entry| entry.users == 0 && now - entry.used_at > LOOKBACK_MS;
+            if self.slots[slot].as_ref().is_some_and(is_idle) {
+                self.remove(slot as u32);
+            }
+        }
+        let len = self.slots.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
+        self.slots.truncate(len);
+        self.slots.shrink_to(2 * len);
+        // Low slots are reused first, so that the vector can shrink.
+        self.free.retain(|slot| (*slot as usize) < len);
+        self.free.sort_unstable_by(|one, other| other.cmp(one));
+        self.free.shrink_to_fit();
+        self.by_labels.shrink_to(2 * self.by_labels.len());
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_labels.is_empty()
+    }
+}
+
+impl Entry {
+    /// False if the series occurs only once in all requests in progress.
+    pub(super) fn has_several_users(&self) -> bool {
+        self.users > 1
+    }
+}

@@ -1,0 +1,137 @@
+//! Notices OTLP resources that write the same series at the same time.
+//!
+//! A series that a second resource starts to write is suspect: the first may just have restarted. It is confirmed when
+//! the first resource sends again.
+
+use model::{tenant::Tenant, time::Timestamp};
+use parking_lot::Mutex;
+use std::{collections::HashMap, hash::BuildHasher as _};
+
+/// The reason on the Senders page.
+pub const MERGED_RESOURCES: &str = "merged_resources";
+
+/// Recently created series that are remembered. One shared series per pair of resources is enough.
+const WRITERS: usize = 1 << 16;
+const OVERLAPS_MAX: usize = 1_024;
+
+/// A resource that has not sent for this long no longer overlaps with another.
+const ACTIVE_MS: Timestamp = 600_000;
+const LOG_INTERVAL_MS: Timestamp = 600_000;
+
+#[derive(Default)]
+pub(crate) struct Resources {
+    hasher: foldhash::quality::RandomState,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// A hash of a series and its latest new resource, at the position that the hash selects.
+    writers: Vec<(u32, u32)>,
+    overlaps: HashMap<(Tenant, u32), Overlap>,
+    logged_at: Timestamp,
+}
+
+#[derive(Clone)]
+struct Overlap {
+    other: u32,
+    other_seen_at: Timestamp,
+    series: String,
+}
+
+impl State {
+    fn insert(&mut self, key: (Tenant, u32), overlap: Overlap) {
+        if self.overlaps.len() >= OVERLAPS_MAX {
+            let mut times = Vec::from_iter(self.overlaps.values().map(|overlap| overlap.other_seen_at));
+            let median = *times.select_nth_unstable(OVERLAPS_MAX / 2).1;
+            self.overlaps.retain(|_, overlap| overlap.other_seen_at > median);
+        }
+        self.overlaps.insert(key, overlap);
+    }
+}
+
+impl Resources {
+    /// Records that `resource` has begun to write the series with this number.
+    pub(crate) fn note(
+        &self,
+        tenant: &Tenant,
+        (series, resource): (u64, u32),
+        now: Timestamp,
+        describe: impl FnOnce() -> String,
+    ) {
+        let hash = self.hasher.hash_one((tenant, series));
+        let (tag, state) = ((hash >> 32) as u32 | 1, &mut *self.state.lock());
+        state.writers.resize(WRITERS, (0, 0));
+        let before = std::mem::replace(&mut state.writers[hash as usize % WRITERS], (tag, resource));
+        if before.0 != tag || before.1 == resource {
+            return;
+        }
+        let key = (tenant.clone(), before.1);
+        if let Some(overlap) = state.overlaps.get_mut(&key) {
+            (overlap.other, overlap.other_seen_at) = (resource, now);
+        } else {
+            let overlap = Overlap {
+                other: resource,
+                other_seen_at: now,
+                series: describe().chars().take(200).collect(),
+            };
+            state.insert(key, overlap);
+        }
+    }
+
+    /// The warning for a request with these resources, if one of them shares a series with another active one.
+    pub(crate) fn check(
+        &self,
+        tenant: &Tenant,
+        resources: impl Iterator<Item = u32>,
+        now: Timestamp,
+    ) -> Option<String> {
+        let state = &mut *self.state.lock();
+        if state.overlaps.is_empty() {
+            return None;
+        }
+        let mut shared = None;
+        for resource in resources {
+            let Some(overlap) = state.overlaps.get(&(tenant.clone(), resource)).cloned() else {
+                continue;
+            };
+            if now - overlap.other_seen_at < ACTIVE_MS {
+                shared.get_or_insert_with(|| overlap.series.clone());
+            }
+            let reverse = Overlap {
+                other: resource,
+                other_seen_at: now,
+                series: overlap.series,
+            };
+            state.insert((tenant.clone(), overlap.other), reverse);
+        }
+        let warning = format!(
+            "distinct resources write the same series, so their values are mixed; set service.instance.id, or use \
+             --otlp.host-name-as-instance or --otlp.promote-resource-attributes; example: {}",
+            shared?
+        );
+        if now.abs_diff(state.logged_at) >= LOG_INTERVAL_MS as u64 {
+            state.logged_at = now;
+            tracing::warn!(%tenant, warning, "OTLP resources share series");
+        }
+        Some(warning)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_resources_that_are_active_together_get_a_warning() {
+        let (resources, tenant, other) = (Resources::default(), Tenant::default(), Tenant::new("b").unwrap());
+        let warns = |tenant, resource, now| resources.check(tenant, [resource].into_iter(), now).is_some();
+        resources.note(&tenant, (7, 1), 0, String::new);
+        resources.note(&other, (7, 3), 0, String::new);
+        assert!(!warns(&tenant, 1, 0));
+        resources.note(&tenant, (7, 2), 10, String::new);
+        assert!(!warns(&tenant, 2, 10), "a restart changes the resource too");
+        assert!(warns(&tenant, 1, 20) && warns(&tenant, 2, 30) && !warns(&other, 1, 30));
+        assert!(!warns(&tenant, 2, 20 + ACTIVE_MS));
+    }
+}

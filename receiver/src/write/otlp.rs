@@ -1,0 +1,82 @@
+//! The steps of a write that only OTLP has: delta totals, merged resources, and requests sent to the wrong URL.
+
+use super::{Receiver, Stop, outcome::Tally};
+use crate::{
+    decode::{Request, Slice},
+    deltas::Totals,
+};
+use formats::{Document, otlp};
+use futures::future::BoxFuture;
+use http::StatusCode;
+use model::{
+    push::{PushError, WriteOutcome},
+    time::Timestamp,
+};
+use std::sync::Arc;
+
+fn document<'a>(request: &Request<'a>) -> Option<&'a otlp::Document<'a>> {
+    match request.document {
+        Some(Document::Otlp(document)) => Some(document),
+        _ => None,
+    }
+}
+
+impl Receiver {
+    /// The running totals of OTLP deltas.
+    pub fn totals(&self) -> &Arc<Totals> {
+        &self.totals
+    }
+
+    /// Pushes the batch of a slice, through the totals if the request has deltas.
+    #[inline]
+    pub(super) fn push_batch<'a>(
+        &'a self,
+        slice: &'a Slice,
+        request: &Request<'_>,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        let Some(document) = document(request).filter(|document| document.has_deltas()) else {
+            return self.push.push(&slice.batch, received);
+        };
+        let fingerprints = document.fingerprints(slice.origins.iter().map(|origin| origin.locator()));
+        Box::pin(self.totals.push(&slice.batch, fingerprints, received))
+    }
+
+    /// Records the resources of the series that came by labels.
+    #[inline]
+    pub(super) fn note_resources(&self, slice: &Slice, outcome: &WriteOutcome, request: &Request<'_>, now: Timestamp) {
+        let Some(document) = document(request) else { return };
+        for (series, reference) in &outcome.refs {
+            if let Some(origin) = slice.origins.get(*series as usize)
+                && let Some((resource, is_delta)) = document.resource_of(origin.locator())
+            {
+                // The totals number their series themselves.
+                let series = if is_delta { !reference.0 } else { reference.0 };
+                let describe = || request.describe(origin);
+                self.resources
+                    .note(&slice.batch.tenant, (series, resource), now, describe);
+            }
+        }
+    }
+
+    /// Completes the tally of a request that was read to its end.
+    #[inline]
+    pub(super) fn finish_otlp(&self, request: &Request<'_>, tally: &mut Tally) {
+        if let Some((document, tenant)) = document(request).zip(tally.tenant.as_ref()) {
+            tally.points = document.points_read();
+            tally.warning = self.resources.check(tenant, document.resources(), tally.received);
+        }
+    }
+}
+
+/// Names the cause if a remote write request failed because `body` is OTLP.
+#[cold]
+pub(super) fn explain_misdirected(stop: Stop, body: &[u8]) -> Stop {
+    match stop {
+        Stop::Refused(StatusCode::BAD_REQUEST, _) if otlp::is_export(body) => Stop::Refused(
+            StatusCode::BAD_REQUEST,
+            "the body is OTLP, not remote write; send it to /v1/metrics".to_owned(),
+        ),
+        stop => stop,
+    }
+}
