@@ -1,6 +1,6 @@
 //! CPU and memory of OTLP and text ingestion, beside VictoriaMetrics on the same bodies (`make protocols`).
 //!
-//! Arguments select formats by name; the default is all.
+//! Arguments select formats by name, or `deltas` for the cost of OTLP deltas; the default is all.
 #![expect(clippy::disallowed_methods, reason = "a benchmark uses real time and files")]
 
 use anyhow::{Result, ensure};
@@ -75,7 +75,7 @@ const FORMATS: [Format; 4] = [
 
 struct Scrape<'a> {
     instance: String,
-    label_sets: &'a [[(&'static str, String); 4]],
+    label_sets: &'a [LabelSet],
     target: usize,
     number: usize,
     at: i64,
@@ -136,6 +136,17 @@ fn influx(scrape: &Scrape) -> Result<Vec<u8>> {
 }
 
 fn otlp(scrape: &Scrape) -> Result<Vec<u8>> {
+    Ok(export(scrape, None))
+}
+
+/// With a `temporality`, every metric is a sum that has it.
+fn export(scrape: &Scrape, temporality: Option<AggregationTemporality>) -> Vec<u8> {
+    let is_delta = temporality == Some(AggregationTemporality::Delta);
+    let start = scrape.at - if is_delta { 1 } else { scrape.number as i64 + 1 } * INTERVAL_MS;
+    let value = |metric, set| match temporality {
+        None => scrape.value(metric, set),
+        Some(_) => ((metric + set) * if is_delta { 1 } else { scrape.number + 1 }) as f64,
+    };
     let attribute = |key: &str, text: &str| KeyValue {
         key: key.to_owned(),
         value: Some(AnyValue {
@@ -150,19 +161,19 @@ fn otlp(scrape: &Scrape) -> Result<Vec<u8>> {
             .enumerate()
             .map(|(set, labels)| NumberDataPoint {
                 attributes: labels.iter().map(|(name, value)| attribute(name, value)).collect(),
-                start_time_unix_nano: (scrape.at - scrape.number as i64 * INTERVAL_MS) as u64 * 1_000_000,
+                start_time_unix_nano: start as u64 * 1_000_000,
                 time_unix_nano: scrape.at as u64 * 1_000_000,
-                value: Some(Value::AsDouble(scrape.value(metric, set))),
+                value: Some(Value::AsDouble(value(metric, set))),
                 ..NumberDataPoint::default()
             });
         let data_points = points.collect();
-        let data = match metric % 2 {
-            0 => Data::Sum(Sum {
+        let data = match temporality.or((metric % 2 == 0).then_some(AggregationTemporality::Cumulative)) {
+            Some(temporality) => Data::Sum(Sum {
                 data_points,
-                aggregation_temporality: AggregationTemporality::Cumulative.into(),
+                aggregation_temporality: temporality.into(),
                 is_monotonic: true,
             }),
-            _ => Data::Gauge(Gauge { data_points }),
+            None => Data::Gauge(Gauge { data_points }),
         };
         Metric {
             name: format!("app_{}", field(metric)),
@@ -186,13 +197,78 @@ fn otlp(scrape: &Scrape) -> Result<Vec<u8>> {
         }],
         ..ResourceMetrics::default()
     }];
-    Ok(ExportMetricsServiceRequest { resource_metrics }.encode_to_vec())
+    ExportMetricsServiceRequest { resource_metrics }.encode_to_vec()
 }
 
 fn otlp_gzip(scrape: &Scrape) -> Result<Vec<u8>> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::new(3));
     encoder.write_all(&otlp(scrape)?)?;
     Ok(encoder.finish()?)
+}
+
+type LabelSet = [(&'static str, String); 4];
+
+fn label_sets() -> Vec<LabelSet> {
+    (0..LABEL_SETS)
+        .map(|set| {
+            [
+                ("method", ["GET", "POST"][set % 2].to_owned()),
+                ("route", format!("/api/v1/resource/{}", set / 10)),
+                ("status", (200 + set / 2 % 5).to_string()),
+                ("region", "eu-central-1".to_owned()),
+            ]
+        })
+        .collect()
+}
+
+fn scrapes(label_sets: &[LabelSet], end: i64) -> impl Iterator<Item = Scrape<'_>> {
+    let pairs = (0..SCRAPES).flat_map(|number| (0..TARGETS).map(move |target| (number, target)));
+    pairs.map(move |(number, target)| Scrape {
+        instance: format!("host-{target}.example.org:8080"),
+        at: end - (SCRAPES - number) as i64 * INTERVAL_MS,
+        label_sets,
+        target,
+        number,
+    })
+}
+
+/// The CPU seconds of the same counters as deltas, as cumulative points, and as those on a node without the feature.
+fn delta_round() -> Result<[f64; 3]> {
+    use AggregationTemporality::{Cumulative, Delta};
+    let (label_sets, end, mut nodes) = (label_sets(), now_ms(), Vec::new());
+    for (temporality, has_feature) in [(Delta, true), (Cumulative, true), (Cumulative, false)] {
+        let dir = tempfile::tempdir()?;
+        let mut launch = Launch::narthex(dir.path())?;
+        if has_feature {
+            launch = launch.with("--enable-feature=otlp-deltatocumulative");
+        }
+        let server = launch.start()?;
+        let client = Client::new(&server.launch().url, &[], Duration::from_secs(60));
+        nodes.push((cpu_time(server.pid())?, server, client, temporality, dir));
+    }
+    for scrape in scrapes(&label_sets, end) {
+        for (_, _, client, temporality, _) in &mut nodes {
+            let response = client.post(OTLP_PATHS[0], FORMATS[0].headers, &export(&scrape, Some(*temporality)))?;
+            ensure!(
+                response.status == 200 && response.body.is_empty(),
+                "{}",
+                response.text()
+            );
+        }
+    }
+    let mut costs = [0.0; 3];
+    for ((before, server, ..), cost) in nodes.iter().zip(&mut costs) {
+        *cost = (cpu_time(server.pid())? - *before).as_secs_f64();
+        let total = server.api().instant("min(app_operation_2_total)", end)?;
+        let total = total.series.first().map(|series| series.samples[0].1);
+        ensure!(total == Some(2.0 * SCRAPES as f64), "the total is {total:?}");
+    }
+    Ok(costs)
+}
+
+fn median(mut values: [f64; 3]) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values[1]
 }
 
 /// Sends every body to both servers, and returns the CPU seconds and the peak MiB of each.
@@ -203,26 +279,11 @@ fn round(format: &Format) -> Result<[[f64; 2]; 2]> {
     let servers = [Launch::narthex(dirs[0].path())?.start()?, peer.start()?];
     let connect = |server: &Server| Client::new(&server.launch().url, &[], Duration::from_secs(60));
     let mut clients = servers.each_ref().map(connect);
-    let label_sets: Vec<_> = (0..LABEL_SETS)
-        .map(|set| {
-            [
-                ("method", ["GET", "POST"][set % 2].to_owned()),
-                ("route", format!("/api/v1/resource/{}", set / 10)),
-                ("status", (200 + set / 2 % 5).to_string()),
-                ("region", "eu-central-1".to_owned()),
-            ]
-        })
-        .collect();
+    let label_sets = label_sets();
     let before = [cpu_time(servers[0].pid())?, cpu_time(servers[1].pid())?];
     let end = now_ms();
-    for (number, target) in (0..SCRAPES).flat_map(|number| (0..TARGETS).map(move |target| (number, target))) {
-        let body = (format.body)(&Scrape {
-            instance: format!("host-{target}.example.org:8080"),
-            at: end - (SCRAPES - number) as i64 * INTERVAL_MS,
-            label_sets: &label_sets,
-            target,
-            number,
-        })?;
+    for scrape in scrapes(&label_sets, end) {
+        let body = (format.body)(&scrape)?;
         for (client, path) in clients.iter_mut().zip(format.paths) {
             let response = client.post(path, format.headers, &body)?;
             ensure!(response.status < 300, "{path}: {}", response.text());
@@ -261,14 +322,22 @@ fn main() -> Result<()> {
         let rounds = [round(format)?, round(format)?, round(format)?];
         print!("{:<12}", format.name);
         for (cost, unit) in ["CPU-s", "MiB"].into_iter().enumerate() {
-            let [ours, theirs] = [0, 1].map(|server| {
-                let mut values = rounds.map(|round| round[server][cost]);
-                values.sort_by(f64::total_cmp);
-                values[1]
-            });
+            let [ours, theirs] = [0, 1].map(|server| median(rounds.map(|round| round[server][cost])));
             print!("{ours:>10.2} / {theirs:.2} {unit} = {:.2}", ours / theirs);
         }
         println!();
+    }
+    if chosen.is_empty() || chosen.iter().any(|name| name == "deltas") {
+        let rounds = [delta_round()?, delta_round()?, delta_round()?];
+        let [delta, cumulative, default] = [0, 1, 2].map(|node| median(rounds.map(|round| round[node])));
+        println!(
+            "deltas / cumulative points: {delta:.2} / {cumulative:.2} CPU-s = {:.2}",
+            delta / cumulative
+        );
+        println!(
+            "the same, against a default node: {delta:.2} / {default:.2} CPU-s = {:.2}",
+            delta / default
+        );
     }
     Ok(())
 }

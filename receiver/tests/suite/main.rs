@@ -7,6 +7,7 @@ mod common;
 mod http;
 mod known_series;
 mod new_orders;
+mod otlp;
 mod protocols;
 mod reload;
 mod remote_write_v1;

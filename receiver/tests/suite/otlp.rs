@@ -1,0 +1,275 @@
+//! Running totals of OTLP deltas, and the responses of OTLP.
+
+use crate::common::{NOW, Stand, env, request};
+use axum::body::Body;
+use formats::otlp::{Delta, Options};
+use futures::{executor::block_on, future::BoxFuture};
+use http_body_util::BodyExt as _;
+use model::{
+    push::{
+        PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome,
+        memory::{MemoryTaker, Stored},
+    },
+    sample::FloatSample,
+    tenant::Tenant,
+};
+use prometheus_client::registry::Registry;
+use proptest::{prelude::*, test_runner::RngSeed};
+use receiver::{
+    Protocol, Receiver, ReceiverSettings,
+    deltas::{DeltaRing, Fingerprint},
+};
+use serde_json::{Value, json};
+use std::{sync::Arc, time::Duration};
+use tower::ServiceExt as _;
+
+/// Nodes that share one store and each coordinate everything, as after a failover.
+struct Shared(Arc<MemoryTaker>);
+
+impl DeltaRing for Shared {
+    fn generation(&self) -> (u64, bool) {
+        (1, false)
+    }
+
+    fn coordinators(&self, _: &Tenant, hashes: &[u64], _: &[Arc<str>]) -> Vec<Option<Arc<str>>> {
+        vec![None; hashes.len()]
+    }
+
+    fn forward<'a>(
+        &'a self,
+        _: &'a str,
+        _: (&'a WriteBatch, &'a [Fingerprint]),
+        _: i64,
+    ) -> BoxFuture<'a, Option<Result<WriteOutcome, PushError>>> {
+        unreachable!("every node is the coordinator")
+    }
+
+    fn look_up<'a>(&'a self, wanted: &'a WriteBatch) -> BoxFuture<'a, Result<Vec<WriteBatch>, PushError>> {
+        let mut found = WriteBatch::default();
+        for (position, series) in (0..).zip(&wanted.series) {
+            let SeriesId::New(labels) = &series.id else {
+                unreachable!()
+            };
+            for (at, stored) in self.0.series(&wanted.tenant, labels).unwrap_or_default().samples {
+                let Stored::Float(bits) = stored else { unreachable!() };
+                let value = f64::from_bits(bits);
+                found.floats.push(FloatSample { at, value, start: 0 });
+            }
+            found.finish_series(SeriesId::Known(SeriesRef(position)));
+        }
+        Box::pin(async { Ok(vec![found]) })
+    }
+}
+
+fn stand() -> Stand {
+    let stand = Stand::new(
+        ReceiverSettings::default(),
+        MemoryTaker::new().with_out_of_order_window(3_600_000),
+    );
+    let mut options = Options::default();
+    options.delta = Delta::Cumulative;
+    stand.receiver.translate_otlp_by(options);
+    stand
+}
+
+fn member(stand: &Stand) -> Arc<Receiver> {
+    let node = Receiver::new(
+        env(),
+        ReceiverSettings::default(),
+        stand.taker.clone(),
+        &mut Registry::default(),
+    );
+    let mut options = Options::default();
+    options.delta = Delta::Cumulative;
+    node.translate_otlp_by(options);
+    node.totals().join(Arc::new(Shared(stand.taker.clone())));
+    node
+}
+
+fn export(host: &str, metric: Value) -> String {
+    let resource = json!({"attributes": [{"key": "host.name", "value": {"stringValue": host}}]});
+    json!({"resourceMetrics": [{"resource": resource, "scopeMetrics": [{"metrics": [metric]}]}]}).to_string()
+}
+
+fn nanos(interval: i64) -> i64 {
+    (NOW - 600_000 + interval * 10_000) * 1_000_000
+}
+
+fn delta(host: &str, interval: i64, value: u32) -> String {
+    let point = json!({"startTimeUnixNano": nanos(interval - 1), "timeUnixNano": nanos(interval), "asInt": value});
+    let sum = json!({"aggregationTemporality": 1, "isMonotonic": true, "dataPoints": [point]});
+    export(host, json!({"name": "orders", "sum": sum}))
+}
+
+fn send(node: &Receiver, body: String) -> u16 {
+    let ingested = block_on(node.ingest(Protocol::OtlpJson, &request("", "", body)));
+    ingested.answer.status.as_u16()
+}
+
+fn totals(stand: &Stand) -> Vec<f64> {
+    let samples = stand.floats(&[("__name__", "orders_total")]);
+    samples.into_iter().map(|(_, value)| value).collect()
+}
+
+async fn post(stand: &Stand, path: &str, content_type: &str, body: Vec<u8>) -> (http::response::Parts, String) {
+    let request = http::Request::post(path).header("content-type", content_type);
+    let routes = receiver::api::otlp::routes(stand.receiver.clone());
+    let response = routes.oneshot(request.body(Body::from(body)).unwrap()).await;
+    let (parts, body) = response.unwrap().into_parts();
+    let body = body.collect().await.unwrap().to_bytes();
+    (parts, String::from_utf8_lossy(&body).into_owned())
+}
+
+fn post_json(stand: &Stand, body: String) -> (u16, String) {
+    let (parts, text) = block_on(post(stand, "/v1/metrics", "application/json", body.into()));
+    (parts.status.as_u16(), text)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(57), ..ProptestConfig::default() })]
+
+    /// Each step is an interval, a node, and an event before it.
+    #[test]
+    fn each_delta_counts_once_in_any_order_on_any_node(
+        values in prop::collection::vec(0..4u32, 12),
+        steps in prop::collection::vec((0..12usize, 0..3usize, 0..10u8), 1..40),
+    ) {
+        let stand = stand();
+        let mut nodes = [(); 3].map(|()| member(&stand));
+        let mut sent = [false; 12];
+        for (interval, node, event) in steps {
+            let body = delta("a", interval as i64, values[interval]);
+            match event {
+                0 => nodes[node] = member(&stand),
+                1 => stand.taker.restart(),
+                2 => {
+                    let (reason, retry_after) = ("no quorum".to_owned(), Duration::ZERO);
+                    stand.taker.fail(Some(PushError::Unavailable { reason, retry_after }));
+                    prop_assert_eq!(send(&nodes[node], body.clone()), 503);
+                    stand.taker.fail(None);
+                }
+                _ => {}
+            }
+            prop_assert_eq!(send(&nodes[node], body), 204);
+            sent[interval] = true;
+            let expected: u32 = values.iter().zip(sent).filter(|(_, sent)| *sent).map(|(value, _)| value).sum();
+            let totals = totals(&stand);
+            prop_assert_eq!(totals.last(), Some(&f64::from(expected)));
+            prop_assert!(totals.is_sorted(), "{totals:?}");
+        }
+    }
+}
+
+#[test]
+fn an_equal_delta_of_another_source_is_rejected_and_a_retry_is_not() {
+    let stand = stand();
+    let node = member(&stand);
+    for interval in 0..3 {
+        assert_eq!(send(&node, delta("a", interval, 10)), 204);
+    }
+    for interval in 0..3 {
+        assert_eq!(send(&node, delta("b", interval, 10)), 400);
+        assert_eq!(send(&node, delta("a", interval, 10)), 204);
+    }
+    assert_eq!(totals(&stand), [10.0, 20.0, 30.0]);
+}
+
+#[test]
+fn exponential_deltas_add_up_across_scales_and_keep_their_zero_threshold() {
+    let stand = stand();
+    for (interval, scale) in [(0, 1), (1, 0)] {
+        let point = json!({"timeUnixNano": nanos(interval), "count": 3, "sum": 5, "scale": scale, "zeroCount": 1,
+            "zeroThreshold": 0.25, "positive": {"offset": 1, "bucketCounts": [2]}});
+        let data = json!({"aggregationTemporality": 1, "dataPoints": [point]});
+        let body = export("a", json!({"name": "wait", "exponentialHistogram": data}));
+        assert_eq!(send(&stand.receiver, body), 204);
+    }
+    let labels = stand.taker.all_labels(&Tenant::default()).remove(0);
+    let last = stand
+        .taker
+        .series(&Tenant::default(), &labels)
+        .unwrap()
+        .samples
+        .pop_last();
+    let Some((_, Stored::Histogram(total))) = last else {
+        panic!("{last:?}")
+    };
+    assert_eq!(
+        (total.count, total.zero_count, total.zero_threshold, total.schema),
+        (6.0, 2.0, 0.25, 0)
+    );
+    assert_eq!(total.positive_buckets, [2.0, 2.0]);
+}
+
+#[test]
+fn resources_that_share_a_series_get_a_warning_or_an_instance() {
+    let stand = stand();
+    let responses = [("a", 0), ("b", 1), ("a", 2)].map(|(host, at)| post_json(&stand, delta(host, at, 1)));
+    assert_eq!(responses[1], (200, "{}".to_owned()));
+    assert!(responses[2].1.contains("distinct resources"), "{responses:?}");
+    let mut reasons = Vec::new();
+    let collect =
+        |sender: &receiver::senders::Sender| reasons.extend(sender.rejections.iter().map(|one| one.reason.clone()));
+    stand.receiver.senders().for_each(NOW, collect);
+    assert_eq!(reasons, ["merged_resources"]);
+
+    let mut options = Options::default();
+    (options.delta, options.host_as_instance) = (Delta::Cumulative, true);
+    stand.receiver.translate_otlp_by(options);
+    assert_eq!(post_json(&stand, delta("c", 3, 7)), (200, "{}".to_owned()));
+    assert_eq!(
+        stand.floats(&[("__name__", "orders_total"), ("instance", "c")])[0].1,
+        7.0
+    );
+}
+
+#[test]
+fn a_request_that_stores_nothing_is_an_error_with_its_cause() {
+    let stand = Stand::default();
+    for (body, status, cause) in [
+        (delta("a", 0, 1), 400, "delta temporality is not enabled"),
+        (r#"{"resourceLogs": [{}]}"#.to_owned(), 400, "logs and traces"),
+        ("{}".to_owned(), 200, "{}"),
+        (r#"{"resourceMetrics": []}"#.to_owned(), 200, "{}"),
+    ] {
+        let response = post_json(&stand, body);
+        assert!(response.0 == status && response.1.contains(cause), "{response:?}");
+    }
+    let (parts, text) = block_on(post(
+        &stand,
+        "/v1/metrics",
+        "application/x-protobuf",
+        b"\x22\x00".to_vec(),
+    ));
+    assert!(
+        parts.status == 400 && text.contains("another protobuf message"),
+        "{text}"
+    );
+}
+
+#[test]
+fn oversized_and_throttled_requests_get_the_statuses_of_the_specification() {
+    let settings = ReceiverSettings {
+        body_bytes_max: 1_000,
+        ..ReceiverSettings::default()
+    };
+    let stand = Stand::new(settings, MemoryTaker::new());
+    let grpc = |body| {
+        block_on(post(&stand, receiver::api::otlp::GRPC_PATH, "application/grpc", body))
+            .0
+            .headers
+    };
+    assert_eq!(post_json(&stand, " ".repeat(2_000)).0, 413);
+    let headers = grpc(vec![0; 2_000]);
+    assert!(headers["grpc-status"] == "8" && !headers.contains_key("grpc-status-details-bin"));
+
+    let (reason, retry_after) = ("no quorum".to_owned(), Duration::from_secs(1));
+    stand.taker.fail(Some(PushError::Unavailable { reason, retry_after }));
+    let gauge = json!({"name": "up", "gauge": {"dataPoints": [{"timeUnixNano": nanos(0), "asInt": 1}]}});
+    let (body, mut message) = (export("a", gauge), Vec::new());
+    formats::otlp::json::transcode(body.as_bytes(), &mut message, 1_000).unwrap();
+    let (status, text) = post_json(&stand, body);
+    assert!(status == 503 && text.contains("google.rpc.RetryInfo"), "{text}");
+    let headers = grpc([&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat());
+    assert!(headers["grpc-status"] == "14" && headers.contains_key("grpc-status-details-bin"));
+}
