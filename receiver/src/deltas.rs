@@ -91,6 +91,19 @@ impl Totals {
         self.ring.get_or_init(|| ring);
     }
 
+    /// Drops the cached totals of the series that another coordinator has looked up.
+    pub fn invalidate(&self, wanted: &WriteBatch) {
+        let Some(tenant) = self.tenants.lock().0.get(&wanted.tenant).cloned() else {
+            return;
+        };
+        let mut table = tenant.table.lock();
+        for series in &wanted.series {
+            if let SeriesId::New(labels) = &series.id {
+                table.invalidate(labels);
+            }
+        }
+    }
+
     /// Adds the deltas that another node forwarded. Each series has labels, one sample and a fingerprint.
     pub async fn add_forwarded(
         &self,

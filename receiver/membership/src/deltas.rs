@@ -70,13 +70,11 @@ pub fn connect(
         env,
     });
     totals.join(members.clone());
-    let (totals, adding) = (totals.clone(), members.clone());
-    let add = inspect::route(
-        ADD_PATH,
-        Arc::new(move |request| Box::pin(adding.clone().serve_add(totals.clone(), request))),
-    );
-    let look_up = Arc::new(move |request| Box::pin(members.clone().serve_look_up(request)) as BoxFuture<'_, _>);
-    add.merge(inspect::route(LOOK_UP_PATH, look_up))
+    let add = (members.clone(), totals.clone());
+    let add = move |request| Box::pin(add.0.clone().serve_add(add.1.clone(), request)) as BoxFuture<'_, _>;
+    let totals = totals.clone();
+    let look_up = move |request| Box::pin(members.clone().serve_look_up(totals.clone(), request)) as BoxFuture<'_, _>;
+    inspect::route(ADD_PATH, Arc::new(add)).merge(inspect::route(LOOK_UP_PATH, Arc::new(look_up)))
 }
 
 struct Members {
@@ -172,9 +170,11 @@ impl Members {
         Ok(response.into())
     }
 
-    async fn serve_look_up(self: Arc<Self>, request: Bytes) -> Result<Bytes, String> {
+    async fn serve_look_up(self: Arc<Self>, totals: Arc<Totals>, request: Bytes) -> Result<Bytes, String> {
         let _charge = self.admit(&request)?;
-        let found = self.read_head(&decode(&request)?.batch).await?;
+        let wanted = decode(&request)?.batch;
+        totals.invalidate(&wanted);
+        let found = self.read_head(&wanted).await?;
         let mut response = Vec::new();
         for (_, written) in encode(&found, 0) {
             put_framed(&mut response, &written.message);

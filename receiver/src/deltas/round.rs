@@ -18,6 +18,9 @@ use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use tokio::sync::Notify;
 
+/// In a ring, a delta that took longer to arrive is never added to a cached total.
+const RECENT_MS: u64 = 5_000;
+
 #[derive(Default)]
 pub(super) struct TenantTotals {
     pub(super) table: Mutex<Table>,
@@ -171,8 +174,10 @@ impl Round<'_> {
                 let before = entry.has_several_users().then(|| newest.insert(delta.slot, sample.at));
                 let is_enough = entry.total.as_ref().is_some_and(|total| {
                     let last = before.flatten().unwrap_or(total.sample.at);
-                    // Another coordinator may have added to it, unless its only source continues without a gap.
-                    let is_current = is_alone || (sample.start == last && !total.is_shared);
+                    // Another coordinator may have added to it, unless this is the next delta of its only source, and
+                    // so recent that none can have overtaken it.
+                    let is_recent = self.received.abs_diff(sample.at) <= (sample.at.abs_diff(last) / 2).min(RECENT_MS);
+                    let is_current = is_alone || (sample.start == last && !total.is_shared && is_recent);
                     total.generation == generation && sample.at > last && is_current
                 });
                 if !is_enough {

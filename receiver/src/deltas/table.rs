@@ -94,6 +94,14 @@ impl Table {
         self.slots[slot as usize].as_mut().expect("a held entry exists")
     }
 
+    /// Drops the cached total of a series, unless a request is adding to it.
+    pub(super) fn invalidate(&mut self, labels: &Labels) {
+        if let Some(&slot) = self.by_labels.get(labels) {
+            let entry = self.get(slot);
+            entry.total.take_if(|_| !entry.is_locked);
+        }
+    }
+
     pub(super) fn reference(&mut self, slot: u32) -> SeriesRef {
         SeriesRef(u64::from(self.get(slot).serial) << 32 | u64::from(slot))
     }

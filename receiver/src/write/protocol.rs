@@ -95,9 +95,6 @@ impl Protocol<'_> {
             Self::Otlp => otlp(body, 0),
             Self::OtlpJson => {
                 otlp::json::transcode(body, transcoded, context.decoded_bytes_max)?;
-                if transcoded.is_empty() {
-                    check_json_keys(body)?;
-                }
                 otlp(transcoded, transcoded.len())
             }
             Self::Text { query } => {
@@ -106,22 +103,6 @@ impl Protocol<'_> {
             }
             Self::Influx { query } => Ok((Some(Document::Influx(influx::Document::new(body, query, now)?)), 0)),
         }
-    }
-}
-
-/// Refuses a JSON object that has keys, but not that of OTLP metrics.
-fn check_json_keys(body: &[u8]) -> Result<(), String> {
-    /// The keys are skipped, so a large object needs no memory.
-    #[derive(serde::Deserialize)]
-    struct Export {
-        #[serde(rename = "resourceMetrics", alias = "resource_metrics")]
-        _metrics: serde::de::IgnoredAny,
-    }
-    match body.contains(&b':') && serde_json::from_slice::<Export>(body).is_err() {
-        true => {
-            Err("the body is not OTLP metrics: it has no resourceMetrics; logs and traces are not accepted".to_owned())
-        }
-        false => Ok(()),
     }
 }
 

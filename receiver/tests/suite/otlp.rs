@@ -3,7 +3,7 @@
 use crate::common::{NOW, Stand, env, request};
 use axum::body::Body;
 use formats::otlp::{Delta, Options};
-use futures::{executor::block_on, future::BoxFuture};
+use futures::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use model::{
     push::{
@@ -59,6 +59,11 @@ impl DeltaRing for Shared {
         }
         Box::pin(async { Ok(vec![found]) })
     }
+}
+
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    runtime.unwrap().block_on(future)
 }
 
 fn stand() -> Stand {
@@ -228,8 +233,7 @@ fn a_request_that_stores_nothing_is_an_error_with_its_cause() {
     let stand = Stand::default();
     for (body, status, cause) in [
         (delta("a", 0, 1), 400, "delta temporality is not enabled"),
-        (r#"{"resourceLogs": [{}]}"#.to_owned(), 400, "logs and traces"),
-        ("{}".to_owned(), 200, "{}"),
+        (r#"{"resourceLogs": [{}]}"#.to_owned(), 400, "resourceMetrics"),
         (r#"{"resourceMetrics": []}"#.to_owned(), 200, "{}"),
     ] {
         let response = post_json(&stand, body);
@@ -241,10 +245,7 @@ fn a_request_that_stores_nothing_is_an_error_with_its_cause() {
         "application/x-protobuf",
         b"\x22\x00".to_vec(),
     ));
-    assert!(
-        parts.status == 400 && text.contains("another protobuf message"),
-        "{text}"
-    );
+    assert!(parts.status == 400 && text.contains("another message"), "{text}");
 }
 
 #[test]

@@ -98,9 +98,9 @@ impl<'a> Document<'a> {
 
     /// Like [`Self::new`], but with [`Delta::Cumulative`] the caller adds up the deltas; see [`Self::fingerprints`].
     pub fn with_deltas(body: &'a [u8], options: &'a Options, now: Timestamp) -> Result<Self, String> {
-        let metrics = index::metrics(body).map_err(|error| format!("the body is not OTLP metrics: {error}"))?;
+        let metrics = index::metrics(body).map_err(|error| error.to_string())?;
         if metrics.is_empty() && index::is_other_message(body) {
-            return Err("the body is not OTLP metrics: it is another protobuf message".to_owned());
+            return Err("invalid protobuf: the body is another message than OTLP metrics".to_owned());
         }
         Ok(Self {
             has_deltas: options.delta == Delta::Cumulative && metrics.iter().any(|metric| metric.temporality == DELTA),
