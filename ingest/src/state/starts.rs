@@ -18,6 +18,8 @@ pub(crate) struct Starts {
     pub(crate) prepare: OnceLock<Box<Prepare>>,
     is_prepared: parking_lot::Mutex<bool>,
     pub(crate) adds_zeros: AtomicBool,
+    /// Whether the log says that starts are dropped.
+    has_noticed: AtomicBool,
 }
 
 /// What one commit does with them.
@@ -47,6 +49,7 @@ impl Starts {
     /// Must succeed before a batch is committed, or its starts are left out.
     pub(crate) fn prepare_for(&self, batch: &WriteBatch) -> io::Result<()> {
         let Some(prepare) = self.prepare.get() else {
+            self.notice_dropped(batch);
             return Ok(());
         };
         let mut is_prepared = self.is_prepared.lock();
@@ -55,6 +58,20 @@ impl Starts {
             *is_prepared = true;
         }
         Ok(())
+    }
+
+    /// Logs once that starts are dropped. It looks at the first and last samples only, to cost nothing per sample.
+    fn notice_dropped(&self, batch: &WriteBatch) {
+        let floats = [batch.floats.first(), batch.floats.last()];
+        let has_start = floats.into_iter().flatten().any(|sample| sample.start != 0)
+            || batch.histograms.first().is_some_and(|sample| sample.start != 0);
+        if has_start && !self.adds_zeros.load(Ordering::Relaxed) && !self.has_noticed.swap(true, Ordering::Relaxed) {
+            tracing::info!(
+                tenant = %batch.tenant,
+                "writes have start timestamps, which this node does not store; \
+                 to keep them, set --enable-feature=use-start-timestamps on every receiver and querier"
+            );
+        }
     }
 
     pub(crate) fn use_for(&self, batch: &WriteBatch) -> StartUse {

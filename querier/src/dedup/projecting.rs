@@ -71,7 +71,7 @@ impl Downsampling {
     /// The warning for a query that uses start timestamps.
     pub(crate) fn starts_warning(&self) -> Option<String> {
         let text = "part of this result comes from downsampled data, which has no start timestamps: \
-                    rates and increases may be too low, and are wrong for stored deltas";
+                    rates and increases may be too low, most of all those of stored histogram deltas";
         self.lacks_starts.load(Ordering::Relaxed).then(|| text.to_owned())
     }
 

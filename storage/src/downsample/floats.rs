@@ -20,6 +20,8 @@ pub(super) struct FloatWindows {
     min_time: Timestamp,
     /// `None` between chunks.
     open: Option<Window>,
+    /// Timestamp and start of the last raw sample that was added with a start.
+    started: (Timestamp, Timestamp),
 }
 
 /// The open window, and the counter since the start of the chunk.
@@ -74,6 +76,7 @@ impl FloatWindows {
             columns: Default::default(),
             min_time: 0,
             open: None,
+            started: (0, 0),
         }
     }
 
@@ -91,6 +94,27 @@ impl FloatWindows {
                 next = samples.next();
             }
             self.open = Some(window);
+        }
+    }
+
+    /// Adds raw samples with start timestamps, which show resets that the values may hide. Each stored delta is one.
+    pub(super) fn add_started_samples(&mut self, samples: &SampleBuffer, out: &mut Vec<Chunk>) {
+        let all = samples.timestamps.iter().zip(&samples.values).zip(&samples.starts);
+        for ((&at, &value), &start) in all.filter(|((_, value), _)| !value.is_nan()) {
+            self.end_full_chunk(at, out);
+            let is_reset = self.open.is_some_and(|open| {
+                // A start at the previous sample counts only if that one covers an interval too, as in PromQL.
+                let follows = self.started.0 == open.last_at && self.started.1 != 0 && self.started.1 < open.last_at;
+                start != 0 && start < at && (start > open.last_at || (start == open.last_at && follows))
+            });
+            let mut window = self.window_for(at, (at, value));
+            window.add(at, [1.0, value, value, value]);
+            if is_reset {
+                (window.lost, window.last) = (window.lost + window.last, value);
+            } else {
+                window.add_to_counter(value);
+            }
+            (self.open, self.started) = (Some(window), (at, start));
         }
     }
 

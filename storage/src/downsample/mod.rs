@@ -54,7 +54,10 @@ pub fn downsample(chunks: &[Chunk], resolution: i64) -> Result<Vec<Chunk>, Chunk
         decode(chunk.encoding, &chunk.data, TimeRange::ALL, &mut samples)?;
         if samples.values.iter().any(|value| !value.is_nan()) {
             histograms.finish_chunk(&mut out)?;
-            floats.add_samples(&samples.timestamps, &samples.values, &mut out);
+            match samples.starts.is_empty() {
+                true => floats.add_samples(&samples.timestamps, &samples.values, &mut out),
+                false => floats.add_started_samples(&samples, &mut out),
+            }
         }
         for sample in samples.histograms.iter().filter(|sample| !sample.histogram.is_stale()) {
             floats.finish_chunk(&mut out);

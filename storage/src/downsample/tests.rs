@@ -488,3 +488,25 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn the_counter_includes_resets_that_only_start_timestamps_show() {
+    type StartOf = fn(i64) -> i64;
+    // With the increase after the first of 400 samples of 5.
+    let cases: [(StartOf, f64); 5] = [
+        (|at| at - 15_000, 1995.0),
+        (|at| at - 1, 1995.0),
+        (|at| at / 1_500_000 * 1_500_000 + 1, 15.0),
+        (|at| at, 0.0),
+        (|_| 1, 0.0),
+    ];
+    for (start, expected) in cases {
+        let mut samples = SampleBuffer::default();
+        for at in (0..400).map(|step| 1_500_002 + step * 15_000) {
+            samples.push_float_started(at, 5.0, start(at));
+        }
+        for (_, chunks) in levels(&encode_samples(&samples)) {
+            assert_eq!(counter_increase(&chunks), expected);
+        }
+    }
+}
