@@ -207,6 +207,7 @@ impl Ingester {
             deletions: DeletionLog::open(Arc::clone(&env.fs), dir.join("deletions")).map_err(io)?,
             tenant_labels: Mutex::new(tenant_labels),
             retention: Mutex::new(None),
+            exemplar_retention: Default::default(),
             settings,
             env,
         });
@@ -236,6 +237,11 @@ impl Ingester {
     /// rejected, and older local data is neither queried nor uploaded a second time.
     pub fn set_retention(&self, of_tenant: impl Fn(&Tenant) -> Option<Duration> + Send + Sync + 'static) {
         *self.core.retention.lock() = Some(Arc::new(of_tenant));
+    }
+
+    /// Hides exemplars that are older than their tenant's period, if it has one. Only the first call has an effect.
+    pub fn set_exemplar_retention(&self, of_tenant: impl Fn(&Tenant) -> Option<Duration> + Send + Sync + 'static) {
+        self.core.exemplar_retention.get_or_init(|| Box::new(of_tenant));
     }
 
     /// The external labels that queries show on the series of `tenant`.

@@ -37,7 +37,7 @@ use std::{
     sync::Arc,
 };
 use storage::{
-    block::extras::{MetadataSet, matches_any, merge_exemplars},
+    block::extras::{MetadataSet, holding_exemplars, matches_any, merge_exemplars},
     merge::hash_join::JOINED_SERIES_MAX,
 };
 use tokio::task::yield_now;
@@ -195,10 +195,11 @@ impl TenantSelect {
         selectors: &[Vec<Matcher>],
         range: TimeRange,
     ) -> Result<Listed<ExemplarSeries>, SelectError> {
+        self.check_range(range)?;
+        let range = self.core.retained_exemplars(&self.tenant, range);
         let mut items = self.head_exemplars(selectors, range).await?;
-        let range = self.core.retained(&self.tenant, range);
         let mut warnings = self.core.blocks.quarantine.warnings(&self.tenant, range);
-        for local in self.core.blocks.read(&self.tenant, range).0 {
+        for local in self.core.blocks.read(&self.tenant, holding_exemplars(range)).0 {
             match local.block.open_for_query() {
                 Ok(block) => {
                     let found = block.find_exemplars(selectors, range).await?;
@@ -218,7 +219,6 @@ impl TenantSelect {
         selectors: &[Vec<Matcher>],
         range: TimeRange,
     ) -> Result<Vec<ExemplarSeries>, SelectError> {
-        self.check_range(range)?;
         let tenant = self.core.head.index.read().tenant_id(&self.tenant);
         let Some(tenant) = tenant else { return Ok(Vec::new()) };
         let range = self.core.retained(&self.tenant, range);

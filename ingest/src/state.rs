@@ -72,6 +72,7 @@ pub(crate) struct Core {
     pub(crate) tenant_labels: Mutex<TenantLabels>,
     /// How long the bucket keeps a tenant's samples; unset or `None` means for ever.
     pub(crate) retention: Mutex<Option<Arc<TenantWindow>>>,
+    pub(crate) exemplar_retention: OnceLock<Box<TenantWindow>>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) head: Head,
     pub(crate) ended_history: ended_history::EndedHistory,

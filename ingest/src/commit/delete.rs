@@ -11,7 +11,10 @@ use crate::{
 use model::time::TimeRange;
 use roaring::RoaringBitmap;
 use std::collections::HashSet;
-use storage::index::Scan;
+use storage::{
+    block::extras::{content_span, holding_exemplars},
+    index::Scan,
+};
 
 /// Series looked at in one go.
 const BATCH_SERIES: usize = 1024;
@@ -64,7 +67,7 @@ pub(crate) fn in_head(core: &Core, deletion: &Deletion) -> Option<(u64, u64)> {
 /// Gives the local blocks tombstones. What was done stays done when one of them fails; asking again does the rest.
 pub(crate) fn in_blocks(core: &Core, deletion: &Deletion) -> Result<InBlocks, String> {
     let mut found = InBlocks::default();
-    for local in core.blocks.of(&deletion.tenant, deletion.range) {
+    for local in core.blocks.of(&deletion.tenant, holding_exemplars(deletion.range)) {
         let series = bury(&local, deletion).map_err(|error| format!("block {}: {error}", local.ulid))?;
         found.series += series;
         if series > 0 && local.state().shipped.is_some() {
@@ -83,7 +86,14 @@ pub(crate) fn in_blocks(core: &Core, deletion: &Deletion) -> Result<InBlocks, St
 fn bury(local: &LocalBlock, deletion: &Deletion) -> Result<u64, String> {
     let block = local.block.open().map_err(|error| error.to_string())?;
     let (index, span) = (block.index(), local.range());
-    let range = TimeRange::new(deletion.range.min.max(span.min), deletion.range.max.min(span.max));
+    let range = deletion.range.intersect(content_span(block.meta()));
+    if !span.overlaps(deletion.range) {
+        // Only exemplars can precede the block.
+        let found = futures::executor::block_on(block.find_exemplars(&deletion.selectors, range));
+        if found.map_err(|error| error.to_string())?.items.is_empty() {
+            return Ok(0);
+        }
+    }
     let mut tombstones = (*block.tombstones()).clone();
     let mut buried = HashSet::new();
     for selector in &deletion.selectors {

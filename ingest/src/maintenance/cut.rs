@@ -28,7 +28,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use storage::block::{BlockMeta, BlockWriter, name_blocks};
+use storage::block::{BlockMeta, BlockWriter, extras::exemplar_span, name_blocks};
 use ulid::Ulid;
 
 /// However busy a window is, it is cut at the latest so long after it was due.
@@ -459,7 +459,7 @@ fn fill_ranked(
         let anew = |(start, _): &(Timestamp, Window)| (*start, Window::default());
         give_windows_back(core, job, &marking.windows.iter().map(anew).collect::<Vec<_>>());
     }
-    let mut span = if job.over && job.untouched {
+    let span = if job.over && job.untouched {
         (job.window, job.end)
     } else {
         (range.min, range.max + 1)
@@ -467,17 +467,13 @@ fn fill_ranked(
     let mut exemplars = core
         .extras
         .lock()
-        .exemplars(job.tenant_id, TimeRange::new(job.window, span.1 - 1));
+        .exemplars(job.tenant_id, exemplar_span(TimeRange::new(span.0, span.1 - 1)));
     if !exemplars.is_empty() {
         let kept: roaring::RoaringBitmap = chosen.slots().collect();
-        exemplars.retain(|stored| kept.contains(stored.slot));
-        // An exemplar precedes the scrape that reports it, so it may be older than every sample.
         let extras = core.extras.lock();
-        let early = exemplars
-            .iter()
-            .filter(|stored| stored.exemplar.at < span.0 && !extras.is_saved(job.tenant_id, stored));
-        span.0 = early.map(|stored| stored.exemplar.at).min().unwrap_or(span.0);
-        exemplars.retain(|stored| stored.exemplar.at >= span.0);
+        let is_needed =
+            |stored: &StoredExemplar| stored.exemplar.at >= span.0 || !extras.is_saved(job.tenant_id, stored);
+        exemplars.retain(|stored| kept.contains(stored.slot) && is_needed(stored));
     }
     let ulid = new_ulid(core);
     let meta = BlockMeta::new(ulid, span.0, span.1).with_thanos(core.external_labels(&job.tenant), "receive");

@@ -27,8 +27,9 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use storage::bucket::{
-    Corrections, DeletionRequest, DeletionState, UndoBlocks, missing_blocks, undo_staging, upload_block,
+use storage::{
+    block::extras::holding_exemplars,
+    bucket::{Corrections, DeletionRequest, DeletionState, UndoBlocks, missing_blocks, undo_staging, upload_block},
 };
 use tokio::sync::watch;
 use ulid::Ulid;
@@ -118,7 +119,7 @@ impl Maintenance {
             record.range = (deletion.range.min, deletion.range.max);
             record.visible = Vec::from_iter(visible.iter().map(|(name, value)| (name.into(), value.into())));
             if missed.is_some() {
-                let blocks = this.core.blocks.of(&deletion.tenant, deletion.range);
+                let blocks = this.core.blocks.of(&deletion.tenant, holding_exemplars(deletion.range));
                 let uncovered = record.uncovered.get_or_insert_default();
                 uncovered.extend(blocks.iter().map(|local| local.bucket_id()));
             }
@@ -224,7 +225,7 @@ impl Maintenance {
 
     /// The local blocks with tombstones that the bucket is seen to have; none if it does not respond.
     async fn confirmed_uploads(&self, tenant: &Tenant, range: TimeRange) -> BTreeSet<Ulid> {
-        let mut blocks = self.core.blocks.of(tenant, range);
+        let mut blocks = self.core.blocks.of(tenant, holding_exemplars(range));
         blocks.retain(|local| local.block.has_tombstones() && local.state().shipped.is_some());
         let ids = BTreeSet::from_iter(blocks.iter().map(|local| local.bucket_id()));
         match self.within(LOOKUP_TIMEOUT, missing_blocks(&*self.bucket, &ids)).await {
@@ -424,7 +425,7 @@ fn rewrite_blocks(
     range: TimeRange,
     in_bucket: &BTreeSet<Ulid>,
 ) -> Result<Vec<Arc<LocalBlock>>, String> {
-    let mut blocks = core.blocks.of(tenant, range);
+    let mut blocks = core.blocks.of(tenant, holding_exemplars(range));
     blocks.retain(|local| local.block.has_tombstones());
     let (superseded, current): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|local| {
         let state = local.state();

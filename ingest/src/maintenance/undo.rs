@@ -31,7 +31,10 @@ use std::{
     sync::Arc,
 };
 use storage::{
-    block::{Block, BlockError, BlockMeta, BlockWriter, add_interval, extras::remove_exemplars},
+    block::{
+        Block, BlockError, BlockMeta, BlockWriter, add_interval,
+        extras::{content_span, remove_exemplars},
+    },
     bucket::{DeletionState, remove_intervals},
     chunk::{Chunks, decode, encode_samples},
     index::{FoundSeries, Scan},
@@ -166,7 +169,7 @@ impl<'a> Copier<'a> {
     ) -> Result<Option<Ulid>, String> {
         let (span, tombstones) = (range.intersect(block.meta().range()), block.tombstones());
         let labels: Vec<&Labels> = found.iter().map(|series| &series.labels).collect();
-        let exemplars = futures::executor::block_on(block.find_exemplars(&[Vec::new()], span));
+        let exemplars = futures::executor::block_on(block.find_exemplars(&[Vec::new()], range));
         let mut exemplars = exemplars.map_err(text)?.items;
         remove_exemplars(&mut exemplars, |labels| omitted(labels, &SampleBuffer::default()));
         self.write(target, span, (&labels, exemplars), |position| {
@@ -291,7 +294,10 @@ pub(super) fn erase(core: &Core, deletion: &Deletion) -> Result<(), String> {
                 tracing::error!(deletion = %id, block = %ulid, "removing a damaged undo block");
                 continue;
             };
-            if copier.find(&block, &deletion.selectors, deletion.range)?.is_empty() {
+            // A series can have exemplars where it has no chunk.
+            let has_exemplars = block.has_exemplars() && content_span(block.meta()).overlaps(deletion.range);
+            let range = if has_exemplars { TimeRange::ALL } else { deletion.range };
+            if copier.find(&block, &deletion.selectors, range)?.is_empty() {
                 undo.push((ulid, sequence));
                 continue;
             }
@@ -339,7 +345,7 @@ pub(super) fn restore(core: &Core, tenant: &Tenant, cancelled: &DeletionRecord) 
             }
         };
         let mut later = Vec::from_iter(&others);
-        later.retain(|(record, _)| record.sequence > sequence && record.range().overlaps(block.meta().range()));
+        later.retain(|(record, _)| record.sequence > sequence && record.range().overlaps(content_span(block.meta())));
         // What the first `count` of the later deletions cover, and what was corrected.
         let omitted = |count: usize, labels: &Labels, samples: &SampleBuffer| {
             let mut intervals = Vec::new();

@@ -2,9 +2,19 @@
 
 use super::Core;
 use crate::head::extras::StoredExemplar;
-use model::{select::ExemplarSeries, time::TimeRange};
+use model::{select::ExemplarSeries, tenant::Tenant, time::TimeRange};
+use storage::block::extras::unexpired;
+
+/// An exemplar of the last minutes before a cut may have arrived after it.
+const ARRIVAL_DELAY_MS: i64 = 5 * 60_000;
 
 impl Core {
+    /// The part of `range` in which queries may see exemplars.
+    pub(crate) fn retained_exemplars(&self, tenant: &Tenant, range: TimeRange) -> TimeRange {
+        let period = self.exemplar_retention.get().and_then(|of_tenant| of_tenant(tenant));
+        unexpired(self.retained(tenant, range), period, self.env.clock.now())
+    }
+
     /// The exemplars with the labels of their series. Those whose series has left the head are left out.
     pub(crate) fn with_labels(&self, exemplars: &[StoredExemplar]) -> Vec<ExemplarSeries> {
         let mut sorted = Vec::from_iter(exemplars);
@@ -35,9 +45,10 @@ impl Core {
         for (id, (tenant, cut_until)) in (0u32..).zip(tenants) {
             let blocks = self.blocks.of(&tenant, TimeRange::ALL);
             let ends = blocks.iter().map(|local| local.range().max);
-            if let Some(until) = ends.chain(cut_until.map(|until| until - 1)).max() {
+            // A replay rounds `cut_until` up to the end of a window that was cut in part, so blocks know better.
+            if let Some(until) = ends.max().or(cut_until) {
                 let mut extras = self.extras.lock();
-                let saved = extras.exemplars(id, TimeRange::new(i64::MIN, until));
+                let saved = extras.exemplars(id, TimeRange::new(i64::MIN, until.saturating_sub(ARRIVAL_DELAY_MS)));
                 extras.mark_saved(id, &saved);
             }
         }

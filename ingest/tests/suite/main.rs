@@ -10,6 +10,7 @@ mod damaged_files;
 mod damaged_log;
 mod delete;
 mod ended;
+mod exemplars;
 mod histograms;
 mod history;
 mod holes;

@@ -16,9 +16,9 @@ use model::{
     metadata::Metadata,
     quota,
     select::{ExemplarSeries, SelectError},
-    time::TimeRange,
+    time::{BLOCK_RANGE_MS, TimeRange, Timestamp},
 };
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 pub(crate) const EXEMPLARS_FILE: &str = "exemplars";
 pub(crate) const METADATA_FILE: &str = "metadata";
@@ -33,6 +33,35 @@ const ITEM_BYTES: usize = 192;
 pub(crate) fn listed_size(meta: &BlockMeta, name: &str) -> Option<u64> {
     let mut files = meta.thanos.iter().flat_map(|thanos| &thanos.files);
     files.find(|file| file.rel_path == name).map(|file| file.size_bytes)
+}
+
+/// The times that the exemplars of a block with this span may have. An exemplar precedes the sample that reports it, and
+/// so may precede the block.
+pub fn exemplar_span(span: TimeRange) -> TimeRange {
+    TimeRange::new(span.min.saturating_sub(BLOCK_RANGE_MS), span.max)
+}
+
+/// The range that a block must overlap to have exemplars in `range`.
+pub fn holding_exemplars(range: TimeRange) -> TimeRange {
+    match range.is_empty() {
+        true => range,
+        false => TimeRange::new(range.min, range.max.saturating_add(BLOCK_RANGE_MS)),
+    }
+}
+
+/// The times of everything in a block, which is what a deletion must cover.
+pub fn content_span(meta: &BlockMeta) -> TimeRange {
+    match listed_size(meta, EXEMPLARS_FILE) {
+        Some(_) => exemplar_span(meta.range()),
+        None => meta.range(),
+    }
+}
+
+/// The part of `range` that is within a retention `period` at `now`.
+pub fn unexpired(range: TimeRange, period: Option<Duration>, now: Timestamp) -> TimeRange {
+    let millis = period.and_then(|period| i64::try_from(period.as_millis()).ok());
+    let oldest = millis.map_or(i64::MIN, |millis| now.saturating_sub(millis));
+    TimeRange::new(range.min.max(oldest), range.max)
 }
 
 /// The pages of a whole file.

@@ -184,10 +184,10 @@ impl BlockWriter {
         self.index_series(chunks.len(), |index, refs| index.add_numbered_series(pairs, refs))
     }
 
-    /// Adds exemplars in any order. Copies count once, and those outside the block's span are left out. Several calls
-    /// should each bring whole two-hour windows.
+    /// Adds exemplars in any order. Copies count once, and those outside [`extras::exemplar_span`] are left out.
+    /// Copies in different calls are not detected.
     pub fn add_exemplars(&mut self, mut all: Vec<ExemplarSeries>) -> io::Result<()> {
-        let span = self.meta.range();
+        let span = extras::exemplar_span(self.meta.range());
         all.retain_mut(|series| {
             series.exemplars.retain(|exemplar| span.contains(exemplar.at));
             !series.exemplars.is_empty()

@@ -30,7 +30,7 @@ pub(crate) use state::{list_deletion_parts, list_tenant_deletions};
 pub use undo::{UndoBlocks, clear_undo_staging, undo_staging};
 
 use super::BucketError;
-use crate::block::BlockMeta;
+use crate::block::{BlockMeta, extras::content_span};
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
     matcher::{MatchOp, Matcher, RegexError},
@@ -329,7 +329,7 @@ impl DeletionRequest {
 
     fn group_of(&self, meta: &BlockMeta) -> Option<&BlockGroup> {
         // Earlier releases stored requests that end before they start.
-        if self.range().is_empty() || !meta.range().overlaps(self.range()) {
+        if self.range().is_empty() || !content_span(meta).overlaps(self.range()) {
             return None;
         }
         let covers = |group: &&BlockGroup| lineage(meta).any(|source| group.sources.contains(source));

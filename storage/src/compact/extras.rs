@@ -13,6 +13,9 @@ use model::{
 };
 use std::{cmp::Reverse, collections::BTreeMap, io};
 
+/// The encoded exemplars that are merged at once. Decoded, they take about four times as much.
+const PASS_BYTES: u64 = 8 << 20;
+
 /// One of the two files of a block. It is mapped anew for each page, so that it does not stay resident.
 struct File<'a> {
     fs: &'a dyn Fs,
@@ -81,18 +84,23 @@ pub(super) fn carry(
         }
     }
     for pages in windows.into_values() {
-        let mut all = Vec::new();
-        for (block, page) in pages {
-            check_cancelled()?;
-            let mut read = File::new(fs, block, EXEMPLARS_FILE, salvage).exemplars(&page)?;
-            extras::remove_exemplars(&mut read, |labels| block.filter.intervals(labels));
-            let renamed = |series: ExemplarSeries| {
-                let labels = rename(&series.labels)?;
-                Some(ExemplarSeries { labels, ..series })
-            };
-            all.extend(read.into_iter().filter_map(renamed));
+        // A large window takes several passes, each for a share of the series, so that copies still meet.
+        let bytes: u64 = pages.iter().map(|(_, page)| page.bytes.end - page.bytes.start).sum();
+        let passes = bytes.div_ceil(PASS_BYTES);
+        for pass in 0..passes {
+            let mut all = Vec::new();
+            for (block, page) in &pages {
+                check_cancelled()?;
+                let mut read = File::new(fs, block, EXEMPLARS_FILE, salvage).exemplars(page)?;
+                extras::remove_exemplars(&mut read, |labels| block.filter.intervals(labels));
+                let renamed = |series: ExemplarSeries| {
+                    let labels = rename(&series.labels).filter(|labels| labels.stable_hash() % passes == pass)?;
+                    Some(ExemplarSeries { labels, ..series })
+                };
+                all.extend(read.into_iter().filter_map(renamed));
+            }
+            writer.add_exemplars(all)?;
         }
-        writer.add_exemplars(all)?;
     }
 
     let (mut newest_first, mut set) = (Vec::from_iter(inputs), MetadataSet::default());

@@ -78,7 +78,8 @@ impl Retention {
         self.tenants.get(tenant).copied().unwrap_or(self.default)
     }
 
-    pub(super) fn exemplar_period(&self, tenant: &str) -> Duration {
+    /// How long the exemplars of a tenant are kept; zero if as long as the samples.
+    pub fn exemplar_period(&self, tenant: &str) -> Duration {
         self.tenant_exemplars.get(tenant).copied().unwrap_or(self.exemplars)
     }
 

@@ -4,7 +4,7 @@ use super::{Gateway, GatewaySettings, Shared, streams::Streams, sync::Ledger};
 use crate::{
     block::{
         BlockMeta,
-        extras::{EXEMPLARS_FILE, listed_size},
+        extras::{EXEMPLARS_FILE, content_span, listed_size},
     },
     bucket::{
         BucketError, CORRECTION_TIME_MS, Corrections, DELETIONS_DIR, Decision, DeletionRequest, DeletionState,
@@ -264,14 +264,14 @@ pub fn part_for_copies(
     let mut part = first.part(Ulid::from_parts(first.id().timestamp_ms(), random));
     let selectors = first.matchers().map_err(|error| error.to_string())?;
     let streams = Streams::new(settings, &settings.replica_labels, known.iter().copied());
-    for meta in copies.iter().filter(|meta| meta.range().overlaps(range)) {
+    for meta in copies.iter().filter(|meta| content_span(meta).overlaps(range)) {
         let owner = streams.owner(meta).ok();
         let Some((_, visible)) = owner.filter(|(owner, _)| owner.as_str() == first.tenant()) else {
             continue;
         };
         if !parts.iter().any(|part| part.covers(meta)) && !rewrite_selectors(selectors, &visible).is_empty() {
             part.cover(meta, visible.iter().map(|(name, _)| name.to_owned()).collect());
-            let (held, before) = (meta.range(), span.unwrap_or(meta.range()));
+            let (held, before) = (content_span(meta), span.unwrap_or(content_span(meta)));
             span = Some(TimeRange::new(before.min.min(held.min), before.max.max(held.max)));
         }
     }
@@ -390,7 +390,7 @@ impl Shared {
         let (mut span, mut unaffected) = (None::<TimeRange>, Vec::new());
         for block in &known {
             let meta = &block.meta;
-            if !meta.range().overlaps(range) || !is_wanted(meta) {
+            if !content_span(meta).overlaps(range) || !is_wanted(meta) {
                 continue;
             }
             let owner = streams.owner(meta).ok();
@@ -411,7 +411,7 @@ impl Shared {
             }
             if may_match {
                 request.cover(meta, visible.iter().map(|(name, _)| name.to_owned()).collect());
-                let (held, before) = (meta.range(), span.unwrap_or(meta.range()));
+                let (held, before) = (content_span(meta), span.unwrap_or(content_span(meta)));
                 span = Some(TimeRange::new(before.min.min(held.min), before.max.max(held.max)));
             } else {
                 unaffected.push(meta);

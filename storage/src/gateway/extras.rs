@@ -2,7 +2,7 @@
 //! that it may match, all through the chunk cache.
 
 use super::{
-    Shared,
+    Gateway, Shared,
     cache::Part,
     coverage::{Read, is_uncut},
     remote::RemoteBlock,
@@ -20,12 +20,14 @@ use model::{
     metadata::Metadata,
     quota::Hold,
     select::{ExemplarSeries, Listed, SelectError},
+    tenant::Tenant,
     time::TimeRange,
 };
 use std::{
     collections::HashSet,
     ops::Range,
     sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
 };
 
 /// Files or pages that one query reads at a time.
@@ -36,6 +38,15 @@ const PIECE_BYTES: u64 = 128 << 10;
 
 /// What a read holds for each of its bytes, once they are decoded.
 const DECODED_GROWTH: usize = 4;
+
+pub(super) type TenantPeriod = dyn Fn(&Tenant) -> Option<Duration> + Send + Sync;
+
+impl Gateway {
+    /// Hides exemplars that are older than their tenant's period, if it has one. Only the first call has an effect.
+    pub fn set_exemplar_retention(&self, of_tenant: impl Fn(&Tenant) -> Option<Duration> + Send + Sync + 'static) {
+        self.shared.exemplar_retention.get_or_init(|| Box::new(of_tenant));
+    }
+}
 
 /// A file of a block in the bucket.
 #[derive(Clone, Copy)]
@@ -120,14 +131,15 @@ impl TenantBlocks {
             overdue: self.shared.freshness.check(&*self.shared.env.clock).await,
             is_catalog: false,
         };
-        let state = self.shared.state();
-        let mut blocks = state.chosen(&self.tenant, range, any_resolution()).blocks;
+        let (state, holding) = (self.shared.state(), extras::holding_exemplars(range));
+        let mut blocks = state.chosen(&self.tenant, holding, any_resolution()).blocks;
         let warnings = match self.is_beside_receivers && is_uncut(range, self.shared.env.clock.now()) {
             true => state.block_warnings(&self.tenant, range, |_| false),
             false => self.shared.narrow(&state, &read, &mut blocks).warnings,
         };
-        blocks
-            .retain(|block| block.meta().range().overlaps(range) && extras::listed_size(block.meta(), name).is_some());
+        blocks.retain(|block| {
+            block.meta().range().overlaps(holding) && extras::listed_size(block.meta(), name).is_some()
+        });
         blocks.sort_by_key(|block| std::cmp::Reverse((block.meta().max_time, block.ulid())));
         (blocks, warnings)
     }
@@ -172,6 +184,12 @@ impl TenantBlocks {
         selectors: &[Vec<Matcher>],
         range: TimeRange,
     ) -> Result<Listed<ExemplarSeries>, SelectError> {
+        let retention = self.shared.exemplar_retention.get().filter(|_| !self.tenant.is_all());
+        let period = retention.and_then(|of_tenant| of_tenant(&self.tenant));
+        let range = extras::unexpired(range, period, self.shared.env.clock.now());
+        if range.is_empty() {
+            return Ok(Listed::default());
+        }
         let mut may_retry = true;
         loop {
             let (mut blocks, mut warnings) = self.blocks_with(EXEMPLARS_FILE, range).await;

@@ -104,6 +104,7 @@ struct Shared {
     local: OnceLock<LocalCheck>,
     /// Set if it replaces a Thanos component.
     stored_view: OnceLock<Arc<StoredView>>,
+    exemplar_retention: OnceLock<Box<extras::TenantPeriod>>,
     history: Mutex<History>,
     metrics: GatewayMetrics,
     /// Replaced as a whole by each sync; queries keep the one they began with.
@@ -161,6 +162,7 @@ impl Gateway {
                 name: OnceLock::new(),
                 local: OnceLock::new(),
                 stored_view: OnceLock::new(),
+                exemplar_retention: OnceLock::new(),
                 state: RwLock::default(),
                 freshness: Freshness::default(),
                 syncing: tokio::sync::Mutex::default(),

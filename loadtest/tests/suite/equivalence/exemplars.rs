@@ -80,7 +80,18 @@ fn hours_ago() -> i64 {
 
 #[test]
 fn deletions_hide_restore_and_remove_exemplars() -> anyhow::Result<()> {
-    let (deployment, at) = (Deployment::new()?, hours_ago());
+    check_deletions(hours_ago(), "")
+}
+
+#[test]
+fn deletions_reach_exemplars_that_precede_their_block() -> anyhow::Result<()> {
+    let at = model::time::block_start(now_ms());
+    // The purge covers only the exemplar.
+    check_deletions(at, &format!("&end={}.999", at / 1000 - 1))
+}
+
+fn check_deletions(at: i64, purge_range: &str) -> anyhow::Result<()> {
+    let deployment = Deployment::new()?;
     let node = deployment.process("", 0)?.start()?;
     let reader = deployment.process("", 1)?.with("--store.sync-interval=100ms").start()?;
     for tenant in ["main", "acme"] {
@@ -100,7 +111,10 @@ fn deletions_hide_restore_and_remove_exemplars() -> anyhow::Result<()> {
         cut(&node)?;
         expect(&reader, "main", "abc")?;
     }
-    admin(&node, "delete_series?purge=true&match[]=m%7Bpod=%22c%22%7D")?;
+    admin(
+        &node,
+        &format!("delete_series?purge=true&match[]=m%7Bpod=%22c%22%7D{purge_range}"),
+    )?;
     expect(&node, "main", "ab")?;
     finish(compact(&deployment, "0s", &[])?, "deleted")?;
     // Without the requests, only the files decide.

@@ -1,0 +1,91 @@
+//! Exemplars on their way into blocks: window boundaries, power loss, tenants and retention.
+
+use crate::support::*;
+use ingest::Ingester;
+use model::{
+    env::memory::MemoryFs,
+    label::Labels,
+    matcher::Matcher,
+    push::{Push, SeriesId, WriteBatch},
+    sample::{Exemplar, FloatSample},
+    select::SelectTenants,
+    tenant::Tenant,
+    time::{TimeRange, Timestamp, block_start},
+};
+use std::time::Duration;
+
+/// Writes a sample at `at` with an exemplar at `seen`.
+async fn write(ingester: &Ingester, tenant: &str, at: Timestamp, seen: Timestamp) {
+    let mut batch = WriteBatch::default();
+    let (value, labels) = (1.0, Labels::empty().with("trace_id", tenant));
+    batch.tenant = Tenant::new(tenant).unwrap();
+    batch.floats.push(FloatSample { at, value, start: 0 });
+    batch.exemplars.push(Exemplar {
+        labels,
+        value,
+        at: seen,
+    });
+    batch.finish_series(SeriesId::New(series(0)));
+    assert_eq!(ingester.push(&batch, NOW).await.unwrap().exceptions, []);
+}
+
+async fn times(ingester: &Ingester, tenant: &str, range: TimeRange) -> Vec<Timestamp> {
+    let select = ingester.tenant(&Tenant::new(tenant).unwrap());
+    let found = select
+        .exemplars(vec![vec![Matcher::equal("series", "0")]], range)
+        .await
+        .unwrap();
+    assert!(found.warnings.is_empty());
+    let all = Vec::from_iter(found.items.iter().flat_map(|series| &series.exemplars));
+    assert!(all.iter().all(|one| one.labels.get("trace_id") == Some(tenant)));
+    all.iter().map(|one| one.at).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn exemplars_before_their_window_reach_a_block_after_power_losses() {
+    let (mut fs, window) = (MemoryFs::new(), block_start(NOW));
+    let mut world = World::in_memory(&fs);
+    // So only blocks have the earlier ones.
+    world.settings.tenant_exemplars_max = 1;
+    let points = [(window + 5, window - 5), (window + 20, window + 4), (NOW, NOW)];
+    for (round, (at, seen)) in (0..).zip(points) {
+        for cuts in [false, true] {
+            let ingester = world.open().await;
+            if cuts {
+                assert_eq!(ingester.cut_now().await.unwrap().len(), 2);
+            } else {
+                write(&ingester, "a", at, seen).await;
+                write(&ingester, "b", at, seen).await;
+            }
+            fs = fs.power_loss(round);
+            drop(ingester);
+            world.next_process(&fs);
+        }
+    }
+    let ingester = world.open().await;
+    for tenant in ["a", "b"] {
+        assert_eq!(
+            times(&ingester, tenant, TimeRange::ALL).await,
+            points.map(|(_, seen)| seen)
+        );
+        assert_eq!(
+            times(&ingester, tenant, TimeRange::new(0, window - 1)).await,
+            [window - 5]
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn expired_exemplars_are_hidden_in_the_head_and_in_blocks() {
+    let ingester = World::in_memory(&MemoryFs::new()).open().await;
+    ingester.set_exemplar_retention(|tenant| (tenant.as_str() == "a").then_some(Duration::from_secs(600)));
+    let old = NOW - 1_800_000;
+    for (tenant, at) in [("a", old), ("a", NOW), ("b", old), ("b", NOW)] {
+        write(&ingester, tenant, at, at).await;
+    }
+    for _ in 0..2 {
+        assert_eq!(times(&ingester, "a", TimeRange::ALL).await, [NOW]);
+        assert_eq!(times(&ingester, "b", TimeRange::ALL).await, [old, NOW]);
+        ingester.cut_now().await.unwrap();
+    }
+}
