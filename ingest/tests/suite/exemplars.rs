@@ -89,3 +89,22 @@ async fn expired_exemplars_are_hidden_in_the_head_and_in_blocks() {
         ingester.cut_now().await.unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_cut_on_a_full_disk_loses_no_exemplar() {
+    for room in (0..2000).step_by(100) {
+        let fs = MemoryFs::new();
+        let mut world = World::in_memory(&fs);
+        world.settings.tenant_exemplars_max = 1;
+        let ingester = world.open().await;
+        write(&ingester, "a", NOW, NOW - 5).await;
+        fs.set_capacity(Some(fs.used() + room));
+        let cut = ingester.cut_now().await;
+        assert!(room > 0 || cut.is_err());
+        fs.set_capacity(None);
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        ingester.cut_now().await.unwrap();
+        write(&ingester, "a", NOW + 1, NOW).await;
+        assert_eq!(times(&ingester, "a", TimeRange::ALL).await, [NOW - 5, NOW], "{room}");
+    }
+}
