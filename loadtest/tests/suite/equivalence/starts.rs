@@ -54,7 +54,7 @@ fn check(path: &str, server: &Server, end: u64) -> anyhow::Result<()> {
             &[("query", query), ("time", &end.to_string())],
         )?;
         ensure!(
-            data["result"][0]["value"][1] == Value::from(expected.to_string()),
+            data["result"][0]["value"][1] == expected.to_string().as_str(),
             "{path}: {query}: {data}"
         );
     }
