@@ -6,7 +6,7 @@ use crate::state::{Core, local_blocks::LocalBlock, new_ulid};
 use futures::executor::block_on;
 use model::{
     select::{Select as _, SelectError, SelectRequest, Series},
-    time::TimeRange,
+    time::{TimeRange, Timestamp},
 };
 use std::{collections::BTreeSet, sync::Arc};
 use storage::{
@@ -34,7 +34,13 @@ pub(super) fn rewrite_with_hint(core: &Core, local: &LocalBlock, hint: Option<St
     let mut lost = None;
     let written = match write(core, &old, meta.clone()) {
         Err(_) if local.state().is_only_copy() && local.block.is_damaged() => {
-            lost = Some(tell_lost(local, &old).map_err(failed)?);
+            let (summary, spans) = tell_lost(local, &old).map_err(failed)?;
+            // Before the successor exists, so that no crash hides the loss.
+            if !spans.is_empty() {
+                let marked = core.blocks.quarantine.mark_spans_lost(local.ulid, &spans);
+                marked.map_err(|error| failed(format!("cannot record its lost samples: {error}")))?;
+            }
+            lost = Some(summary);
             write(core, &old.bearing_damage(), meta).map_err(failed)?
         }
         written => written.map_err(failed)?,
@@ -124,11 +130,12 @@ fn each_series(
     Ok(())
 }
 
-/// Tells the log what is damaged of the only copy of a block, and sums it up. What was deleted anyway does not count.
-fn tell_lost(local: &LocalBlock, old: &Block) -> Result<String, String> {
+/// Tells the log what is damaged of the only copy of a block, and returns a summary and the time ranges of the lost
+/// samples. What was deleted anyway does not count.
+fn tell_lost(local: &LocalBlock, old: &Block) -> Result<(String, Vec<(Timestamp, Timestamp)>), String> {
     let (block, tenant) = (local.ulid, &local.tenant);
     let (index, tombstones) = (old.index(), old.tombstones());
-    let (mut chunks, mut entries) = (0, 0);
+    let (mut chunks, mut entries, mut spans) = (0, 0, Vec::new());
     let mut damaged_entry = |error| {
         entries += 1;
         tracing::error!(%block, %tenant, %error, "the entry of a series is damaged, and its samples are lost");
@@ -145,6 +152,7 @@ fn tell_lost(local: &LocalBlock, old: &Block) -> Result<String, String> {
             let is_lost = |chunk: &&ChunkRef| !tombstones.cover(series.id, chunk.range()) && old.chunk(chunk).is_err();
             for chunk in series.chunks.iter().filter(is_lost) {
                 chunks += 1;
+                spans.push((chunk.min_time, chunk.max_time));
                 if chunks <= NAMED_MAX {
                     let (from, to) = (chunk.min_time, chunk.max_time);
                     tracing::error!(%block, %tenant, series = %series.labels, from, to, "a chunk is damaged, and its samples are lost");
@@ -152,8 +160,20 @@ fn tell_lost(local: &LocalBlock, old: &Block) -> Result<String, String> {
             }
         }
     }
-    Ok(format!(
+    if entries > 0 {
+        spans = vec![(local.range().min, local.range().max)];
+    }
+    spans.sort_unstable();
+    spans.dedup_by(|next, kept| {
+        let overlaps = next.0 <= kept.1;
+        if overlaps {
+            kept.1 = kept.1.max(next.1);
+        }
+        overlaps
+    });
+    let summary = format!(
         "{chunks} chunks and {entries} series are damaged and there is no other copy; the block was rewritten \
          without them"
-    ))
+    );
+    Ok((summary, spans))
 }

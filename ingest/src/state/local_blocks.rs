@@ -556,6 +556,10 @@ impl LocalBlocks {
         let parents = blocks.iter().flat_map(|local| &local.block.meta().parents);
         let parents: BTreeSet<Ulid> = parents.copied().collect();
         for local in blocks.iter().filter(|local| parents.contains(&local.ulid)) {
+            if self.quarantine.load(local.ulid) {
+                self.set_aside(local.ulid, "the block was rewritten without its damaged samples");
+                continue;
+            }
             tracing::info!(ulid = %local.ulid, "removed a block that was replaced by a rewrite");
             self.blocks.write().remove(local);
             remove_block(&*self.fs, &self.folder, local.ulid)?;

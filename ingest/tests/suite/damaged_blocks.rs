@@ -283,9 +283,47 @@ async fn what_is_left_of_an_only_copy_goes_to_the_bucket_without_what_was_delete
         assert_eq!(ingester.cut_now().await.unwrap().len(), 1);
         let left = expected(&[(series(1), &samples[CHUNK..]), (series(2), &samples[10..])]);
         assert_eq!(bucket_content(&world).await, left);
-        assert_eq!(answer(&ingester, false).await.unwrap(), (left, vec![]));
-        assert!(set_aside(dir.path(), &block), "somebody may mend it");
+        for start in 0..3 {
+            assert!(set_aside(dir.path(), &block), "somebody may mend it");
+            let (found, warnings) = answer(&ingester, false).await.unwrap();
+            assert_eq!(found, left);
+            assert!(
+                warnings.len() == 1 && warnings[0].contains(name(&block)),
+                "{warnings:?}"
+            );
+            let warns = async |tenant: Tenant, from: usize| {
+                let range = TimeRange::new(samples[from].0, i64::MAX);
+                let names = ingester.tenant(&tenant).label_names(Vec::new(), range, 0).await;
+                !names.unwrap().warnings.is_empty()
+            };
+            assert!(warns(Tenant::default(), CHUNK - 1).await);
+            assert!(!warns(Tenant::default(), CHUNK).await);
+            assert!(!warns(Tenant::new("other").unwrap(), 0).await);
+            ingester.cut_now().await.unwrap();
+            ingester.shutdown().await;
+            drop(ingester);
+            if start == 1 {
+                // As after a crash between the rewrite and the move.
+                let aside = dir.path().join("blocks/quarantine").join(name(&block));
+                Disk.rename(&aside, &block).unwrap();
+            }
+            ingester = world.open().await;
+        }
     }
+}
+
+#[tokio::test]
+async fn damage_to_deleted_samples_causes_no_warning() {
+    let dir = tempfile::tempdir().unwrap();
+    let (world, ingester, block) = waiting(dir.path(), true).await;
+    let samples = samples();
+    delete(&ingester, 1, TimeRange::new(i64::MIN, samples[CHUNK - 1].0)).await;
+    harm(&block);
+    admit(dir.path());
+    ingester.cut_now().await.unwrap();
+    let left = expected(&[(series(1), &samples[CHUNK..]), (series(2), &samples)]);
+    assert_eq!(bucket_content(&world).await, left);
+    assert_eq!(answer(&ingester, false).await.unwrap(), (left, vec![]));
 }
 
 #[tokio::test]

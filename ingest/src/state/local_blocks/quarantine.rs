@@ -1,7 +1,7 @@
 //! The directory of local blocks that cannot be used.
 //!
 //! A block that was the only copy of its samples gets the file `ULID.lost`. Reads of its time range carry a warning until
-//! the operator removes the block.
+//! the operator removes the block. If only some chunks are lost, the file lists their time ranges as JSON pairs.
 
 use model::{
     env::Fs,
@@ -24,20 +24,27 @@ use ulid::Ulid;
 
 const QUARANTINE_DIR: &str = "quarantine";
 
+/// The first and the last timestamp of lost samples.
+type Span = (Timestamp, Timestamp);
+
 /// What reads lack because of one block.
 struct Loss {
     /// `None` if it is unknown.
     tenant: Option<Tenant>,
-    range: TimeRange,
+    ranges: Vec<TimeRange>,
 }
 
 impl Loss {
-    fn new(ulid: Ulid, meta: Option<&BlockMeta>) -> Self {
+    /// Without `spans`, any sample of the block may be lost.
+    fn new(ulid: Ulid, meta: Option<&BlockMeta>, spans: &[Span]) -> Self {
         let written = Timestamp::try_from(ulid.timestamp_ms()).unwrap_or(Timestamp::MAX);
         let range = meta.map(|meta| TimeRange::new(meta.min_time, meta.max_time.saturating_sub(1)));
         Self {
             tenant: meta.and_then(super::tenant_of),
-            range: range.unwrap_or(TimeRange::new(Timestamp::MIN, written)),
+            ranges: match spans {
+                [] => vec![range.unwrap_or(TimeRange::new(Timestamp::MIN, written))],
+                spans => spans.iter().map(|(min, max)| TimeRange::new(*min, *max)).collect(),
+            },
         }
     }
 }
@@ -63,13 +70,21 @@ impl Quarantine {
         let blocks = this.blocks()?;
         this.count.set(blocks.len() as i64);
         for ulid in blocks {
-            if this.fs.size(&this.marker(ulid)).is_ok() {
-                this.lost
-                    .write()
-                    .insert(ulid, Loss::new(ulid, this.meta(ulid).as_ref()));
-            }
+            this.load(ulid);
         }
         Ok(this)
+    }
+
+    /// Takes over the loss that an earlier process recorded for a block, and tells whether there is one.
+    pub(super) fn load(&self, ulid: Ulid) -> bool {
+        let is_marked = self.fs.size(&self.marker(ulid)).is_ok();
+        if is_marked {
+            let text = self.fs.read(&self.marker(ulid)).unwrap_or_default();
+            let spans: Vec<Span> = serde_json::from_slice(&text).unwrap_or_default();
+            let loss = Loss::new(ulid, self.meta(ulid).as_ref(), &spans);
+            self.lost.write().insert(ulid, loss);
+        }
+        is_marked
     }
 
     fn marker(&self, ulid: Ulid) -> PathBuf {
@@ -94,12 +109,17 @@ impl Quarantine {
 
     /// Records that no other copy has the samples of a block. Call it before [`Self::add`], so that no crash hides a loss.
     pub(super) fn mark_lost(&self, ulid: Ulid) {
-        let loss = Loss::new(ulid, self.meta(ulid).as_ref());
-        self.lost.write().insert(ulid, loss);
-        let written = (self.fs.create_dir(&self.dir)).and_then(|()| file::replace(&*self.fs, &self.marker(ulid), b""));
-        if let Err(error) = written {
+        if let Err(error) = self.mark_spans_lost(ulid, &[]) {
             tracing::error!(%ulid, %error, "cannot record that a quarantined block was not uploaded");
         }
+    }
+
+    /// [`Self::mark_lost`] for parts of a block's time range.
+    pub(crate) fn mark_spans_lost(&self, ulid: Ulid, spans: &[Span]) -> io::Result<()> {
+        let loss = Loss::new(ulid, self.meta(ulid).as_ref(), spans);
+        self.lost.write().insert(ulid, loss);
+        self.fs.create_dir(&self.dir)?;
+        file::replace(&*self.fs, &self.marker(ulid), &serde_json::to_vec(spans)?)
     }
 
     /// Takes back [`Self::mark_lost`] for the blocks whose samples are in the WAL.
@@ -156,7 +176,9 @@ impl Quarantine {
     /// What a read of `tenant` over `range` may lack.
     pub(crate) fn warnings(&self, tenant: &Tenant, range: TimeRange) -> Vec<String> {
         let lost = self.lost.read();
-        let is_read = |loss: &Loss| loss.range.overlaps(range) && loss.tenant.as_ref().is_none_or(|own| own == tenant);
+        let is_read = |loss: &Loss| {
+            loss.tenant.as_ref().is_none_or(|own| own == tenant) && loss.ranges.iter().any(|lost| lost.overlaps(range))
+        };
         let warning = |ulid| format!("local block {ulid} was damaged before its upload; its samples may be missing");
         (lost.iter().filter(|(_, loss)| is_read(loss)))
             .map(|(ulid, _)| warning(ulid))

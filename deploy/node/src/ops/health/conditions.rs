@@ -235,8 +235,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} has damaged blocks on its disk",
         runbook: "Check the disk. The blocks are in `blocks/quarantine` of the data directory, each with a `.reason` file.\n\
-            Their samples are read from the bucket or the WAL, unless a block was damaged before its upload: its\n\
-            `.reason` or a `.lost` file then says so, and only other ring members have those samples. Remove the\n\
+            Their samples are read from the bucket or the WAL, unless a block was damaged before its upload: a\n\
+            `.lost` file then says so, and only other ring members have those samples. Remove the\n\
             directory to end the alert, and the warning that queries carry for a `.lost` block.",
     },
     Condition {
