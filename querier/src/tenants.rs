@@ -29,6 +29,18 @@ pub enum StoredLabels {
     Named(Option<Tenant>),
 }
 
+/// An extension of a request whose tenant header may have been added by Thanos's query frontend. The request stays within
+/// that tenant, with a warning if it would have got more by naming none.
+#[derive(Debug, Clone)]
+pub struct IfUnnamed(pub(crate) TenantSet);
+
+impl IfUnnamed {
+    /// What the request would read if it named no tenant.
+    pub fn new(tenants: TenantSet, labels: StoredLabels) -> Self {
+        Self(tenants.showing(Some(labels)))
+    }
+}
+
 /// Why a text names no set of tenants.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]

@@ -6,7 +6,19 @@ use crate::interop::{
     swap::{data, send},
 };
 use anyhow::{Context as _, Result, ensure};
-use loadtest::{api::seconds, clock::now_ms, process::narthex_binary};
+use loadtest::{
+    api::seconds,
+    clock::now_ms,
+    probe::{Probe, compress},
+    process::narthex_binary,
+    wire::Protocol,
+};
+use model::{
+    label::Labels,
+    metadata::{Metadata, MetricType},
+    sample::{Exemplar, FloatSample},
+};
+use proto::remote_write::encode::{Points, V1Encoder};
 use serde_json::{Value, json};
 use std::{
     io::{BufRead as _, BufReader},
@@ -32,6 +44,25 @@ fn cut(node: &Node) -> Result<()> {
         .args(["tools", "cut", "--server", &node.launch.url.authority])
         .output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+/// Writes the series `described` of the tenant `north`, with an exemplar and metadata.
+fn send_described(receiver: &Node, at: i64) -> Result<()> {
+    let (value, labels) = (1.0, Labels::empty().with("trace_id", "1"));
+    let (floats, exemplars) = ([FloatSample { at, value, start: 0 }], [Exemplar { labels, value, at }]);
+    let (mut encoder, mut points) = (V1Encoder::default(), Points::default());
+    (points.floats, points.exemplars) = (&floats, &exemplars);
+    encoder.series([("__name__", "described")], points);
+    encoder.metadata(&Metadata {
+        family: "described".to_owned(),
+        kind: MetricType::Gauge,
+        unit: String::new(),
+        help: "Help.".to_owned(),
+    });
+    let headers = format!("THANOS-TENANT: north\r\n{}", Protocol::V1.headers());
+    let response = Probe::new(&receiver.write).send(&headers, &compress(&encoder.finish()))?;
+    ensure!(response.status < 300, "{}", response.text());
     Ok(())
 }
 
@@ -121,10 +152,23 @@ fn a_query_without_a_tenant_reads_what_its_credentials_allow() -> Result<()> {
     }
     let refused = data(&querier.launch.url, &[two, default], "query", &sum).unwrap_err();
     assert!(refused.to_string().starts_with("403"), "{refused}");
-    // Only Thanos's frontend, which always adds a request id, sends the default tenant as a placeholder.
-    let metadata = |headers: Pairs| data(&querier.launch.url, headers, "metadata", &[]);
-    assert!(metadata(&[two, default]).unwrap_err().to_string().starts_with("403"));
-    metadata(&[two, default, ("X-Request-ID", "1")])?;
+    // Thanos's frontend passes these on with the default tenant and a request id, whether or not its client named one.
+    let id = ("X-Request-ID", "1");
+    send_described(&receiver, now)?;
+    for (route, parameters) in [
+        ("metadata", &[][..]),
+        ("query_exemplars", &[("query", "described")][..]),
+    ] {
+        let read = |headers: Pairs| data(&querier.launch.url, headers, route, parameters);
+        assert!(read(&[all])?.to_string().contains("described"));
+        assert!(read(&[two, default, id]).unwrap_err().to_string().starts_with("403"));
+        let warning = read(&[all, default, id]).unwrap_err().to_string();
+        assert!(warning.contains("only tenant default-tenant was read"), "{warning}");
+        let confirmed = read(&[all, default, id, ("X-Scope-OrgID", "default-tenant")])?;
+        assert!(!confirmed.to_string().contains("described"), "{confirmed}");
+    }
+    // Nothing is left out, so there is no warning.
+    data(&querier.launch.url, &[all, default, id], "rules", &[])?;
     let labels =
         json!({"__name__": "orders", "job": "shop", "receive_replica": "r0", "tenant_id": "north", "zones": "a,\"b"});
     expect(

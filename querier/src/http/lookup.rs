@@ -372,9 +372,13 @@ pub(super) async fn metadata(State(querier): State<Arc<Querier>>, asked: Asked) 
     // No family at all is an answer, but one without entries is not: 0 is no limit there, as in Prometheus.
     let entries_max = if entries_max == 0 { usize::MAX } else { entries_max };
     let family = Some(asked.first("metric").to_owned()).filter(|family| !family.is_empty());
-    let select = asked.select(&querier)?;
-    let metadata = async move { select.metadata(family).await };
-    let Listed { mut items, warnings } = querier.lookup(&asked.tenant, metadata).await??;
+    let (querier, asked, family) = (&querier, &asked, &family);
+    let read = |tenants| async move {
+        let (select, family) = (asked.select_of(tenants, querier)?, family.clone());
+        let metadata = async move { select.metadata(family).await };
+        Ok(querier.lookup(&asked.tenant, metadata).await??)
+    };
+    let Listed { mut items, warnings } = asked.list(read).await?;
     items.sort_by(|a, b| a.family.cmp(&b.family));
     let mut answer = Answer::new().warned(warnings);
     answer.json.raw("{");
@@ -409,9 +413,13 @@ pub(super) async fn exemplars(State(querier): State<Arc<Querier>>, asked: Asked)
     let Listed { items, warnings } = if selectors.is_empty() {
         Listed::default()
     } else {
-        let select = asked.select(&querier)?;
-        let exemplars = async move { select.exemplars(selectors, range).await };
-        querier.lookup(&asked.tenant, exemplars).await??
+        let (querier, asked, selectors) = (&querier, &asked, &selectors);
+        let read = |tenants| async move {
+            let (select, selectors) = (asked.select_of(tenants, querier)?, selectors.clone());
+            let exemplars = async move { select.exemplars(selectors, range).await };
+            Ok(querier.lookup(&asked.tenant, exemplars).await??)
+        };
+        asked.list(read).await?
     };
     let mut answer = Answer::new().warned(warnings);
     let json = answer.json.raw("[");

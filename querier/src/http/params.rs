@@ -10,7 +10,7 @@ use crate::{
     limits::Limits,
     service::Querier,
     settings::{Dedup, QuerierSettings},
-    tenants::TenantSet,
+    tenants::{IfUnnamed, TenantSet},
 };
 use ::http::{HeaderMap, Method, header, request::Parts};
 use axum::{
@@ -22,7 +22,7 @@ use futures::{StreamExt as _, stream};
 use model::{
     matcher::{Matcher, compiles_quickly},
     quota,
-    select::{Resolution, Select},
+    select::{Listed, Resolution, Select},
     tenant::{PLACEHOLDER_ORG_ID, TENANT_HEADERS, Tenant, tenant_of},
     time::{TimeRange, Timestamp},
 };
@@ -52,6 +52,7 @@ pub(crate) struct Asked {
     pub(crate) tenant: Tenant,
     /// All of them.
     pub(crate) tenants: TenantSet,
+    if_unnamed: Option<IfUnnamed>,
     /// All headers, for the log of slow queries.
     pub(crate) headers: HeaderMap,
     /// The query limits of the tenants.
@@ -166,6 +167,7 @@ impl Asked {
             pairs,
             tenant: tenants.as_slice()[0].clone(),
             tenants,
+            if_unnamed: parts.extensions.get().cloned(),
             limits: parts.extensions.get().cloned().unwrap_or_default(),
             default_step: parts.extensions.get().copied(),
             default_range: (parts.extensions.get::<DefaultRange>())
@@ -426,11 +428,35 @@ impl Asked {
 
     /// The series that the request may read, in the way that it wants.
     pub(crate) fn select(&self, querier: &Querier) -> Result<Arc<dyn Select>, ApiError> {
+        self.select_of(&self.tenants, querier)
+    }
+
+    /// Runs `read` for the tenants of the request, and adds the warning of [`IfUnnamed`].
+    pub(crate) async fn list<'a, T, F>(&'a self, read: impl Fn(&'a TenantSet) -> F) -> Result<Listed<T>, ApiError>
+    where
+        F: Future<Output = Result<Listed<T>, ApiError>>,
+    {
+        let mut list = read(&self.tenants).await?;
+        let wider = self.if_unnamed.as_ref().filter(|wider| wider.0 != self.tenants);
+        if let Some(IfUnnamed(wider)) = wider
+            && !read(wider).await.is_ok_and(|all| all.items.len() <= list.items.len())
+        {
+            list.warnings.push(format!(
+                "only tenant {0} was read, and other tenants may have more: Thanos's query frontend names it for clients \
+                 that name none; name the tenants in THANOS-TENANT, or confirm this one with X-Scope-OrgID: {0}",
+                self.tenant
+            ));
+        }
+        Ok(list)
+    }
+
+    /// [`Self::select`] for one of the sets that [`Self::list`] reads.
+    pub(crate) fn select_of(&self, tenants: &TenantSet, querier: &Querier) -> Result<Arc<dyn Select>, ApiError> {
         let (sources, reading) = (
             querier.sources(&self.store_selectors()?),
             self.reading(&querier.settings)?,
         );
-        let source = self.tenants.select(&*sources, Resolution::RAW);
+        let source = tenants.select(&*sources, Resolution::RAW);
         Ok(self.limits.source(source, |source| reading.of(source)))
     }
 

@@ -10,6 +10,7 @@ use super::{
 use crate::{
     dedup::{Reading, rules::merge_groups},
     service::Querier,
+    tenants::TenantSet,
 };
 use axum::extract::State;
 use model::{
@@ -23,13 +24,17 @@ use promql::format::quote;
 use std::{sync::Arc, time::Duration};
 
 async fn groups(querier: &Querier, asked: &Asked) -> Result<Listed<GroupStatus>, ApiError> {
+    asked.list(|tenants| groups_of(querier, asked, tenants)).await
+}
+
+async fn groups_of(querier: &Querier, asked: &Asked, tenants: &TenantSet) -> Result<Listed<GroupStatus>, ApiError> {
     let reading = asked.reading(&querier.settings)?;
     let mut all = match querier.status.rules() {
         Some(source) => source.groups(&asked.tenant).await?,
         None => Listed::default(),
     };
     if let Some(inventory) = querier.status.inventory() {
-        for tenant in asked.tenants.listed() {
+        for tenant in tenants.listed() {
             let remote = inventory.rules(&tenant).await?;
             all.items.extend(remote.items);
             all.warnings.extend(remote.warnings);

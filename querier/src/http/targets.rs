@@ -6,7 +6,7 @@ use super::{
     params::Asked,
     rules::{allowed, seconds, time_or_never},
 };
-use crate::service::Querier;
+use crate::{service::Querier, tenants::TenantSet};
 use axum::extract::State;
 use model::{label::Labels, select::Listed};
 use proto::thanos::inventory::{Scrape, Target, TargetState};
@@ -18,12 +18,21 @@ use std::{
 
 /// Targets in order, with those of HA replicas merged: the most recent scrape is shown.
 async fn fetch(querier: &Querier, asked: &Asked, state: TargetState) -> Result<Listed<Target>, ApiError> {
+    asked.list(|tenants| fetch_of(querier, asked, tenants, state)).await
+}
+
+async fn fetch_of(
+    querier: &Querier,
+    asked: &Asked,
+    tenants: &TenantSet,
+    state: TargetState,
+) -> Result<Listed<Target>, ApiError> {
     let reading = asked.reading(&querier.settings)?;
     let Some(inventory) = querier.status.inventory() else {
         return Ok(Listed::default());
     };
     let mut list = Listed::default();
-    for tenant in asked.tenants.listed() {
+    for tenant in tenants.listed() {
         let own = allowed(inventory.targets(&tenant, state).await?, &reading)?;
         list.items.extend(own.items);
         list.warnings.extend(own.warnings);

@@ -194,7 +194,7 @@ impl Guard {
         let is_plain =
             grants.is_empty() && self.tenancy.is_standard() && request.extensions().get::<PathTenant>().is_none();
         match reads {
-            Some(reads) => reads.remove_placeholders(&self.tenancy, request),
+            Some(reads) => reads.remove_placeholders(&self.tenancy, grants, request),
             None if is_plain => return Ok(()),
             None => {}
         }

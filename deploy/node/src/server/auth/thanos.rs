@@ -7,7 +7,7 @@ use super::{
 };
 use axum::extract::Request;
 use model::tenant::{DEFAULT_TENANT, TENANT_HEADERS};
-use querier::tenants::{StoredLabels, TenantSet};
+use querier::tenants::{IfUnnamed, StoredLabels, TenantSet};
 
 /// What a read without a tenant gets. An extension of requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,27 +20,31 @@ pub(crate) enum ThanosReads {
     Forwarded,
 }
 
-/// Thanos's query frontend passes these on without `X-Scope-OrgID`, but always with `X-Request-ID`.
-const PASSED_ON: [&str; 5] = ["/query_exemplars", "/metadata", "/rules", "/alerts", "/targets"];
-
 impl ThanosReads {
     /// Removes the headers that Thanos's query frontend has filled in. It always sends `THANOS-TENANT`, and
     /// `X-Scope-OrgID` with the client's tenant, a placeholder or the name of a user.
-    pub(super) fn remove_placeholders(self, tenancy: &Tenancy, request: &mut Request) {
+    ///
+    /// It passes on requests for exemplars, metadata, rules, alerts and targets without `X-Scope-OrgID`, and always with
+    /// `X-Request-ID`. Nothing in them tells its placeholder from a client's header, so they get [`IfUnnamed`].
+    pub(super) fn remove_placeholders(self, tenancy: &Tenancy, grants: &[Grant], request: &mut Request) {
         let [thanos, org] = TENANT_HEADERS;
-        let is_passed_on = PASSED_ON.iter().any(|route| request.uri().path().ends_with(route))
-            && request.headers().contains_key("x-request-id");
         let headers = request.headers_mut();
         let Some(named) = headers.get(thanos).filter(|_| self != Self::Forwarded) else {
             return;
         };
-        let is_placeholder = named == DEFAULT_TENANT && headers.get(org).map_or(is_passed_on, |id| id != named);
+        let is_placeholder = named == DEFAULT_TENANT && headers.get(org).is_some_and(|id| id != named);
+        let is_uncertain =
+            named == DEFAULT_TENANT && !headers.contains_key(org) && headers.contains_key("x-request-id");
         let names_tenant = |id: &_| tenancy.headers.iter().any(|name| name == org) && id != "anonymous";
         if !headers.get(org).is_some_and(names_tenant) {
             headers.remove(org);
         }
         if is_placeholder {
             headers.remove(thanos);
+        }
+        if is_uncertain && let Ok((tenants, labels)) = self.tenants(tenancy, None, grants) {
+            let tenants = tenants.unwrap_or_else(|| tenancy.default.clone().into());
+            request.extensions_mut().insert(IfUnnamed::new(tenants, labels));
         }
     }
 
