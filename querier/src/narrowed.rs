@@ -1,7 +1,7 @@
 //! Sources that change the matchers of each read before they pass it on.
 
-use crate::merge::{FailAlways, MergedSet, union::UnionSamples};
-use futures::future::{BoxFuture, try_join};
+use crate::merge::union::UnionSamples;
+use futures::future::BoxFuture;
 use model::{
     external::{TENANT_LABEL, rewrite_matchers},
     label::{Labels, METRIC_NAME},
@@ -80,17 +80,16 @@ impl Narrowed {
         }
     }
 
-    /// The same for one tenant, without the tenant label.
+    /// One tenant's series among `all`, without the tenant label.
     pub(crate) fn hiding(
-        source: &dyn SelectTenants,
+        (all, metadata): (Arc<dyn Select>, Arc<dyn Select>),
         (tenant, default): (&Tenant, &Tenant),
-        resolution: Resolution,
     ) -> Self {
         let tenants = std::slice::from_ref(tenant);
         Self {
-            inner: source.tenant_at(&Tenant::all(), resolution),
+            inner: all,
             change: Change::Hiding(tenant_matcher(TENANT_LABEL, tenants, Some(default))),
-            metadata: vec![source.tenant(tenant)],
+            metadata: vec![metadata],
         }
     }
 
@@ -240,59 +239,6 @@ impl Select for Narrowed {
             }
             Ok(all)
         })
-    }
-}
-
-/// One tenant's series on a store gateway that shows all tenants. The tenant label of a block names its tenant. In a
-/// block without one it is a series label, as in the output of `sum by (tenant_id)`, and the gateway's response does
-/// not tell the two apart. So each kind of block is read by itself.
-pub(crate) struct ByBlockLabel {
-    pub(crate) tenant: Tenant,
-    /// Selects the tenant by a series matcher, and hides the label.
-    pub(crate) labelled: Arc<dyn Select>,
-    /// The whole gateway, if the blocks without the label belong to the tenant.
-    pub(crate) unlabelled: Option<Arc<dyn Select>>,
-}
-
-impl Select for ByBlockLabel {
-    fn select(&self, request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
-        Box::pin(async move {
-            let of_blocks = |tenant: &str| {
-                let mut part = request.clone();
-                part.blocks.push(Matcher::equal(TENANT_LABEL, tenant));
-                part.sorted |= self.unlabelled.is_some();
-                part
-            };
-            let labelled = self.labelled.select(of_blocks(self.tenant.as_str()));
-            let Some(unlabelled) = &self.unlabelled else {
-                return labelled.await;
-            };
-            let (labelled, unlabelled) = try_join(labelled, unlabelled.select(of_blocks(""))).await?;
-            let sets = vec![Some(labelled), Some(unlabelled)];
-            Ok(Box::new(MergedSet::new(sets, request.limit, FailAlways)) as _)
-        })
-    }
-
-    fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
-        self.labelled.label_names(matchers, range, limit)
-    }
-
-    fn label_values(
-        &self,
-        name: String,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> Pending<'_, LabelList> {
-        self.labelled.label_values(name, matchers, range, limit)
-    }
-
-    fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
-        self.labelled.exemplars(selectors, range)
-    }
-
-    fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
-        self.labelled.metadata(family)
     }
 }
 

@@ -40,7 +40,7 @@ use std::{
     time::Duration,
 };
 use tonic::{
-    Request, Response, Streaming,
+    Request, Response, Status, Streaming,
     metadata::MetadataValue,
     transport::{Certificate, ClientTlsConfig, Endpoint, Identity},
 };
@@ -180,18 +180,11 @@ impl StoreClient {
         response.into_inner()
     }
 
-    /// Like [`Self::received`], but refuses data from a Thanos component that has replaced Narthex since the last Info
-    /// call. The request relied on the endpoint to keep other tenants out, which Thanos does not do.
+    /// Like [`Self::received`], but with [`check_program`] for every response other than that to an Info call.
     fn verified<A>(&self, path: &str, was_narthex: bool, response: Response<A>) -> Result<A, SelectError> {
-        let is_narthex = response.metadata().contains_key(SERVER_KEY);
-        let is_data = ["/thanos.Store/", "/thanos.Exemplars/", "/thanos.Metadata/"]
-            .iter()
-            .any(|service| path.starts_with(service));
-        if path == INFO_PATH {
-            self.is_narthex.store(is_narthex, Ordering::Relaxed);
-        } else if is_data && was_narthex && !is_narthex {
-            let text = "another program has taken this address since the last health check";
-            return Err(SelectError::Unavailable(text.to_owned()));
+        match path {
+            INFO_PATH => (self.is_narthex).store(response.metadata().contains_key(SERVER_KEY), Ordering::Relaxed),
+            _ => check_program(was_narthex, &response).map_err(|status| convert::error_of(&status))?,
         }
         Ok(self.received(response))
     }
@@ -206,10 +199,17 @@ impl StoreClient {
         let request = Request::new(wire::InfoRequest {});
         let info: wire::InfoResponse = self.unary(request, INFO_PATH).await?;
         let label_sets = info.label_sets.iter().map(convert::labels_from_wire);
-        let label_sets = label_sets
-            .map(|set| set.map(|set| set.without(|name| name == PLACEHOLDER_LABEL.0)))
+        let mut label_sets = label_sets
             .collect::<Result<Vec<Labels>, _>>()
             .map_err(|status| convert::error_of(&status))?;
+        // Behind a Thanos querier, such a process may return series of any tenant.
+        let is_marked = |set: &Labels| set.len() > 1 && set.get(PLACEHOLDER_LABEL.0).is_some();
+        if info.narthex.is_none() && label_sets.iter().any(is_marked) {
+            label_sets.push(Labels::empty());
+        }
+        for set in &mut label_sets {
+            *set = set.without(|name| name == PLACEHOLDER_LABEL.0);
+        }
         let store = info.store.as_ref();
         Ok(EndpointInfo {
             component: info.component_type,
@@ -313,10 +313,41 @@ impl StoreClient {
         query: &LabelQuery,
         known: Option<u128>,
     ) -> Result<LabelList, SelectError> {
+        (self.hinted_labels(tenant, query, known.map(wire::Any::known_labels))).await
+    }
+
+    /// Label names or values in the blocks whose external labels match. Only a Thanos store gateway applies `blocks`.
+    pub async fn labels_of_blocks(
+        &self,
+        tenant: &Tenant,
+        query: &LabelQuery,
+        blocks: &Matcher,
+    ) -> Result<LabelList, SelectError> {
+        // The hints of label calls have the first field of this message.
+        let hints = wire::SeriesRequestHints {
+            block_matchers: vec![convert::matcher_to_wire(blocks)],
+            enable_query_stats: false,
+        };
+        let type_url = match query.name {
+            Some(_) => wire::LABEL_VALUES_HINTS,
+            None => wire::LABEL_NAMES_HINTS,
+        };
+        let hints = wire::Any {
+            type_url: type_url.to_owned(),
+            value: hints.encode_to_vec().into(),
+        };
+        self.hinted_labels(tenant, query, Some(hints)).await
+    }
+
+    async fn hinted_labels(
+        &self,
+        tenant: &Tenant,
+        query: &LabelQuery,
+        hints: Option<wire::Any>,
+    ) -> Result<LabelList, SelectError> {
         let (start, end) = convert::range_to_wire(query.range);
         let matchers = query.matchers.iter().map(convert::matcher_to_wire).collect();
         let limit = i64::try_from(query.limit).unwrap_or(i64::MAX);
-        let hints = known.map(wire::Any::known_labels);
         let response = match query.name.clone() {
             Some(label) => {
                 let request = wire::LabelValuesRequest {
@@ -455,6 +486,17 @@ impl StoreClient {
             Ok(()) => Ok(grpc),
             Err(error) => Err(SelectError::Unavailable(causes(&error))),
         }
+    }
+}
+
+/// Refuses data from a Thanos component that has replaced Narthex since the last Info call. The request relied on the
+/// endpoint to keep other tenants out, which Thanos does not do.
+fn check_program<A>(was_narthex: bool, response: &Response<A>) -> Result<(), Status> {
+    match was_narthex && !response.metadata().contains_key(SERVER_KEY) {
+        true => Err(Status::unavailable(
+            "another program has taken this address since the last health check",
+        )),
+        false => Ok(()),
     }
 }
 

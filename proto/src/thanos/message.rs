@@ -56,6 +56,8 @@ pub(crate) struct Any {
 
 /// What the types of hints call themselves.
 pub(crate) const REQUEST_HINTS: &str = "type.googleapis.com/hintspb.SeriesRequestHints";
+pub(crate) const LABEL_NAMES_HINTS: &str = "type.googleapis.com/hintspb.LabelNamesRequestHints";
+pub(crate) const LABEL_VALUES_HINTS: &str = "type.googleapis.com/hintspb.LabelValuesRequestHints";
 pub(crate) const RESPONSE_HINTS: &str = "type.googleapis.com/hintspb.SeriesResponseHints";
 
 /// The hint of a label call that holds the digest of a list that the caller has. Only Narthex endpoints are sent it.

@@ -153,6 +153,16 @@ impl StoreService {
     }
 }
 
+impl Description {
+    /// Marks the label sets of a process that shows Thanos a tenant label which they do not have. A querier that reads it
+    /// through a Thanos querier would otherwise take that label for a series label.
+    pub fn mark_unannounced_tenants(&mut self) {
+        for set in &mut self.label_sets {
+            *set = set.with(PLACEHOLDER_LABEL.0, PLACEHOLDER_LABEL.1);
+        }
+    }
+}
+
 type Answer<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>>;
 
 /// The gRPC methods of `service`, to be served by [`crate::grpc::serve`].

@@ -1,5 +1,8 @@
 //! An endpoint as a source.
 
+mod lookup;
+mod by_block;
+mod by_label_set;
 mod inventory;
 mod session;
 mod tenancy;
@@ -17,7 +20,7 @@ use futures::future::{BoxFuture, Either, select};
 use model::{
     env::Env,
     label::Labels,
-    matcher::Matcher,
+    matcher::{MatchOp, Matcher},
     metadata::Metadata,
     quota,
     select::{
@@ -153,6 +156,7 @@ impl SelectTenants for Endpoint {
             resolution,
             endpoint: self.shared.clone(),
             tenant: tenant.clone(),
+            reach: Reach::Tenant,
         })
     }
 
@@ -277,6 +281,18 @@ struct RemoteSelect {
     endpoint: Arc<Shared>,
     tenant: Tenant,
     resolution: Resolution,
+    reach: Reach,
+}
+
+/// What a [`RemoteSelect`] reads.
+#[derive(Clone)]
+enum Reach {
+    /// What belongs to its tenant.
+    Tenant,
+    /// The same, but label lookups read only the matching blocks of a Thanos store gateway.
+    Blocks(Matcher),
+    /// All that a Thanos querier returns to a call in the name of the tenant, with the tenant label.
+    Everything,
 }
 
 impl RemoteSelect {
@@ -287,7 +303,19 @@ impl RemoteSelect {
         range: TimeRange,
     ) -> Result<Option<(Arc<EndpointInfo>, Scope)>, SelectError> {
         let info = self.endpoint.info().await?;
-        let scope = scope(&info, &self.endpoint.settings, &self.tenant, matchers, range)?;
+        let settings = &self.endpoint.settings;
+        let scope = match self.reach {
+            Reach::Tenant | Reach::Blocks(_) => scope(&info, settings, &self.tenant, matchers, range)?,
+            Reach::Everything => {
+                // The querier announces no set for a source without external labels, which these matchers look for.
+                let (absent, others): (Vec<_>, Vec<_>) = (matchers.iter().cloned())
+                    .partition(|matcher| matcher.op == MatchOp::Equal && matcher.matches_empty());
+                scope(&info, settings, &Tenant::all(), &others, range)?.map(|mut scope| {
+                    scope.matchers.extend(absent);
+                    scope
+                })
+            }
+        };
         Ok(scope.map(|scope| (info, scope)))
     }
 
@@ -346,7 +374,12 @@ impl RemoteSelect {
         if query.name.is_none() && limit > 0 {
             query.limit = limit.saturating_add(without.len());
         }
-        let mut list = (endpoint.call_watched(endpoint.client.labels(&self.tenant, &query, known))).await?;
+        let (client, tenant) = (&endpoint.client, &self.tenant);
+        let call = match &self.reach {
+            Reach::Blocks(blocks) => Either::Left(client.labels_of_blocks(tenant, &query, blocks)),
+            Reach::Tenant | Reach::Everything => Either::Right(client.labels(tenant, &query, known)),
+        };
+        let mut list = endpoint.call_watched(call).await?;
         if query.name.is_none() {
             list.items.retain(|name| !without.contains(name));
             list.items.truncate(if limit == 0 { usize::MAX } else { limit });

@@ -87,12 +87,17 @@ fn hidden_labels(info: &EndpointInfo, settings: &EndpointSettings) -> Vec<String
     }
     let sets = &info.label_sets;
     let is_announced = |name: &str| sets.iter().any(|set| set.get(name).is_some());
-    let has_tenants = sets.is_empty() || sets.iter().any(Labels::is_empty) || is_announced(&settings.tenant_label);
+    let has_tenants = may_have_tenants(sets, &settings.tenant_label);
     let copies = COPY_LABELS
         .into_iter()
         .filter(|name| settings.between_nodes.is_some() && is_announced(name));
     let tenant = has_tenants.then_some(&*settings.tenant_label);
     copies.chain(tenant).map(str::to_owned).collect()
+}
+
+/// Whether a Thanos component with these label sets may hold data of other tenants than the default one.
+pub(super) fn may_have_tenants(sets: &[Labels], label: &str) -> bool {
+    sets.is_empty() || sets.iter().any(|set| set.is_empty() || set.get(label).is_some())
 }
 
 /// Whether a sidecar behind the endpoint could be left with only matchers of the empty string, which Prometheus rejects.

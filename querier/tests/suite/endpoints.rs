@@ -51,16 +51,20 @@ async fn serve_as(select: Arc<dyn SelectTenants>, description: Description) -> S
     serve_at("127.0.0.1:0", select, description).await
 }
 
-#[expect(clippy::disallowed_methods, reason = "a test's server")]
 async fn serve_at(place: &str, select: Arc<dyn SelectTenants>, description: Description) -> Server {
+    let service = StoreService::new(select, move || Some(description.clone()), selectors_of);
+    serve_routes(place, proto::thanos::routes(service)).await
+}
+
+#[expect(clippy::disallowed_methods, reason = "a test's server")]
+async fn serve_routes(place: &str, routes: axum::Router) -> Server {
     let listener = TcpListener::bind(place).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let service = StoreService::new(select, move || Some(description.clone()), selectors_of);
     let (ready, follow) = watch::channel(true);
     let stop = CancellationToken::new();
     let stopped = stop.clone();
     tokio::spawn(async move {
-        let (routes, security) = (proto::thanos::routes(service), Security::default());
+        let security = Security::default();
         let served = proto::grpc::serve(
             listener,
             follow,
@@ -245,6 +249,43 @@ async fn exemplars_and_metadata_come_over_the_wire() {
     assert_eq!(about(None).await, expected.metadata.clone().into());
     assert_eq!(about(Some("up")).await, expected.metadata.into());
     assert_eq!(about(Some("down")).await, Listed::default());
+}
+
+#[tokio::test]
+async fn rules_and_targets_of_a_program_that_replaced_narthex_are_refused() {
+    use proto::thanos::inventory::{Inventory as _, TargetState};
+    let replaced = Arc::new(AtomicUsize::new(0));
+    let is_replaced = replaced.clone();
+    // From then on it responds as Thanos does with nothing to list: successfully, and without Narthex's header.
+    let replace = move |request: axum::extract::Request, next: axum::middleware::Next| {
+        let is_replaced = is_replaced.load(Ordering::Relaxed) > 0;
+        async move {
+            if !is_replaced {
+                return next.run(request).await;
+            }
+            let response = http::Response::builder().header("content-type", "application/grpc");
+            response
+                .header("grpc-status", "0")
+                .body(axum::body::Body::empty())
+                .unwrap()
+        }
+    };
+    let service = StoreService::new(
+        one(Memory::new()),
+        || Some(description(TimeRange::ALL, &[])),
+        selectors_of,
+    );
+    let routes = proto::thanos::routes(service).layer(axum::middleware::from_fn(replace));
+    let server = serve_routes("127.0.0.1:0", routes).await;
+    let (endpoint, tenant) = (server.endpoint(), Tenant::new("a").unwrap());
+    endpoint.probe().await.unwrap();
+    assert!(endpoint.rules(&tenant).await.is_ok());
+    replaced.store(1, Ordering::Relaxed);
+    let targets = endpoint.targets(&tenant, TargetState::Active).await;
+    for error in [endpoint.rules(&tenant).await.err(), targets.err()] {
+        let error = error.unwrap().to_string();
+        assert!(error.contains("another program has taken this address"), "{error}");
+    }
 }
 
 #[tokio::test]

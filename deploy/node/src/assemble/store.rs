@@ -76,6 +76,15 @@ impl Build<'_> {
             sees_all: self.settings.store_all_tenants.then(|| self.default_tenant.clone()),
             cluster: (self.role == Role::Query).then(|| reading.cluster.clone()),
         };
+        let (shows_tenant, members) = (view.show_tenant, view.members.clone());
+        let shows_all = view.sees_all.is_some();
+        let describe = move || {
+            let mut description = describe()?;
+            if !is_thanos && (shows_all || shows_tenant.unwrap_or_else(|| members.has_thanos())) {
+                description.mark_unannounced_tenants();
+            }
+            Some(description)
+        };
         let scans = reading.scans.clone();
         StoreService::new(shared, describe, querier::endpoint::selectors_of)
             .with_sessions(move |data, tenant| scans.session(data, tenant))

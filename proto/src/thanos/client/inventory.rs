@@ -1,6 +1,6 @@
 //! Calls `thanos.Rules` and `thanos.Targets`.
 
-use super::{StoreClient, tagged};
+use super::{StoreClient, check_program, tagged};
 use crate::thanos::{
     convert::error_of,
     inventory::{
@@ -15,6 +15,7 @@ use model::{
     tenant::Tenant,
 };
 use prost::Message;
+use std::sync::atomic::Ordering;
 use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 
@@ -61,10 +62,13 @@ impl StoreClient {
             },
             tenant,
         )?;
+        let was_narthex = self.is_narthex.load(Ordering::Relaxed);
         let mut grpc = self.ready().await?;
         let read = async {
             let (path, codec) = (PathAndQuery::from_static(path), ProstCodec::<_, M>::default());
-            let mut frames = grpc.server_streaming(request, path, codec).await?.into_inner();
+            let response = grpc.server_streaming(request, path, codec).await?;
+            check_program(was_narthex, &response)?;
+            let mut frames = response.into_inner();
             let (mut found, mut bytes) = (Listed::default(), 0);
             while let Some(frame) = frames.message().await? {
                 bytes += frame.encoded_len();

@@ -1,10 +1,18 @@
 //! Reads an endpoint that keeps tenants apart in another way than the read does.
 
-use super::Endpoint;
-use crate::narrowed::{ByBlockLabel, Narrowed};
+#[cfg(test)]
+mod tests;
+
+use super::{
+    Endpoint, Reach, RemoteSelect,
+    by_block::ByBlockLabel,
+    by_label_set::{ByLabelSet, LabelSets},
+};
+use crate::{endpoint::scope::may_have_tenants, narrowed::Narrowed};
 use model::{
     external::{COPY_LABELS, TENANT_LABEL},
     label::Labels,
+    matcher::Matcher,
     select::{Resolution, Select, SelectTenants},
     tenant::Tenant,
 };
@@ -25,13 +33,34 @@ impl Endpoint {
         }
     }
 
-    /// Whether it is a store gateway with blocks that have the tenant label, and others that do not.
-    fn has_both_kinds_of_blocks(&self) -> bool {
-        let has_both = |info: &Arc<EndpointInfo>| {
-            let labelled = info.label_sets.iter().filter(|set| set.get(TENANT_LABEL).is_some());
-            info.component == "store" && (1..info.label_sets.len()).contains(&labelled.count())
+    /// Whether it is a store gateway that is read for several tenants, and may have blocks without the tenant label.
+    fn has_unlabelled_blocks(&self) -> bool {
+        let has_some = |info: &Arc<EndpointInfo>| {
+            let (sets, is_unlabelled) = (&info.label_sets, |set: &Labels| set.get(TENANT_LABEL).is_none());
+            info.component == "store"
+                && may_have_tenants(sets, TENANT_LABEL)
+                && (sets.is_empty() || sets.iter().any(is_unlabelled))
         };
-        self.shared.health.read().info.as_ref().is_some_and(has_both)
+        self.shared.settings.tenant_label == TENANT_LABEL
+            && self.shared.health.read().info.as_ref().is_some_and(has_some)
+    }
+
+    /// The label sets of a Thanos querier that is read for several tenants.
+    fn querier_label_sets(&self) -> Option<LabelSets> {
+        let info = self.shared.health.read().info.clone()?;
+        let has_tenants =
+            self.shared.settings.tenant_label == TENANT_LABEL && may_have_tenants(&info.label_sets, TENANT_LABEL);
+        (!info.isolates_tenants && info.component == "query" && has_tenants)
+            .then(|| LabelSets::new(self.shared.origin.clone(), &info.label_sets))
+    }
+
+    fn reaching(&self, tenant: &Tenant, resolution: Resolution, reach: Reach) -> Arc<dyn Select> {
+        Arc::new(RemoteSelect {
+            endpoint: self.shared.clone(),
+            tenant: tenant.clone(),
+            resolution,
+            reach,
+        })
     }
 
     /// Whether it is no ring member and announces receivers' streams with their copy labels, as Thanos does.
@@ -65,19 +94,40 @@ impl SelectTenants for Adapted {
         let all = || endpoint.tenant_at(&Tenant::all(), resolution);
         let labelled: Arc<dyn Select> = match (tenant.is_all(), endpoint.is_thanos()) {
             (true, true) => return Arc::new(Narrowed::with_metadata(all(), endpoint.tenant(default))),
-            (false, true) => endpoint.tenant_at(tenant, resolution),
+            (false, true) => match endpoint.querier_label_sets() {
+                Some(sets) => {
+                    let sources = (
+                        endpoint.reaching(tenant, resolution, Reach::Everything),
+                        endpoint.tenant(tenant),
+                    );
+                    return Arc::new(ByLabelSet::new(sources, (tenant, default), sets));
+                }
+                None => endpoint.tenant_at(tenant, resolution),
+            },
             (false, false) if self.must_show_copies() => {
-                Arc::new(Narrowed::hiding(endpoint, (tenant, default), resolution))
+                Arc::new(Narrowed::hiding((all(), endpoint.tenant(tenant)), (tenant, default)))
             }
             (_, false) => return endpoint.tenant_at(tenant, resolution),
         };
-        if !endpoint.has_both_kinds_of_blocks() {
+        if !endpoint.has_unlabelled_blocks() {
             return labelled;
         }
+        let of_blocks = |reader: &Tenant, label: &str| {
+            endpoint.reaching(reader, resolution, Reach::Blocks(Matcher::equal(TENANT_LABEL, label)))
+        };
+        let lookups = endpoint.is_thanos().then(|| {
+            let unlabelled = (tenant == default).then(|| of_blocks(&Tenant::all(), ""));
+            unlabelled
+                .into_iter()
+                .chain([of_blocks(tenant, tenant.as_str())])
+                .collect()
+        });
         Arc::new(ByBlockLabel {
             tenant: tenant.clone(),
+            is_default: tenant == default,
             labelled,
-            unlabelled: (tenant == default).then(all),
+            all: all(),
+            lookups,
         })
     }
 

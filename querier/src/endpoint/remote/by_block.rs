@@ -1,0 +1,103 @@
+//! One tenant's series on a store gateway that shows all tenants.
+//!
+//! The tenant label of a block names its tenant. In a block without one it is a series label, as in the output of
+//! `sum by (tenant_id)`, and the gateway's response does not tell the two apart. So each kind of block is read by itself.
+
+use super::lookup::Lookup;
+use crate::merge::{FailAlways, MergedSet};
+use futures::future::{BoxFuture, try_join, try_join_all};
+use model::{
+    external::TENANT_LABEL,
+    matcher::Matcher,
+    metadata::Metadata,
+    select::{ExemplarSeries, LabelList, LabelQuery, Listed, Select, SelectError, SelectRequest, SeriesSet},
+    tenant::Tenant,
+    time::TimeRange,
+};
+use std::sync::Arc;
+
+type Pending<'a, T> = BoxFuture<'a, Result<T, SelectError>>;
+
+pub(super) struct ByBlockLabel {
+    pub(super) tenant: Tenant,
+    /// Whether the blocks without the label belong to the tenant.
+    pub(super) is_default: bool,
+    /// Selects the tenant by a series matcher, and hides the label.
+    pub(super) labelled: Arc<dyn Select>,
+    /// The whole gateway.
+    pub(super) all: Arc<dyn Select>,
+    /// The tenant's blocks of each kind, if the gateway takes block matchers in label lookups.
+    pub(super) lookups: Option<Vec<Arc<dyn Select>>>,
+}
+
+impl ByBlockLabel {
+    async fn labels(&self, query: LabelQuery) -> Result<LabelList, SelectError> {
+        let mut found = Lookup::new(&query);
+        if let Some(kinds) = &self.lookups {
+            let lists = try_join_all(kinds.iter().map(|kind| query.clone().run(&**kind))).await?;
+            lists.into_iter().for_each(|list| found.add_list(list));
+            return Ok(found.finish());
+        }
+        // Listing series is slow, and needed only if a series label would be taken for the tenant.
+        let label = match self.is_default {
+            true => Matcher::not_equal(TENANT_LABEL, ""),
+            false => Matcher::equal(TENANT_LABEL, self.tenant.as_str()),
+        };
+        let others = query.matchers.iter().filter(|matcher| *matcher.name != *TENANT_LABEL);
+        let mut probe = found.listing(others.cloned().chain([label]));
+        (probe.blocks, probe.limit) = (vec![Matcher::equal(TENANT_LABEL, "")], 1);
+        let mut set = self.all.select(probe).await?;
+        if set.next().await.transpose()?.is_none() {
+            found.add_list(query.clone().run(&*self.labelled).await?);
+        } else {
+            set = self.select(found.listing(query.matchers.clone())).await?;
+            while let Some(batch) = set.next().await {
+                batch?.iter().try_for_each(|series| found.add_series(&series.labels))?;
+            }
+        }
+        found.warnings.extend(set.warnings());
+        Ok(found.finish())
+    }
+}
+
+impl Select for ByBlockLabel {
+    fn select(&self, request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
+        Box::pin(async move {
+            let of_blocks = |tenant: &str| {
+                let mut part = request.clone();
+                part.blocks.push(Matcher::equal(TENANT_LABEL, tenant));
+                part.sorted |= self.is_default;
+                part
+            };
+            let labelled = self.labelled.select(of_blocks(self.tenant.as_str()));
+            if !self.is_default {
+                return labelled.await;
+            }
+            let (labelled, unlabelled) = try_join(labelled, self.all.select(of_blocks(""))).await?;
+            let sets = vec![Some(labelled), Some(unlabelled)];
+            Ok(Box::new(MergedSet::new(sets, request.limit, FailAlways)) as _)
+        })
+    }
+
+    fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
+        Box::pin(self.labels(LabelQuery::new(None, matchers, range, limit)))
+    }
+
+    fn label_values(
+        &self,
+        name: String,
+        matchers: Vec<Matcher>,
+        range: TimeRange,
+        limit: usize,
+    ) -> Pending<'_, LabelList> {
+        Box::pin(self.labels(LabelQuery::new(Some(name), matchers, range, limit)))
+    }
+
+    fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
+        self.labelled.exemplars(selectors, range)
+    }
+
+    fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
+        self.labelled.metadata(family)
+    }
+}

@@ -1,0 +1,359 @@
+//! One tenant's series behind a Thanos querier.
+//!
+//! That querier drops block matchers, and does not say whether `tenant_id` is an external or a series label. But it
+//! announces the external labels of its sources, and a series has all those of its source. So these decide whose a
+//! series is. Where they fit both kinds of source, or neither, the response has a warning.
+
+use super::lookup::Lookup;
+use crate::{
+    merge::{FailAlways, MergedSet},
+    narrowed::Narrowed,
+};
+use futures::future::{BoxFuture, try_join_all};
+use model::{
+    external::{COPY_LABELS, TENANT_LABEL},
+    label::Labels,
+    matcher::{MatchOp, Matcher},
+    metadata::Metadata,
+    select::{ExemplarSeries, LabelList, LabelQuery, Listed, Select, SelectError, SelectRequest, Series, SeriesSet},
+    tenant::Tenant,
+    time::TimeRange,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+type Pending<'a, T> = BoxFuture<'a, Result<T, SelectError>>;
+
+/// Where a series with the tenant label comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    /// A source of the tenant that the label names.
+    Labelled,
+    /// A source without the label, so the series belongs to the default tenant.
+    Unlabelled,
+    /// Both are possible. It counts as [`Self::Labelled`].
+    Either,
+    /// A source that is not announced. No tenant gets the series.
+    Unknown,
+}
+
+/// The external labels that a Thanos querier announces.
+pub(super) struct LabelSets {
+    /// Names the querier in warnings.
+    endpoint: Arc<str>,
+    /// By tenant, without the tenant label.
+    labelled: BTreeMap<String, Vec<Labels>>,
+    unlabelled: Vec<Labels>,
+    /// Whether a source has no external labels, so that any series may be its own.
+    has_empty: bool,
+}
+
+impl LabelSets {
+    pub(super) fn new(endpoint: Arc<str>, sets: &[Labels]) -> Self {
+        // The querier adds its `--selector-label` values to every set, but not to series.
+        let is_common = |name: &str| {
+            !COPY_LABELS.contains(&name) && sets.windows(2).all(|pair| pair[0].get(name) == pair[1].get(name))
+        };
+        let (mut labelled, mut unlabelled) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+        for set in sets.iter().filter(|set| !set.is_empty()) {
+            let own = set.without(|name| name == TENANT_LABEL || is_common(name));
+            match set.get(TENANT_LABEL) {
+                Some(tenant) => labelled.entry(tenant.to_owned()).or_default().push(own),
+                None => unlabelled.push(own),
+            }
+        }
+        Self {
+            endpoint,
+            labelled,
+            unlabelled,
+            has_empty: sets.iter().any(Labels::is_empty),
+        }
+    }
+
+    fn of(&self, tenant: &str) -> &[Labels] {
+        self.labelled.get(tenant).map_or(&[], Vec::as_slice)
+    }
+
+    /// `None` for a series without the tenant label.
+    fn origin(&self, series: &Labels) -> Option<Origin> {
+        let fits = |set: &Labels| set.iter().all(|(name, value)| series.get(name) == Some(value));
+        let is_labelled = self.of(series.get(TENANT_LABEL)?).iter().any(fits);
+        Some(match (is_labelled, self.unlabelled.iter().any(fits)) {
+            (true, true) => Origin::Either,
+            _ if self.has_empty => Origin::Either,
+            (true, false) => Origin::Labelled,
+            (false, true) => Origin::Unlabelled,
+            (false, false) => Origin::Unknown,
+        })
+    }
+
+    fn warning(&self, origin: Option<Origin>) -> Option<String> {
+        let what = match origin? {
+            Origin::Labelled | Origin::Unlabelled => return None,
+            Origin::Either => "also fit a source without it, and may belong to the default tenant",
+            Origin::Unknown => "fit no announced source, and were left out",
+        };
+        Some(format!(
+            "{}: some series with the label {TENANT_LABEL} {what}; give each source of this Thanos querier an external \
+             label of its own, or query the sources directly",
+            self.endpoint
+        ))
+    }
+
+    /// Selectors for the series that may have the tenant label as a series label.
+    fn suspects(&self) -> Result<Vec<Vec<Matcher>>, SelectError> {
+        let mut labelled = self.labelled.values().flatten();
+        let Some(first) = labelled.next().filter(|_| !self.has_empty) else {
+            return Ok(vec![Vec::new()]);
+        };
+        let mut shared = Vec::from_iter(first.iter().map(|(name, _)| name));
+        labelled.for_each(|set| shared.retain(|name| set.get(name).is_some()));
+        let mut suspects = selectors(&self.unlabelled)?;
+        suspects.extend(shared.into_iter().map(|name| vec![Matcher::equal(name, "")]));
+        Ok(suspects)
+    }
+}
+
+/// Selectors that together match every series that has one of `sets`: one for all sets with the same names.
+fn selectors(sets: &[Labels]) -> Result<Vec<Vec<Matcher>>, SelectError> {
+    let mut groups = BTreeMap::<Vec<&str>, Vec<&Labels>>::new();
+    for set in sets {
+        let names = set.iter().map(|(name, _)| name);
+        groups.entry(names.collect()).or_default().push(set);
+    }
+    let escaped = |value: &str| -> String {
+        let escape = |c: char| r"\.+*?()|[]{}^$".contains(c).then_some('\\').into_iter().chain([c]);
+        value.chars().flat_map(escape).collect()
+    };
+    let matcher = |name: &str, sets: &[&Labels]| -> Result<Matcher, SelectError> {
+        let values = BTreeSet::from_iter(sets.iter().filter_map(|set| set.get(name)).map(escaped));
+        Ok(Matcher::new(MatchOp::Regex, name, &Vec::from_iter(values).join("|"))?)
+    };
+    (groups.iter())
+        .map(|(names, sets)| names.iter().map(|name| matcher(name, sets)).collect())
+        .collect()
+}
+
+/// The series of one kind of source.
+#[derive(Clone)]
+struct Part {
+    all: Arc<dyn Select>,
+    sets: Arc<LabelSets>,
+    /// Whether it has the series of [`Origin::Unlabelled`], and not those whose tenant label, if any, names their tenant.
+    is_unlabelled: bool,
+}
+
+impl Part {
+    fn has(&self, series: &Labels, warnings: &mut Vec<String>) -> bool {
+        let origin = self.sets.origin(series);
+        let warning = self.sets.warning(origin);
+        warnings.extend(warning.filter(|warning| !warnings.contains(warning)));
+        match origin {
+            None | Some(Origin::Labelled | Origin::Either) => !self.is_unlabelled,
+            Some(Origin::Unlabelled) => self.is_unlabelled,
+            Some(Origin::Unknown) => false,
+        }
+    }
+}
+
+impl Select for Part {
+    fn select(&self, mut request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
+        // The caller applies the limit to what is left.
+        request.limit = 0;
+        Box::pin(async move {
+            Ok(Box::new(PartSet {
+                inner: self.all.select(request).await?,
+                part: self.clone(),
+                warnings: Vec::new(),
+            }) as _)
+        })
+    }
+
+    fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
+        self.all.label_names(matchers, range, limit)
+    }
+
+    fn label_values(
+        &self,
+        name: String,
+        matchers: Vec<Matcher>,
+        range: TimeRange,
+        limit: usize,
+    ) -> Pending<'_, LabelList> {
+        self.all.label_values(name, matchers, range, limit)
+    }
+
+    fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
+        Box::pin(async move {
+            let mut found = self.all.exemplars(selectors, range).await?;
+            (found.items).retain(|series| self.has(&series.labels, &mut found.warnings));
+            Ok(found)
+        })
+    }
+}
+
+struct PartSet {
+    inner: Box<dyn SeriesSet>,
+    part: Part,
+    warnings: Vec<String>,
+}
+
+impl SeriesSet for PartSet {
+    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
+        Box::pin(async move {
+            loop {
+                let mut batch = self.inner.next().await?;
+                if let Ok(series) = &mut batch {
+                    series.retain(|series| self.part.has(&series.labels, &mut self.warnings));
+                }
+                if !batch.as_ref().is_ok_and(Vec::is_empty) {
+                    return Some(batch);
+                }
+            }
+        })
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        [self.inner.warnings(), self.warnings.clone()].concat()
+    }
+
+    fn blocks(&self) -> Vec<String> {
+        self.inner.blocks()
+    }
+}
+
+pub(super) struct ByLabelSet {
+    tenant: Tenant,
+    is_default: bool,
+    /// The series whose tenant label names the tenant, without it. The default tenant also has those without the label.
+    /// Its label lookups do not check the origin of series.
+    labelled: Narrowed,
+    unlabelled: Part,
+}
+
+impl ByLabelSet {
+    /// `all` has the series of all tenants, and `metadata` the tenant's metadata.
+    pub(super) fn new(
+        (all, metadata): (Arc<dyn Select>, Arc<dyn Select>),
+        (tenant, default): (&Tenant, &Tenant),
+        sets: LabelSets,
+    ) -> Self {
+        let sets = Arc::new(sets);
+        let part = |is_unlabelled| Part {
+            all: all.clone(),
+            sets: sets.clone(),
+            is_unlabelled,
+        };
+        Self {
+            tenant: tenant.clone(),
+            is_default: tenant == default,
+            labelled: Narrowed::hiding((Arc::new(part(false)), metadata), (tenant, default)),
+            unlabelled: part(true),
+        }
+    }
+
+    /// The selectors by which [`Self::unlabelled`] finds the tenant's series that match `matchers`.
+    fn unlabelled_selectors(&self, matchers: &[Matcher]) -> Result<Vec<Vec<Matcher>>, SelectError> {
+        if !self.is_default {
+            return Ok(Vec::new());
+        }
+        let selector = |suspect: Vec<Matcher>| [matchers, &suspect, &[Matcher::not_equal(TENANT_LABEL, "")]].concat();
+        Ok(self.unlabelled.sets.suspects()?.into_iter().map(selector).collect())
+    }
+
+    async fn labels(&self, query: LabelQuery) -> Result<LabelList, SelectError> {
+        let Part { all, sets, .. } = &self.unlabelled;
+        let (on_label, others): (Vec<_>, Vec<_>) =
+            (query.matchers.iter().cloned()).partition(|matcher| *matcher.name == *TENANT_LABEL);
+        let label = match self.is_default {
+            true => Matcher::not_equal(TENANT_LABEL, ""),
+            false => Matcher::equal(TENANT_LABEL, self.tenant.as_str()),
+        };
+        let (mut found, mut has_foreign) = (Lookup::new(&query), false);
+        for suspect in sets.suspects()? {
+            let request = found.listing(others.iter().cloned().chain(suspect).chain([label.clone()]));
+            let mut set = all.select(request).await?;
+            while let Some(batch) = set.next().await {
+                for Series { labels, .. } in batch? {
+                    let (origin, value) = (sets.origin(&labels), labels.get(TENANT_LABEL).unwrap_or(""));
+                    found.warnings.extend(sets.warning(origin));
+                    has_foreign |= matches!(origin, Some(Origin::Unlabelled | Origin::Unknown));
+                    let is_own = self.is_default && origin == Some(Origin::Unlabelled);
+                    if is_own && on_label.iter().all(|matcher| matcher.matches(value)) {
+                        found.add_series(&labels)?;
+                    }
+                }
+            }
+            found.warnings.extend(set.warnings());
+        }
+        // All that a lookup of the default tenant matches is its own.
+        let sources = match has_foreign && !self.is_default {
+            true => selectors(sets.of(self.tenant.as_str()))?,
+            false => vec![Vec::new()],
+        };
+        for source in sources {
+            let mut part = query.clone();
+            part.matchers.extend(source);
+            found.add_list(part.run(&self.labelled).await?);
+        }
+        Ok(found.finish())
+    }
+}
+
+impl Select for ByLabelSet {
+    fn select(&self, request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
+        Box::pin(async move {
+            let selectors = self.unlabelled_selectors(&request.matchers)?;
+            if selectors.is_empty() {
+                return self.labelled.select(request).await;
+            }
+            let sorted = |matchers| SelectRequest {
+                matchers,
+                sorted: true,
+                ..request.clone()
+            };
+            let mut parts = vec![self.labelled.select(sorted(request.matchers.clone()))];
+            for matchers in selectors {
+                parts.push(self.unlabelled.select(sorted(matchers)));
+            }
+            let sets = try_join_all(parts).await?.into_iter().map(Some).collect();
+            Ok(Box::new(MergedSet::new(sets, request.limit, FailAlways)) as _)
+        })
+    }
+
+    fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
+        Box::pin(self.labels(LabelQuery::new(None, matchers, range, limit)))
+    }
+
+    fn label_values(
+        &self,
+        name: String,
+        matchers: Vec<Matcher>,
+        range: TimeRange,
+        limit: usize,
+    ) -> Pending<'_, LabelList> {
+        Box::pin(self.labels(LabelQuery::new(Some(name), matchers, range, limit)))
+    }
+
+    fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
+        Box::pin(async move {
+            let mut unlabelled = Vec::new();
+            for matchers in &selectors {
+                unlabelled.extend(self.unlabelled_selectors(matchers)?);
+            }
+            let mut found = self.labelled.exemplars(selectors, range).await?;
+            if !unlabelled.is_empty() {
+                let more = self.unlabelled.exemplars(unlabelled, range).await?;
+                found.items.extend(more.items);
+                found.warnings.extend(more.warnings);
+            }
+            Ok(found)
+        })
+    }
+
+    fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
+        self.labelled.metadata(family)
+    }
+}
