@@ -67,6 +67,8 @@ const LIST_BYTES_PER_BYTE: usize = 4;
 const INFO_PATH: &str = "/thanos.info.Info/Info";
 const SERIES_PATH: &str = "/thanos.Store/Series";
 
+const REPLACED: &str = "another program has taken this address since the last health check";
+
 /// Families and exemplars that one answer may carry.
 const ITEMS_MAX: usize = 1_000_000;
 
@@ -174,19 +176,24 @@ impl StoreClient {
 
     /// Remembers the roster of a response, and returns its content.
     fn received<A>(&self, response: Response<A>) -> A {
-        let roster = response.metadata().get(ROSTER_KEY);
-        // A copy, since the header shares the connection's read buffer.
-        *self.roster.lock() = roster.map(|roster| Bytes::copy_from_slice(roster.as_bytes()));
+        self.note_roster(&response);
         response.into_inner()
     }
 
-    /// Like [`Self::received`], but with [`check_program`] for every response other than that to an Info call.
-    fn verified<A>(&self, path: &str, was_narthex: bool, response: Response<A>) -> Result<A, SelectError> {
+    fn note_roster<A>(&self, response: &Response<A>) {
+        let roster = response.metadata().get(ROSTER_KEY);
+        // A copy, since the header shares the connection's read buffer.
+        *self.roster.lock() = roster.map(|roster| Bytes::copy_from_slice(roster.as_bytes()));
+    }
+
+    /// Remembers the roster of a response, and applies [`check_program`] unless the call was Info.
+    fn verified<A>(&self, path: &str, was_narthex: bool, response: Response<A>) -> Result<Response<A>, SelectError> {
         match path {
             INFO_PATH => (self.is_narthex).store(response.metadata().contains_key(SERVER_KEY), Ordering::Relaxed),
             _ => check_program(was_narthex, &response).map_err(|status| convert::error_of(&status))?,
         }
-        Ok(self.received(response))
+        self.note_roster(&response);
+        Ok(response)
     }
 
     /// Calls the [inspection service](crate::grpc::inspect) of a Narthex process.
@@ -197,7 +204,7 @@ impl StoreClient {
     /// What the endpoint serves.
     pub async fn info(&self) -> Result<EndpointInfo, SelectError> {
         let request = Request::new(wire::InfoRequest {});
-        let info: wire::InfoResponse = self.unary(request, INFO_PATH).await?;
+        let info: wire::InfoResponse = self.unary(request, INFO_PATH).await?.into_inner();
         let label_sets = info.label_sets.iter().map(convert::labels_from_wire);
         let mut label_sets = label_sets
             .collect::<Result<Vec<Labels>, _>>()
@@ -313,10 +320,12 @@ impl StoreClient {
         query: &LabelQuery,
         known: Option<u128>,
     ) -> Result<LabelList, SelectError> {
-        (self.hinted_labels(tenant, query, known.map(wire::Any::known_labels))).await
+        let response = self.hinted_labels(tenant, query, known.map(wire::Any::known_labels));
+        Ok(convert::label_list_from_wire(response.await?.into_inner()))
     }
 
-    /// Label names or values in the blocks whose external labels match. Only a Thanos store gateway applies `blocks`.
+    /// Label names or values in the blocks whose external labels match. Only a Thanos store gateway applies `blocks`;
+    /// the call fails if Narthex responds.
     pub async fn labels_of_blocks(
         &self,
         tenant: &Tenant,
@@ -336,7 +345,11 @@ impl StoreClient {
             type_url: type_url.to_owned(),
             value: hints.encode_to_vec().into(),
         };
-        self.hinted_labels(tenant, query, Some(hints)).await
+        let response = self.hinted_labels(tenant, query, Some(hints)).await?;
+        if response.metadata().contains_key(SERVER_KEY) {
+            return Err(SelectError::Unavailable(REPLACED.to_owned()));
+        }
+        Ok(convert::label_list_from_wire(response.into_inner()))
     }
 
     async fn hinted_labels(
@@ -344,7 +357,7 @@ impl StoreClient {
         tenant: &Tenant,
         query: &LabelQuery,
         hints: Option<wire::Any>,
-    ) -> Result<LabelList, SelectError> {
+    ) -> Result<Response<wire::RawLabelList>, SelectError> {
         let (start, end) = convert::range_to_wire(query.range);
         let matchers = query.matchers.iter().map(convert::matcher_to_wire).collect();
         let limit = i64::try_from(query.limit).unwrap_or(i64::MAX);
@@ -374,7 +387,7 @@ impl StoreClient {
                 self.unary(tagged(request, tenant)?, "/thanos.Store/LabelNames").await?
             }
         };
-        Ok(convert::label_list_from_wire(response))
+        Ok(response)
     }
 
     /// Exemplars of the series that match any of the selectors.
@@ -440,7 +453,7 @@ impl StoreClient {
         Ok(found)
     }
 
-    async fn unary<Q, A>(&self, request: Request<Q>, path: &'static str) -> Result<A, SelectError>
+    async fn unary<Q, A>(&self, request: Request<Q>, path: &'static str) -> Result<Response<A>, SelectError>
     where
         Q: Message + Default + 'static,
         A: Message + Default + 'static,
@@ -465,7 +478,7 @@ impl StoreClient {
             .server_streaming(request, PathAndQuery::from_static(path), codec)
             .await;
         let response = answer.map_err(|status| convert::error_of(&status))?;
-        self.verified(path, was_narthex, response)
+        self.verified(path, was_narthex, response).map(Response::into_inner)
     }
 
     /// Like [`Self::ready`], with the response charged to the current read.
@@ -493,9 +506,7 @@ impl StoreClient {
 /// endpoint to keep other tenants out, which Thanos does not do.
 fn check_program<A>(was_narthex: bool, response: &Response<A>) -> Result<(), Status> {
     match was_narthex && !response.metadata().contains_key(SERVER_KEY) {
-        true => Err(Status::unavailable(
-            "another program has taken this address since the last health check",
-        )),
+        true => Err(Status::unavailable(REPLACED)),
         false => Ok(()),
     }
 }

@@ -289,6 +289,16 @@ async fn rules_and_targets_of_a_program_that_replaced_narthex_are_refused() {
 }
 
 #[tokio::test]
+async fn a_lookup_by_block_is_refused_once_narthex_has_replaced_thanos() {
+    let server = serve(one(Memory::new())).await;
+    let client = proto::thanos::StoreClient::new(&server.address.to_string(), None).unwrap();
+    let query = model::select::LabelQuery::new(None, Vec::new(), TimeRange::ALL, 0);
+    let (tenant, blocks) = (Tenant::default(), Matcher::equal("tenant_id", ""));
+    let error = client.labels_of_blocks(&tenant, &query, &blocks).await.unwrap_err();
+    assert!(error.to_string().contains("another program"), "{error}");
+}
+
+#[tokio::test]
 async fn a_tenant_sees_only_its_own() {
     let (a, b) = (Tenant::new("a").unwrap(), Tenant::new("b").unwrap());
     let sources = Tenants::default().with(a.clone(), Memory::new().floats(&[("of", "a")], &[(NOW, 1.0)]));
