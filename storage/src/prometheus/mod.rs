@@ -22,4 +22,4 @@ mod import;
 pub use frames::WalCompression;
 pub use head::{HeadReport, read_head};
 pub use import::{Import, ImportError, Imported};
-pub use summary::{Skip, Summary};
+pub use summary::Summary;

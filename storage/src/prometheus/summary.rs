@@ -5,8 +5,7 @@ use ulid::Ulid;
 
 /// Why a sample of the head is not imported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
-pub enum Skip {
+pub(crate) enum Skip {
     /// The blocks cover its time, or have the sample.
     InBlocks,
     /// It is both in a log and in a head chunk.
@@ -47,7 +46,7 @@ pub struct Summary {
     /// Samples of the head that are in the new blocks.
     pub imported_samples: u64,
     /// The other samples of the head.
-    pub skipped_samples: BTreeMap<Skip, u64>,
+    pub(crate) skipped_samples: BTreeMap<Skip, u64>,
     /// Blocks in the directory that could be opened.
     pub blocks_read: u64,
     /// Those of them that are not imported, with the reason.
@@ -66,7 +65,7 @@ impl Summary {
     }
 
     /// The number of samples that were skipped for a reason.
-    pub fn skipped(&self, reason: Skip) -> u64 {
+    pub(crate) fn skipped(&self, reason: Skip) -> u64 {
         self.skipped_samples.get(&reason).copied().unwrap_or(0)
     }
 
