@@ -289,6 +289,8 @@ struct RemoteSelect {
 enum Reach {
     /// What belongs to its tenant.
     Tenant,
+    /// The same, on an endpoint that was not known to be Thanos when the read began.
+    Presumed,
     /// The same, but label lookups read only the matching blocks of a Thanos store gateway.
     Blocks(Matcher),
     /// All that a Thanos querier returns to a call in the name of the tenant, with the tenant label.
@@ -305,7 +307,13 @@ impl RemoteSelect {
         let info = self.endpoint.info().await?;
         let settings = &self.endpoint.settings;
         let scope = match self.reach {
-            Reach::Tenant | Reach::Blocks(_) => scope(&info, settings, &self.tenant, matchers, range)?,
+            Reach::Tenant | Reach::Presumed | Reach::Blocks(_) => {
+                scope(&info, settings, &self.tenant, matchers, range)?
+            }
+            Reach::Everything if info.isolates_tenants => {
+                let text = "another program has taken this address since the read began";
+                return Err(SelectError::Unavailable(text.to_owned()));
+            }
             Reach::Everything => {
                 // The querier announces no set for a source without external labels, which these matchers look for.
                 let (absent, others): (Vec<_>, Vec<_>) = (matchers.iter().cloned())
@@ -320,6 +328,9 @@ impl RemoteSelect {
     }
 
     async fn select_inner(&self, mut request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
+        if let Some(thanos) = self.revised().await? {
+            return thanos.select(request).await;
+        }
         let empty = || Box::new(ReadySet::new(Vec::new(), Vec::new()));
         let Some((info, scope)) = self.scope(&request.matchers, request.range).await? else {
             return Ok(empty());
@@ -363,6 +374,9 @@ impl RemoteSelect {
     }
 
     async fn labels(&self, mut query: LabelQuery, known: Option<u128>) -> Result<LabelList, SelectError> {
+        if let Some(thanos) = self.revised().await? {
+            return query.run(&*thanos).await;
+        }
         let (info, scope) = self.scope(&query.matchers, query.range).await?.unzip();
         let known = known.filter(|_| info.is_some_and(|info| info.isolates_tenants));
         let is_hidden = |scope: &Scope| query.name.as_ref().is_some_and(|name| scope.without.contains(name));
@@ -377,7 +391,7 @@ impl RemoteSelect {
         let (client, tenant) = (&endpoint.client, &self.tenant);
         let call = match &self.reach {
             Reach::Blocks(blocks) => Either::Left(client.labels_of_blocks(tenant, &query, blocks)),
-            Reach::Tenant | Reach::Everything => Either::Right(client.labels(tenant, &query, known)),
+            Reach::Tenant | Reach::Presumed | Reach::Everything => Either::Right(client.labels(tenant, &query, known)),
         };
         let mut list = endpoint.call_watched(call).await?;
         if query.name.is_none() {
@@ -407,6 +421,9 @@ impl RemoteSelect {
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> Result<Listed<ExemplarSeries>, SelectError> {
+        if let Some(thanos) = self.revised().await? {
+            return thanos.exemplars(selectors, range).await;
+        }
         let mut asked = Vec::new();
         let mut without = Vec::new();
         for matchers in &selectors {

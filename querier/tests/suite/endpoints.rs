@@ -299,6 +299,60 @@ async fn a_lookup_by_block_is_refused_once_narthex_has_replaced_thanos() {
 }
 
 #[tokio::test]
+async fn the_first_read_of_a_thanos_querier_takes_no_series_label_for_the_tenant() {
+    let field = |number: u8, bytes: &[u8]| [&[number * 8 + 2, bytes.len() as u8], bytes].concat();
+    let label = |name: &str, value: &str| field(1, &[field(1, name.as_bytes()), field(2, value.as_bytes())].concat());
+    let receiver = [label("replica", "0"), label("tenant_id", "b")].concat();
+    // Its time range is the timestamp 0.
+    let info = [
+        field(1, &receiver),
+        field(1, &label("site", "eu")),
+        field(2, b"query"),
+        field(3, &[]),
+    ]
+    .concat();
+    let frame = [&[0, 0, 0, 0, info.len() as u8], &info[..]].concat();
+    let describe = move |request: axum::extract::Request, next: axum::middleware::Next| {
+        let frame = frame.clone();
+        async move {
+            let is_info = request.uri().path().ends_with("/Info");
+            let response = next.run(request).await;
+            response.map(|body| match is_info {
+                true => axum::body::Body::new(http_body_util::BodyExt::map_frame(body, move |old| {
+                    old.map_data(|_| bytes::Bytes::from(frame.clone()))
+                })),
+                false => body,
+            })
+        }
+    };
+    let stored = Memory::new()
+        .floats(
+            &[("__name__", "own"), ("replica", "0"), ("tenant_id", "b")],
+            &[(0, 1.0)],
+        )
+        .floats(
+            &[("__name__", "total"), ("site", "eu"), ("tenant_id", "b")],
+            &[(0, 1.0)],
+        );
+    let tenant = Tenant::new("b").unwrap();
+    let stored = Arc::new(One(Arc::new(Chunked(stored)), tenant.clone()));
+    let service = StoreService::new(stored, || Some(description(TimeRange::ALL, &[])), selectors_of);
+    let routes = proto::thanos::routes(service).layer(axum::middleware::from_fn(describe));
+    let server = serve_routes("127.0.0.1:0", routes).await;
+    let fanout = Arc::new(Fanout::new(vec![]));
+    let set = EndpointSet::new(env(), EndpointSettings::default(), "endpoints", false, fanout.clone());
+    set.update(&BTreeSet::from([server.address.to_string()]));
+    for _ in 0..2 {
+        let request = SelectRequest::new(vec![Matcher::not_equal("__name__", "")], TimeRange::ALL);
+        let found = answer(&*fanout.tenant(&tenant), request).await.unwrap();
+        assert_eq!(
+            Vec::from_iter(found.iter().map(|(labels, _)| labels.metric_name())),
+            ["own"]
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_tenant_sees_only_its_own() {
     let (a, b) = (Tenant::new("a").unwrap(), Tenant::new("b").unwrap());
     let sources = Tenants::default().with(a.clone(), Memory::new().floats(&[("of", "a")], &[(NOW, 1.0)]));

@@ -13,7 +13,7 @@ use model::{
     external::{COPY_LABELS, TENANT_LABEL},
     label::Labels,
     matcher::Matcher,
-    select::{Resolution, Select, SelectTenants},
+    select::{Resolution, Select, SelectError, SelectTenants},
     tenant::Tenant,
 };
 use proto::thanos::EndpointInfo;
@@ -72,6 +72,18 @@ impl Endpoint {
     }
 }
 
+impl RemoteSelect {
+    /// The source to read instead, if the endpoint has turned out to be Thanos since the read began.
+    pub(super) async fn revised(&self) -> Result<Option<Arc<dyn Select>>, SelectError> {
+        if !matches!(self.reach, Reach::Presumed) || self.endpoint.info().await?.isolates_tenants {
+            return Ok(None);
+        }
+        let shared = self.endpoint.clone();
+        let adapted = Adapted(Endpoint { shared }, Arc::default());
+        Ok(Some(adapted.tenant_at(&self.tenant, self.resolution)))
+    }
+}
+
 /// An endpoint, and all of its fan-out.
 struct Adapted(Endpoint, Arc<[Endpoint]>);
 
@@ -107,7 +119,7 @@ impl SelectTenants for Adapted {
             (false, false) if self.must_show_copies() => {
                 Arc::new(Narrowed::hiding((all(), endpoint.tenant(tenant)), (tenant, default)))
             }
-            (_, false) => return endpoint.tenant_at(tenant, resolution),
+            (_, false) => return endpoint.reaching(tenant, resolution, Reach::Presumed),
         };
         if !endpoint.has_unlabelled_blocks() {
             return labelled;
