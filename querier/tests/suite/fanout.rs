@@ -65,6 +65,10 @@ fn model_union(parts: &[SampleBuffer], range: TimeRange) -> Vec<(Timestamp, Bits
     for part in parts {
         for (at, sample) in bits_of(part).into_iter().filter(|(at, _)| range.contains(*at)) {
             match union.get(&at) {
+                // A replica may store no start timestamps, so an equal copy supplies a missing one.
+                Some(Bits::Float(first, 0)) if matches!(sample, Bits::Float(bits, _) if bits == *first) => {
+                    union.insert(at, sample);
+                }
                 Some(first) if !first.is_stale() || sample.is_stale() => {}
                 _ => drop(union.insert(at, sample)),
             }
