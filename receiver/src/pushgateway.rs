@@ -133,6 +133,11 @@ impl Pushgateway {
         members: Arc<dyn Members>,
         registry: &mut Registry,
     ) -> io::Result<Arc<Self>> {
+        if settings.interval >= Duration::from_secs(300) {
+            tracing::warn!(
+                "--pushgateway.interval is not below the default query lookback of 5m; pushed series will have gaps"
+            );
+        }
         let env = receiver.env.clone();
         let gateway = Self {
             store: Store::open(settings.dir.clone(), env.clone(), registry)?,

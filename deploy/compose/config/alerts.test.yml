@@ -263,6 +263,42 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: warning}
             exp_annotations: {summary: "bad has damaged blocks on its disk", runbook: "docs/runbook.md#narthexlocalblocksquarantined"}
+  - name: NarthexPushgatewayOutOfSync
+    interval: 1m
+    input_series:
+      - {series: 'narthex_pushgateway_out_of_sync{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_pushgateway_out_of_sync{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexPushgatewayOutOfSync, eval_time: 1m}
+      - alertname: NarthexPushgatewayOutOfSync
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad cannot sync its Pushgateway groups", runbook: "docs/runbook.md#narthexpushgatewayoutofsync"}
+  - name: NarthexPushgatewayWritesFailing
+    interval: 1m
+    input_series:
+      - {series: 'narthex_pushgateway_write_failures_total{job="narthex", instance="bad"}', values: 0+4x90}
+      - {series: 'narthex_pushgateway_write_failures_total{job="narthex", instance="good"}', values: 3x90}
+    alert_rule_test:
+      - {alertname: NarthexPushgatewayWritesFailing, eval_time: 9m}
+      - alertname: NarthexPushgatewayWritesFailing
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad keeps failing to write the samples of Pushgateway groups", runbook: "docs/runbook.md#narthexpushgatewaywritesfailing"}
+  - name: NarthexPushgatewayFilesDamaged
+    interval: 1m
+    input_series:
+      - {series: 'narthex_pushgateway_damaged_files{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_pushgateway_damaged_files{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexPushgatewayFilesDamaged, eval_time: 4m}
+      - alertname: NarthexPushgatewayFilesDamaged
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad could not load some Pushgateway groups", runbook: "docs/runbook.md#narthexpushgatewayfilesdamaged"}
   - name: NarthexBucketSyncFailing
     interval: 1m
     input_series:

@@ -118,6 +118,21 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} has damaged blocks on its disk", runbook: "docs/runbook.md#narthexlocalblocksquarantined"}
+      - alert: NarthexPushgatewayOutOfSync
+        expr: narthex_pushgateway_out_of_sync == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} cannot sync its Pushgateway groups", runbook: "docs/runbook.md#narthexpushgatewayoutofsync"}
+      - alert: NarthexPushgatewayWritesFailing
+        expr: sum by (job, instance) (increase(narthex_pushgateway_write_failures_total[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} keeps failing to write the samples of Pushgateway groups", runbook: "docs/runbook.md#narthexpushgatewaywritesfailing"}
+      - alert: NarthexPushgatewayFilesDamaged
+        expr: narthex_pushgateway_damaged_files > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} could not load some Pushgateway groups", runbook: "docs/runbook.md#narthexpushgatewayfilesdamaged"}
       - alert: NarthexBucketSyncFailing
         expr: sum by (job, instance) (increase(narthex_storage_gateway_sync_failures_total[10m])) > 0
         for: 15m

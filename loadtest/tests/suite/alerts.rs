@@ -42,8 +42,9 @@ scenarios! {
         ThanosReceiveHighHashringFileRefreshFailures",
     writes::failing_uploads: "NarthexBlocksNotUploaded ThanosReceiveNoUpload",
     writes::damaged_local_block: "NarthexLocalBlocksQuarantined",
+    writes::lost_pushgateway_series: "NarthexPushgatewayWritesFailing NarthexPushgatewayFilesDamaged",
     ring::lost_members: "NarthexPeerUnreachable NarthexUnderReplicated NarthexNoWriteQuorum NarthexRingHasNoLeader
-        ThanosReceiveHighForwardRequestFailures",
+        NarthexPushgatewayOutOfSync ThanosReceiveHighForwardRequestFailures",
     ring::member_with_full_disk: "NarthexConsensusStopped NarthexDeletionFailing
         ThanosReceiveHighForwardRequestFailures",
     ring::wrong_processes: "NarthexDuplicateMember NarthexWrongNodeAtAddress",

@@ -25,3 +25,4 @@ mod backfill;
 mod outages;
 mod cost;
 mod clients;
+mod pushgateway;

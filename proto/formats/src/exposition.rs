@@ -1,14 +1,10 @@
 //! Reads what a client library exposes, as text or as delimited protobuf, with the labels of every sample.
 
 use crate::{
-    sink::{Key, Locator, Pair, Sink},
-    text::prometheus::{Cursor, Document},
+    sink::Pair,
+    text::prometheus::{Document, declared::FAMILIES_MAX},
 };
-use model::{
-    metadata::{Metadata, MetricType},
-    sample::{FloatSample, HistogramSample},
-    time::Timestamp,
-};
+use model::metadata::{Metadata, MetricType};
 use proto::protobuf::{Fault, Reader, put_integer, put_tag, wire};
 
 /// Bounds the memory for one metric. The receiver's label limit is lower.
@@ -43,56 +39,19 @@ pub fn read_text<E: From<String>>(
     content_type: &str,
     mut take: impl FnMut(Sample<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
-    let document = Document::new(body, content_type, "", Timestamp::MIN)?;
-    let mut cursor = Cursor::default();
-    loop {
-        let mut next = NextLine(None);
-        document.fill(&mut cursor, &mut next);
-        let Some((locator, sample)) = next.0.transpose()? else {
-            return Ok(());
-        };
-        let taken = document.series(locator, |series| {
-            take(Sample {
-                metadata: series.metadata,
-                labels: series.labels,
-                value: Value::Float(sample.value),
-                has_timestamp: sample.at != Timestamp::MIN,
-            })
-        });
-        let line = || crate::text::line_number(document.body, locator.offset as usize);
-        taken.map_err(|cause| format!("line {}: {cause}", line()))??;
-    }
+    Document::new(body, content_type, "", 0)?.read_declared(|metadata, labels, value, has_timestamp| {
+        take(Sample {
+            metadata,
+            labels,
+            value: Value::Float(value),
+            has_timestamp,
+        })
+    })
 }
 
-/// Stops at the first sample or error.
-struct NextLine(Option<Result<(Locator, FloatSample), String>>);
-
-impl Sink for NextLine {
-    fn hash(&self, _: &[u8]) -> Key {
-        0
-    }
-
-    fn combine(&self, _: Key, _: Key) -> Key {
-        0
-    }
-
-    fn is_full(&self) -> bool {
-        self.0.is_some()
-    }
-
-    fn exemplar(&mut self, _: &[Pair<'_>], _: f64, _: Timestamp) {}
-
-    fn float(&mut self, _: Key, locator: Locator, sample: FloatSample) {
-        self.0.get_or_insert(Ok((locator, sample)));
-    }
-
-    fn histogram(&mut self, _: Key, _: Locator, _: HistogramSample) {}
-
-    fn reject(&mut self, cause: impl FnOnce() -> String) {
-        self.0.get_or_insert_with(|| Err(cause()));
-    }
-
-    fn skip_string(&mut self) {}
+/// The memory that [`read_text`] needs for the metadata of `body`, besides a copy of its text.
+pub fn metadata_bytes(body: &[u8]) -> usize {
+    256 * memchr::memchr_iter(b'#', body).take(FAMILIES_MAX).count()
 }
 
 #[derive(Clone, Copy)]

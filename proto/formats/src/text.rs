@@ -77,7 +77,13 @@ fn other_protocol(body: &[u8]) -> Option<&'static str> {
     let is_control = |byte: &u8| *byte < b' ' && !b"\t\r\n".contains(byte);
     let controls = head.iter().filter(|byte| is_control(byte)).count();
     // Protobuf and snappy begin with tags and lengths; the tag of field 1 is a line feed.
-    if controls >= 2 && head.iter().take(8).any(is_control) && head.iter().take(12).any(|byte| *byte == b'\n') {
+    let first_line = split_at_first(head, |byte| byte == b'\n').0.trim_ascii();
+    let begins_with_text = first_line.contains(&b' ') && !first_line.iter().any(is_control);
+    if !begins_with_text
+        && controls >= 2
+        && head.iter().take(8).any(is_control)
+        && head.iter().take(12).any(|byte| *byte == b'\n')
+    {
         return Some("the body is binary, not text; send remote write to /api/v1/write and OTLP to /v1/metrics");
     }
     let key = body.trim_ascii_start().strip_prefix(b"{")?.trim_ascii_start();

@@ -2,7 +2,7 @@
 
 use super::{
     bad_request,
-    group::{FAILURE_TIME, Family, GROUP_BYTES_MAX, Group, PUSH_TIME},
+    group::{FAILURE_TIME, Family, GROUP_BYTES_MAX, Group, Id, PUSH_TIME},
 };
 use crate::{
     limits::Allowance,
@@ -80,6 +80,26 @@ pub(super) fn gauge(labels: &Labels, value: f64, help: &str) -> Family {
     }
 }
 
+/// The `+Inf` bucket of each classic histogram, with its value if the body leaves it to `_count`.
+#[derive(Default)]
+struct LastBuckets(BTreeMap<Labels, Option<f64>>);
+
+impl LastBuckets {
+    fn note(&mut self, family: &str, labels: &Labels, value: f64) {
+        let is_last = labels.get("le").is_some_and(|bound| bound.parse() == Ok(f64::INFINITY));
+        match labels.metric_name().strip_prefix(family) {
+            Some("_bucket") if is_last => {
+                self.0.insert(labels.with("le", "+Inf"), None);
+            }
+            Some("_count") => {
+                let bucket = labels.with(METRIC_NAME, &format!("{family}_bucket"));
+                self.0.entry(bucket.with("le", "+Inf")).or_insert(Some(value));
+            }
+            _ => {}
+        }
+    }
+}
+
 /// Parses a body. The labels of `key` override those of its series. `reserve` is told the size so far.
 pub(super) fn parse(
     body: &[u8],
@@ -89,7 +109,7 @@ pub(super) fn parse(
     mut reserve: impl FnMut(usize) -> Result<(), WriteAnswer>,
 ) -> Result<BTreeMap<String, Family>, Invalid> {
     let mut families = BTreeMap::<String, (MetricType, Vec<u8>)>::new();
-    let (mut bytes, mut count) = (0, 0);
+    let (mut bytes, mut count, mut last_buckets) = (0, 0, LastBuckets::default());
     let count_max = allowance.samples_max.into_iter().chain(allowance.series_max).min();
     let too_large = |text| Invalid::from(WriteAnswer::refused(StatusCode::PAYLOAD_TOO_LARGE, text));
     let take = |sample: Sample<'_>| {
@@ -142,9 +162,12 @@ pub(super) fn parse(
         if name == PUSH_TIME || name == FAILURE_TIME {
             return Ok(());
         }
+        if let (MetricType::Histogram, Value::Float(value)) = (kind, sample.value) {
+            last_buckets.note(name, &labels, value);
+        }
         let (known, data) = families.entry(name.to_owned()).or_insert((kind, metadata));
         if *known != kind {
-            return Err(format!("metric {name:?} has two types, or a TYPE line after its samples").into());
+            return Err(format!("metric {name:?} has two types").into());
         }
         put_bytes(data, 1, &series);
         Ok(())
@@ -152,6 +175,12 @@ pub(super) fn parse(
     match media_type {
         "application/vnd.google.protobuf" => exposition::read_protobuf(body, take)?,
         _ => exposition::read_text(body, media_type, take)?,
+    }
+    for (labels, count) in last_buckets.0 {
+        let name = labels.metric_name().strip_suffix("_bucket").unwrap_or_default();
+        if let (Some(count), Some((_, data))) = (count, families.get_mut(name)) {
+            put_bytes(data, 1, &encode_series(&labels, Value::Float(count)));
+        }
     }
     let family = |(kind, data): (MetricType, Vec<u8>)| Family {
         kind: (0..8)
@@ -166,19 +195,27 @@ pub(super) fn parse(
         .collect())
 }
 
-fn describe(series: &[u8]) -> String {
-    let pairs = Vec::from_iter(v1::labels(series).map_while(Result::ok));
-    Labels::from_pairs(&pairs)
-        .map(|labels| show(&labels))
-        .unwrap_or_default()
+pub(super) fn labels_of(series: &[u8]) -> Option<Labels> {
+    Labels::from_pairs(&Vec::from_iter(v1::labels(series).map_while(Result::ok)))
+}
+
+/// Why a push is inconsistent.
+pub(super) struct Conflict {
+    pub(super) cause: String,
+    /// The other group, if one is involved.
+    pub(super) with: Option<Id>,
 }
 
 /// Fails if a series is in `group` twice or also in another group, or if a `pushed` family has another type elsewhere.
-pub(super) fn check<'a>(group: &Group, pushed: &Group, others: impl Iterator<Item = &'a Group>) -> Result<(), String> {
+pub(super) fn check<'a>(
+    group: &Group,
+    pushed: &Group,
+    others: impl Iterator<Item = &'a Group>,
+) -> Result<(), Conflict> {
     let twice = |series| {
         format!(
             "series {} was collected before with the same name and label values",
-            describe(series)
+            labels_of(series).as_ref().map(show).unwrap_or_default()
         )
     };
     let mut own = HashSet::new();
@@ -188,16 +225,23 @@ pub(super) fn check<'a>(group: &Group, pushed: &Group, others: impl Iterator<Ite
         .flat_map(Family::series)
         .find(|series| !own.insert(*series))
     {
-        return Err(twice(series));
+        return Err(Conflict {
+            cause: twice(series),
+            with: None,
+        });
     }
     for other in others {
+        let conflict = |cause| Conflict {
+            cause,
+            with: Some(other.id()),
+        };
         for (name, theirs) in &other.families {
             if let Some(ours) = pushed.families.get(name).filter(|ours| ours.kind != theirs.kind) {
                 let [ours, theirs] = [ours, theirs].map(|family| MetricType::from_wire(family.kind).as_str());
-                return Err(format!(
+                return Err(conflict(format!(
                     "metric {name:?} has type {ours}, but {theirs} in group {}",
                     show(&other.key)
-                ));
+                )));
             }
         }
         let series = other.families.values().flat_map(Family::series);
@@ -206,7 +250,7 @@ pub(super) fn check<'a>(group: &Group, pushed: &Group, others: impl Iterator<Ite
             .then(|| series.into_iter().find(|series| own.contains(series)))
             .flatten()
         {
-            return Err(format!("{}, in group {}", twice(series), show(&other.key)));
+            return Err(conflict(format!("{}, in group {}", twice(series), show(&other.key))));
         }
     }
     Ok(())

@@ -1,7 +1,9 @@
 //! Carries out a client's request: on this node if it can, and otherwise on another member.
 
 use super::{
-    Pushgateway, SKEW_MAX, View, bad_request, body, detached,
+    Pushgateway, SKEW_MAX, View, bad_request,
+    body::{self, Conflict},
+    detached,
     group::{FAILURE_TIME, GROUP_BYTES_MAX, Group, Id, Input, PUSH_TIME, Version, Writer},
     samples::Batch,
     store::Entry,
@@ -21,8 +23,15 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Marks the fields of a change that get its version.
 pub(super) const PENDING: Version = Version { at: 1, tie: 0 };
 
+const REMOVED: &str = "the group was removed meanwhile";
+
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(15);
 const FORWARD_ATTEMPTS: usize = 3;
+
+/// How often and how long the earlier of two conflicting pushes waits for the later one to be undone.
+const CONFLICT_WAITS: usize = 10;
+const CONFLICT_WAIT: Duration = Duration::from_millis(100);
+
 const PAGE_BYTES: usize = 1 << 20;
 
 fn stamped(mut change: Group, version: Version) -> Group {
@@ -40,6 +49,29 @@ fn stamped(mut change: Group, version: Version) -> Group {
         family.version = version;
     }
     change
+}
+
+/// The change that turns `current` into a failed push, after the push `version` was applied to `before`.
+fn undoing(before: &Group, current: &Group, version: Version) -> Group {
+    let next = Version {
+        tie: version.tie.saturating_add(1),
+        ..version
+    };
+    let mut families = before.families.clone();
+    let concurrent = current.families.iter().filter(|(_, family)| family.version < version);
+    families.extend(concurrent.map(|(name, family)| (name.clone(), family.clone())));
+    let is_first = before.pushed == Version::default();
+    let undo = Group {
+        failed: Version {
+            at: version.at + 1,
+            ..version
+        },
+        replaced: PENDING,
+        deleted: if is_first { version } else { Version::default() },
+        families,
+        ..before.emptied()
+    };
+    stamped(undo, next)
 }
 
 impl Pushgateway {
@@ -115,14 +147,16 @@ impl Pushgateway {
             self.sync(&view).await?;
         }
         let _in_order = self.group_locks.lock(id as u64).await;
-        self.read_group(&view, id).await?;
+        let is_complete = self.read_group(&view, id).await?;
         self.remove_due(Vec::from_iter(self.store.get(id))).await?;
         let checking = self.tenant_locks.lock(xxh3_64(change.tenant.as_str().as_bytes())).await;
         let before = self
             .store
             .get(id)
             .map_or_else(|| change.emptied(), |entry| entry.group.clone());
-        if change.deleted == PENDING && before.newest() == Version::default() {
+        // A member that did not respond may have the group, if the others are new.
+        let is_unknown = before.newest() == Version::default();
+        if change.deleted == PENDING && is_unknown && (is_complete || self.check_bytes(&before, &before).is_err()) {
             return Ok(WriteAnswer::stored());
         }
         let at = self
@@ -148,12 +182,14 @@ impl Pushgateway {
             }
             refusal = Some(bad_request(text));
         }
-        self.store.merge(change).await?;
+        self.store.merge(change.clone()).await?;
         drop(checking);
-        let entry = self.store.get(id).ok_or("the group was removed meanwhile")?;
-        if let Err(cause) = self.replicate(&view, &entry.group).await {
-            return Ok(self.unavailable(cause));
+        match self.commit(&view, &before, &change).await {
+            Ok(None) => {}
+            Ok(Some(cause)) => refusal = Some(bad_request(inconsistent(&cause))),
+            Err(cause) => return Ok(self.unavailable(cause)),
         }
+        let entry = self.store.get(id).ok_or(REMOVED)?;
         let now = self.env.clock.now();
         let at = if at > now + SKEW_MAX { now } else { at };
         let mut written = self.write_change(&entry, version, at).await;
@@ -171,6 +207,48 @@ impl Pushgateway {
             )),
             (None, Ok(_)) => WriteAnswer::stored(),
         })
+    }
+
+    /// Replicates a change that this node has stored. If it conflicts with a push that another member took at the same
+    /// time, it is undone and the cause is returned. Their quorums overlap, so at least one of the two notices.
+    async fn commit(self: &Arc<Self>, view: &View, before: &Group, change: &Group) -> Result<Option<String>, String> {
+        let id = change.id();
+        let current = || self.store.get(id).ok_or(REMOVED);
+        self.replicate(view, &current()?.group).await?;
+        if view.peers.is_empty() {
+            return Ok(None);
+        }
+        let mut waits = 0;
+        let cause = loop {
+            let Some(conflict) = self.conflict(&current()?.group, change) else {
+                return Ok(None);
+            };
+            let rival = conflict.with.and_then(|id| self.store.get(id));
+            match rival.filter(|rival| rival.group.pushed > change.pushed && waits < CONFLICT_WAITS) {
+                Some(later) => {
+                    self.env.clock.sleep(CONFLICT_WAIT).await;
+                    self.read_group(view, later.id).await?;
+                    waits += 1;
+                }
+                None => break conflict.cause,
+            }
+        };
+        self.refused.get_or_create(&[("reason", "inconsistent")]).inc();
+        self.store
+            .merge(undoing(before, &current()?.group, change.pushed))
+            .await?;
+        self.replicate(view, &current()?.group).await?;
+        Ok(Some(cause))
+    }
+
+    /// Checks `group`, with the families of `change`, against the tenant's other groups.
+    pub(super) fn conflict(&self, group: &Group, change: &Group) -> Option<Conflict> {
+        if change.families.is_empty() {
+            return None;
+        }
+        let (id, entries) = (group.id(), self.store.of_tenant(&group.tenant));
+        let others = entries.iter().filter(|entry| entry.id != id).map(|entry| &entry.group);
+        body::check(group, change, others).err()
     }
 
     async fn write_change(
@@ -192,51 +270,62 @@ impl Pushgateway {
 
     /// Checks limits and consistency. An error has the reason for the metric, and the text.
     fn admit(&self, before: &Group, change: &Group) -> Result<(), (&'static str, String)> {
-        let (group, id) = (before.merged(change), change.id());
+        let group = before.merged(change);
         if !group.is_live() {
             return Ok(());
         }
-        let mut others = self.store.of_tenant(&group.tenant);
-        others.retain(|entry| entry.id != id);
-        let live = || others.iter().map(|entry| &entry.group).filter(|group| group.is_live());
         let max = self.settings.tenant_groups_max;
-        if !before.is_live() && max > 0 && live().count() >= max {
+        let live = || {
+            self.store
+                .of_tenant(&group.tenant)
+                .iter()
+                .filter(|entry| entry.group.is_live())
+                .count()
+        };
+        if !before.is_live() && max > 0 && live() >= max {
             return Err((
                 "groups",
                 format!("the tenant has reached its limit of {max} groups (--pushgateway.tenant-groups-max)"),
             ));
         }
         if group.bytes() > before.bytes() || !before.is_live() {
-            let (memory, explicit) = (self.env.memory().limit(), self.settings.tenant_bytes_max);
-            let max = if explicit > 0 {
-                explicit
-            } else {
-                (memory / 64).min(256 << 20)
-            };
-            if group.bytes() > GROUP_BYTES_MAX {
-                return Err((
-                    "group_bytes",
-                    format!("the group exceeds {GROUP_BYTES_MAX} bytes; split it by a grouping label"),
-                ));
-            }
-            if others.iter().map(|entry| entry.bytes()).sum::<usize>() + group.bytes() > max {
-                return Err((
-                    "tenant_bytes",
-                    format!("the tenant's groups exceed {max} bytes (--pushgateway.tenant-bytes-max)"),
-                ));
-            }
-            let max = (memory / 8).max(max);
-            if (self.store.bytes.get() as usize + group.bytes()).saturating_sub(before.bytes()) > max {
-                return Err((
-                    "memory",
-                    format!("the groups of all tenants exceed {max} bytes, their share of --memory.limit"),
-                ));
-            }
+            self.check_bytes(before, &group)?;
         }
-        if change.families.is_empty() {
-            return Ok(());
+        match self.conflict(&group, change) {
+            Some(conflict) => Err(("inconsistent", inconsistent(&conflict.cause))),
+            None => Ok(()),
         }
-        body::check(&group, change, live()).map_err(|cause| ("inconsistent", inconsistent(&cause)))
+    }
+
+    /// Checks that there is room for `group` in place of `before`.
+    fn check_bytes(&self, before: &Group, group: &Group) -> Result<(), (&'static str, String)> {
+        if group.bytes() > GROUP_BYTES_MAX {
+            return Err((
+                "group_bytes",
+                format!("the group exceeds {GROUP_BYTES_MAX} bytes; split it by a grouping label"),
+            ));
+        }
+        let memory = self.env.memory().limit();
+        let max = match self.settings.tenant_bytes_max {
+            0 => (memory / 64).min(256 << 20),
+            explicit => explicit,
+        };
+        let (id, entries) = (group.id(), self.store.of_tenant(&group.tenant));
+        let others = entries.iter().filter(|entry| entry.id != id);
+        if others.map(|entry| entry.bytes()).sum::<usize>() + group.bytes() > max {
+            return Err((
+                "tenant_bytes",
+                format!("the tenant's groups exceed {max} bytes (--pushgateway.tenant-bytes-max)"),
+            ));
+        }
+        let max = (memory / 8).max(max);
+        if (self.store.bytes.get() as usize + group.bytes()).saturating_sub(before.bytes()) > max {
+            return Err((
+                "memory",
+                format!("the groups of all tenants exceed {max} bytes, their share of --memory.limit"),
+            ));
+        }
+        Ok(())
     }
 
     /// Descriptions of the tenant's groups from the id `from` on, each followed by a comma, and the id to continue from.

@@ -95,7 +95,7 @@ impl Pushgateway {
         let (mut reservation, mut decompressor) = (receiver.budget.reserve(Some(&tenant)), Decompressor::default());
         let body = receiver.open_body(&tenant, request, &mut decompressor, &mut reservation)?;
         // A family's metadata or a histogram is copied before its size is known.
-        let base = 3 * body.len();
+        let base = 3 * body.len() + formats::exposition::metadata_bytes(body);
         let mut reserve = |bytes| {
             reservation
                 .resize(base + COPIES * bytes)
@@ -124,7 +124,12 @@ impl Pushgateway {
 
 async fn push(State(gateway): State<Arc<Pushgateway>>, request: Request) -> Response {
     let (receiver, peer, protocol) = (&gateway.receiver, peer_of(&request), Protocol::Text { query: "" });
-    let (parts, body) = request.into_parts();
+    let (mut parts, body) = request.into_parts();
+    // Some HTTP libraries put the charset here, which the Pushgateway ignores.
+    let encoding = parts.headers.get(header::CONTENT_ENCODING);
+    if encoding.is_some_and(|name| name.as_bytes().eq_ignore_ascii_case(b"utf-8")) {
+        parts.headers.remove(header::CONTENT_ENCODING);
+    }
     let (method, uri) = (parts.method.clone(), parts.uri.clone());
     let mut reservation = receiver.reserve_body(&parts.headers, None);
     let request = match receive(receiver, peer, protocol, parts, body, &mut reservation).await {

@@ -4,8 +4,9 @@
 //! that member sees a concurrent change, or the change sees the claim and writes its samples after it.
 
 use super::{
-    Pushgateway, SKEW_MAX,
-    group::{Family, Group, PUSH_TIME, Version},
+    Erasures, Pushgateway, SKEW_MAX,
+    body::labels_of,
+    group::{FAILURE_TIME, Family, Group, PUSH_TIME, Version},
     store::Entry,
 };
 use crate::write::{WriteRequest, response::WriteAnswer};
@@ -242,23 +243,40 @@ impl Pushgateway {
         writers: &[u64],
     ) -> Result<Option<WriteAnswer>, WriteAnswer> {
         let mut entries = self.store.of_tenant(tenant);
-        // A change from this time on writes its own samples.
-        entries.retain(|entry| {
-            entry.group.is_bound() == is_bound && !(at..at + SKEW_MAX).contains(&entry.group.newest().at)
-        });
+        entries.retain(|entry| entry.group.is_bound() == is_bound);
         // A rate limit must not always cut off the same groups.
         let first = xxh3_64_with_seed(&[], at as u64) as usize % entries.len().max(1);
         entries.rotate_left(first);
         let mut batch = Batch::new(self, tenant, at, is_bound);
+        // A change from this time on writes the gauges, its own families and its stale markers.
+        let is_newer = |version: Version| (at..at + SKEW_MAX).contains(&version.at);
+        let mut own = Vec::new();
         for entry in &entries {
             let rank = |process: u64| xxh3_64_with_seed(&entry.id.to_le_bytes(), process);
-            if writers.iter().all(|writer| rank(*writer) < rank(self.process)) {
-                batch.add_group(&entry.group, Version::default()).await?;
+            let is_own = writers.iter().all(|writer| rank(*writer) < rank(self.process));
+            if is_own {
+                entry.written.store(Timestamp::MAX, SeqCst);
+                own.push(entry);
             }
-            batch.add_ended(entry).await?;
+            if !is_newer(entry.group.newest()) {
+                if is_own {
+                    batch.add_group(&entry.group, Version::default()).await?;
+                }
+                batch.add_ended(entry).await?;
+            } else if is_own {
+                for family in entry.group.families.values() {
+                    if !is_newer(family.version) {
+                        batch.add_family(family).await?;
+                    }
+                }
+            }
         }
         let rejection = batch.finish().await?;
-        for entry in &entries {
+        let now = self.env.clock.now();
+        for entry in own {
+            entry.written.store(now, SeqCst);
+        }
+        for entry in entries.iter().filter(|entry| !is_newer(entry.group.newest())) {
             entry.clear_ended();
         }
         Ok(rejection)
@@ -271,16 +289,8 @@ impl Pushgateway {
         let mut tombstones = Vec::new();
         for group in entries.iter().map(|entry| &entry.group).filter(|group| group.is_live()) {
             let (mut tombstone, version) = (group.emptied(), |at| Version { at, tie: u64::MAX });
-            let erased = erasures
-                .as_ref()
-                .and_then(|of| of(&group.tenant, &group.gauge_labels(PUSH_TIME)));
-            let oldest = group
-                .families
-                .values()
-                .map(|family| family.version)
-                .fold(group.newest(), Version::min);
             let expires = group.newest().at.saturating_add(expiry);
-            if let Some(erased) = erased.filter(|erased| *erased >= oldest.at) {
+            if let Some(erased) = erasures.as_ref().and_then(|of| erased_at(group, of)) {
                 (tombstone.deleted, tombstone.erased) = (version(erased), version(erased));
             } else if expiry > 0 && expires <= now {
                 tombstone.deleted = version(expires);
@@ -295,4 +305,18 @@ impl Pushgateway {
         }
         Ok(())
     }
+}
+
+/// The time of a series deletion that covers all that the group held then, its two gauges included.
+fn erased_at(group: &Group, erasures: &Erasures) -> Option<Timestamp> {
+    let of_gauge = |name| erasures(&group.tenant, &group.gauge_labels(name));
+    let at = of_gauge(PUSH_TIME)?.min(of_gauge(FAILURE_TIME)?);
+    let earlier = || group.families.values().filter(|family| family.version.at <= at);
+    let is_erased = |family: &Family| {
+        let of_series = |series| erasures(&group.tenant, &labels_of(series)?);
+        family
+            .series()
+            .all(|series| of_series(series) >= Some(family.version.at))
+    };
+    ((group.newest().at <= at || earlier().next().is_some()) && earlier().all(is_erased)).then_some(at)
 }

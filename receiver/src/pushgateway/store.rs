@@ -20,7 +20,10 @@ use std::{
     collections::{BTreeMap, HashSet},
     io,
     path::PathBuf,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering::SeqCst},
+    },
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -57,6 +60,8 @@ pub(super) struct Entry {
     pub(super) hash: u64,
     /// The encoded labels of series that left the group and still need a stale marker.
     pub(super) ended: Mutex<Vec<Bytes>>,
+    /// When this node last finished writing its samples at an interval; the maximum while it is doing so.
+    pub(super) written: AtomicI64,
     charge: Charge,
 }
 
@@ -180,6 +185,7 @@ impl Store {
                 group,
                 hash,
                 ended: Mutex::new(ended),
+                written: AtomicI64::new(0),
                 charge,
             }),
             out.0,
@@ -268,7 +274,10 @@ impl Store {
                 .map_err(|error| error.to_string())?;
         }
         let mut ended = Vec::new();
-        if group.erased == before.erased && group.newest().at > self.env.clock.now() - ENDED_LIFE {
+        // A stale marker would recreate a deleted series, unless an interval during the deletion has done so.
+        let written = old.as_ref().map_or(0, |old| old.written.load(SeqCst));
+        let needs_markers = group.erased == before.erased || written >= group.erased.at;
+        if needs_markers && group.newest().at > self.env.clock.now() - ENDED_LIFE {
             let earlier = old.as_ref().map(|old| old.ended.lock().clone()).unwrap_or_default();
             let gauges = [before.gauges(), group.gauges()];
             let mut seen: HashSet<&[u8]> = group
@@ -292,6 +301,7 @@ impl Store {
             }
         }
         let (entry, content) = self.entry(group, ended);
+        entry.written.store(written, SeqCst);
         self.write(format!("{id:032x}"), Some(content)).await?;
         self.set(id, Some(entry));
         Ok(())

@@ -17,6 +17,7 @@ use std::{
 const LIST: u64 = 1;
 /// Return one group, unless it has this hash.
 const FETCH: u64 = 2;
+/// Merge one group. The response has the id of a group that conflicts with it, if any.
 const STORE: u64 = 3;
 /// A client's request, from a node that cannot handle it.
 pub(super) const CHANGE: u64 = 4;
@@ -89,7 +90,13 @@ impl Pushgateway {
                     entry.group.write(&mut out);
                 }
             }
-            STORE => self.store.merge(Group::read(&mut input)?).await?,
+            STORE => {
+                let group = Group::read(&mut input)?;
+                self.store.merge(group.clone()).await?;
+                if let Some(id) = self.conflict(&group, &group).and_then(|conflict| conflict.with) {
+                    out.id(id);
+                }
+            }
             _ if input.number()? > 1 && view.members() == 1 => {
                 return Err("it does not know the other receivers; give them all the same --ring.file".to_owned());
             }
@@ -173,19 +180,27 @@ impl Pushgateway {
         }
     }
 
-    /// Brings one group up to date.
-    pub(super) async fn read_group(self: &Arc<Self>, view: &View, id: Id) -> Result<(), String> {
-        for reply in self.broadcast(view, view.quorum(), self.fetch_request(id)).await? {
+    /// Brings one group up to date, and returns whether all members responded.
+    pub(super) async fn read_group(self: &Arc<Self>, view: &View, id: Id) -> Result<bool, String> {
+        let replies = self.broadcast(view, view.quorum(), self.fetch_request(id)).await?;
+        let is_complete = replies.len() == view.peers.len();
+        for reply in replies {
             self.merge_fetched(reply).await?;
         }
-        Ok(())
+        Ok(is_complete)
     }
 
-    /// Stores a group on a quorum.
+    /// Stores a group on a quorum, and fetches the groups that conflict with it there.
     pub(super) async fn replicate(self: &Arc<Self>, view: &View, group: &Group) -> Result<(), String> {
         let mut request = self.request(STORE);
         group.write(&mut request);
-        self.broadcast(view, view.quorum(), request).await.map(drop)
+        let replies = self.broadcast(view, view.quorum(), request).await?;
+        let rivals = replies.iter().filter(|_| view.is_member);
+        let rivals = BTreeSet::from_iter(rivals.filter_map(|reply| Input::new(&reply.payload).id().ok()));
+        for id in rivals {
+            self.read_group(view, id).await?;
+        }
+        Ok(())
     }
 
     fn list_request(&self, from: Id) -> Writer {

@@ -47,7 +47,9 @@ pub(super) fn lost_members(rig: &Rig) -> Result<()> {
     rig.keep_writing(&first);
     let alerts = "NarthexPeerUnreachable NarthexUnderReplicated ThanosReceiveHighForwardRequestFailures";
     rig.fires(alerts, || third.kill())?;
-    rig.fires("NarthexNoWriteQuorum NarthexRingHasNoLeader", || second.kill())
+    ensure!(post(&first.launch().url, "/metrics/job/batch", "pushed 1\n")?.status == 200);
+    let alerts = "NarthexNoWriteQuorum NarthexRingHasNoLeader NarthexPushgatewayOutOfSync";
+    rig.fires(alerts, || second.kill())
 }
 
 pub(super) fn member_with_full_disk(rig: &Rig) -> Result<()> {

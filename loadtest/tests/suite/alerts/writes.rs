@@ -101,3 +101,24 @@ pub(super) fn damaged_local_block(rig: &Rig) -> Result<()> {
     })
     .map(drop)
 }
+
+pub(super) fn lost_pushgateway_series(rig: &Rig) -> Result<()> {
+    let limits = rig.file("limits.yml", "default: {active_series_max: 3}")?;
+    let launch = rig.launch(
+        "receive",
+        &[&format!("--limits.file={limits}"), "--pushgateway.interval=1s"],
+    )?;
+    let receiver = rig.watch(launch.start()?)?;
+    rig.fires("NarthexPushgatewayWritesFailing", || {
+        ensure!(post(&launch.url, "/metrics/job/batch", "a 1\nb 1\n")?.status == 400);
+        Ok(())
+    })?;
+    rig.fires("NarthexPushgatewayFilesDamaged", || {
+        receiver.kill()?;
+        for file in std::fs::read_dir(launch.data.join("pushgateway"))? {
+            erase(&file?.path())?;
+        }
+        launch.start()
+    })
+    .map(drop)
+}

@@ -11,7 +11,7 @@ use std::{
 };
 
 /// Waits until a query has one result with this value.
-fn expect(node: &Node, query: &str, expected: u32) -> Result<()> {
+pub(super) fn expect(node: &Node, query: &str, expected: u32) -> Result<()> {
     let (path, began) = (format!("/api/v1/query?{}", form(&[("query", query)])), Instant::now());
     loop {
         let response = Client::new(&node.launch.url, &[], Duration::from_secs(30)).send("GET", &path, "", b"")?;

@@ -63,6 +63,24 @@ fn groups_are_replaced_checked_limited_and_deleted_per_tenant() -> Result<()> {
 }
 
 #[test]
+fn a_text_histogram_gets_its_last_bucket() -> Result<()> {
+    let node = with_tokens(&["a"], &[])?;
+    let body =
+        b"# TYPE h histogram\nh_bucket{le=\"1\"} 1\nh_count 4\nh_count{k=\"1\"} 2\nh_bucket{k=\"1\",le=\"+Inf\"} 2\n";
+    let headers = "Authorization: Bearer a\r\nContent-Encoding: UTF-8\r\n";
+    let response = Client::new(&node.launch.url, &[], TIMEOUT).post("/metrics/job/j", headers, body)?;
+    assert_eq!(response.status, 200, "{}", response.text());
+    std::thread::sleep(std::time::Duration::from_millis(5));
+    let buckets = [
+        "h_bucket job=j k=1 le=+Inf 2",
+        "h_bucket job=j le=+Inf 4",
+        "h_bucket job=j le=1 1",
+    ];
+    assert_eq!(latest(&node.launch, "a")?[..3], buckets);
+    Ok(())
+}
+
+#[test]
 fn influx_routes_take_the_credentials_of_influxdb() -> Result<()> {
     let node = with_tokens(&["a"], &[])?;
     let mut client = Client::new(&node.launch.url, &[], TIMEOUT);

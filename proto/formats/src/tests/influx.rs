@@ -37,6 +37,13 @@ fn parameters_set_the_precision_and_the_database() {
 }
 
 #[test]
+fn unusual_lines_with_one_meaning_are_stored() {
+    assert!(read("m,url=/?a=b f=1", "").unwrap()[0].contains("/?a=b"));
+    assert!(read(r"m,dn=a\,b\=c f=1", "").unwrap()[0].contains("a,b=c"));
+    assert!(read("m f=1\n\0\0", "").unwrap()[0].starts_with("m_f"));
+}
+
+#[test]
 fn a_body_without_samples_is_an_error_unless_it_is_empty() {
     assert!(read("log text=\"a\"", "").unwrap()[0].contains("all fields are strings"));
     assert!(read("# a\n# b\n", "").unwrap()[0].contains("only comments"));

@@ -226,8 +226,7 @@ impl<'a> Document<'a> {
             let tag;
             (tag, rest) = token(more, |byte| byte == b',');
             match token(tag, |byte| byte == b'=') {
-                // Typically a value that ends in a backslash, which has escaped the comma before the next tag.
-                (_, [_equals, _, value @ ..]) if has_bare_equals(&tag[tag.len() - value.len() - 1..]) => {
+                (_, [_equals, value @ ..]) if hides_a_tag(value) => {
                     return Err(format!(
                         "invalid tag {}: escape \"=\" in a value, and do not end a value with a backslash",
                         quoted(tag)
@@ -252,9 +251,11 @@ impl<'a> Document<'a> {
     }
 }
 
-/// Whether a tag value has an unescaped `=` after its first byte, which InfluxDB refuses.
-fn has_bare_equals(value: &[u8]) -> bool {
-    value.windows(2).any(|pair| pair[1] == b'=' && pair[0] != b'\\')
+/// Whether a tag value has an unescaped `=` after an escaped comma. It is then probably a value that ends in a
+/// backslash, and the next tag.
+fn hides_a_tag(value: &[u8]) -> bool {
+    let comma = memchr::memchr(b',', value);
+    comma.is_some_and(|comma| !token(&value[comma..], |byte| byte == b'=').1.is_empty())
 }
 
 /// Whether a line looks like a sample in the Prometheus text format.

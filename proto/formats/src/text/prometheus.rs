@@ -3,6 +3,7 @@
 //! They differ in the unit of timestamps and in `# EOF`. Exemplars and `# UNIT` are accepted in both.
 
 mod created;
+pub(crate) mod declared;
 
 pub use created::Created;
 
@@ -159,24 +160,7 @@ impl<'a> Document<'a> {
                 }
             };
             if let Err(cause) = result {
-                sink.reject(|| {
-                    // A fault in the labels also displaces the value, so it is reported first.
-                    let in_labels = line
-                        .first()
-                        .filter(|first| **first != b'#')
-                        .and_then(|_| labels(line).err());
-                    let hint = match word(word(line).1).0 {
-                        fields if !line.contains(&b'{') && line[0] != b'#' && fields.contains(&b'=') => {
-                            "; if this is Influx line protocol, send it to /write"
-                        }
-                        _ => "",
-                    };
-                    format!(
-                        "line {}: {}{hint}",
-                        line_number(body, start),
-                        in_labels.unwrap_or(cause)
-                    )
-                });
+                sink.reject(|| line_error(body, start, line, cause));
             }
         }
         false
@@ -265,6 +249,18 @@ impl<'a> Document<'a> {
         metadata.family = text(&name.unwrap_or_default());
         metadata
     }
+}
+
+/// Describes why `line`, at the offset `start`, is invalid.
+fn line_error(body: &[u8], start: usize, line: &[u8], cause: String) -> String {
+    let is_sample = line.first().is_some_and(|first| *first != b'#');
+    // A fault in the labels also displaces the value, so it is reported first.
+    let cause = is_sample.then(|| labels(line).err()).flatten().unwrap_or(cause);
+    let hint = match is_sample && !line.contains(&b'{') && word(word(line).1).0.contains(&b'=') {
+        true => "; if this is Influx line protocol, send it to /write",
+        false => "",
+    };
+    format!("line {}: {cause}{hint}", line_number(body, start))
 }
 
 fn is_member(name: &[u8], metadata: &Metadata) -> bool {
@@ -442,6 +438,11 @@ enum Content<'a> {
 
 /// Parses a line that begins with `#`; `None` for a plain comment.
 fn comment(line: &[u8]) -> Result<Option<Comment<'_>>, String> {
+    comment_with(line, |known, given| known == given)
+}
+
+/// The same, with a comparison for the names of types.
+fn comment_with(line: &[u8], is_same: fn(&[u8], &[u8]) -> bool) -> Result<Option<Comment<'_>>, String> {
     let (keyword, rest) = word(&line[1..]);
     let mut rest = skip_blanks(rest);
     if !matches!(keyword, b"HELP" | b"TYPE" | b"UNIT") || rest.is_empty() {
@@ -458,10 +459,10 @@ fn comment(line: &[u8]) -> Result<Option<Comment<'_>>, String> {
     let content = match keyword {
         b"HELP" => Content::Help(text),
         b"UNIT" => Content::Unit(text),
-        _ if text == b"untyped" => Content::Type(MetricType::Unknown),
+        _ if is_same(b"untyped", text) => Content::Type(MetricType::Unknown),
         _ => {
             let mut kinds = (0..=7).map(MetricType::from_wire);
-            let kind = kinds.find(|kind| kind.as_str().as_bytes() == text);
+            let kind = kinds.find(|kind| is_same(kind.as_str().as_bytes(), text));
             Content::Type(kind.ok_or_else(|| format!("unknown metric type {}", quoted(text)))?)
         }
     };

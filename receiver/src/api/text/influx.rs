@@ -86,13 +86,15 @@ fn results(statements: &str, database: Option<&str>) -> Result<Vec<Value>, &'sta
         }
         let statement = statement.to_ascii_uppercase();
         let words: Vec<&str> = statement.split_whitespace().take(4).collect();
+        let mut unquoted = statement.split('"').step_by(2).flat_map(str::split_whitespace);
+        let has_policy = unquoted.any(|word| word == "WITH");
         let table = |series| json!({"statement_id": id, "series": [series]});
         results.push(match words[..] {
-            ["CREATE", "DATABASE", _, "WITH"] | ["CREATE" | "ALTER", "RETENTION", "POLICY", _] => {
+            ["CREATE", "DATABASE", _, ..] if !has_policy => json!({"statement_id": id}),
+            ["CREATE", "DATABASE", _, ..] | ["CREATE" | "ALTER", "RETENTION", "POLICY", _] => {
                 let text = "retention policies have no effect; the server's --retention applies";
                 json!({"statement_id": id, "messages": [{"level": "warning", "text": text}]})
             }
-            ["CREATE", "DATABASE", _, ..] => json!({"statement_id": id}),
             ["SHOW", "DATABASES"] => {
                 let values = Vec::from_iter(database.filter(|name| !name.is_empty()).map(|name| [name]));
                 table(json!({"name": "databases", "columns": ["name"], "values": values}))
@@ -123,7 +125,7 @@ mod tests {
         let created = results(r#"create database "a;b"; SHOW DATABASES;"#, Some("home")).unwrap();
         assert_eq!(created[0], json!({"statement_id": 0}));
         assert_eq!(created[1]["series"][0]["values"], json!([["home"]]));
-        let with_policy = results("CREATE DATABASE a WITH DURATION 1d", None).unwrap();
+        let with_policy = results(r#"CREATE DATABASE "a b" WITH DURATION 1d"#, None).unwrap();
         assert_eq!(with_policy[0]["messages"][0]["level"], "warning");
         for statement in ["", "CREATE DATABASE", "DROP DATABASE a", "SELECT * FROM cpu"] {
             assert!(results(statement, None).is_err(), "{statement}");

@@ -240,6 +240,37 @@ pub(crate) const CONDITIONS: &[Condition] = &[
             directory to end the alert, and the warning that queries carry for a `.lost` block.",
     },
     Condition {
+        name: "NarthexPushgatewayOutOfSync",
+        expr: "narthex_pushgateway_out_of_sync == 1",
+        hold: "2m",
+        severity: Warning,
+        overview: Lasting,
+        summary: "{{ $labels.instance }} cannot sync its Pushgateway groups",
+        runbook: "The node reaches no majority of the members or cannot store a group; its log has the cause. Other\n\
+            members write the samples if they have a [majority](pushgateway.md#in-a-ring). Otherwise pushes fail,\n\
+            and pushed series disappear from queries after five minutes.",
+    },
+    Condition {
+        name: "NarthexPushgatewayWritesFailing",
+        expr: "sum by (job, instance) (increase(narthex_pushgateway_write_failures_total[5m])) > 0",
+        hold: "10m",
+        severity: Warning,
+        overview: Lasting,
+        summary: "{{ $labels.instance }} keeps failing to write the samples of Pushgateway groups",
+        runbook: "Some pushed series are missing from queries. `/api/v1/senders` shows the tenant and the cause under the\n\
+            sender `narthex-pushgateway`. Raise the [limit](tenants.md#limits) that it names, or delete groups.",
+    },
+    Condition {
+        name: "NarthexPushgatewayFilesDamaged",
+        expr: "narthex_pushgateway_damaged_files > 0",
+        hold: "5m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} could not load some Pushgateway groups",
+        runbook: "Check the disk; the log names the files. In a ring, the other members restore the groups. A single node\n\
+            lacks them until their next push. Remove the files and restart to end the alert.",
+    },
+    Condition {
         name: "NarthexBucketSyncFailing",
         expr: "sum by (job, instance) (increase(narthex_storage_gateway_sync_failures_total[10m])) > 0",
         hold: "15m",

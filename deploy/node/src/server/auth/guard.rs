@@ -96,14 +96,15 @@ impl Guard {
             return Err(reason.because("too many requests (rate_limit in the web configuration file)"));
         }
         let mut credentials = credentials(request.headers());
-        if is_influx(request) {
-            credentials = influx_credentials(credentials, request, &access.users);
-        }
         let names = request
             .extensions()
             .get::<PeerCertificate>()
             .map(|certificate| Names::of(&certificate.0));
         let listed = names.as_ref().and_then(|names| access.users.certificate(names));
+        // A listed certificate suffices, whatever `u` and `p` a client adds.
+        if is_influx(request) && (listed.is_none() || !matches!(credentials, Credentials::None)) {
+            credentials = influx_credentials(credentials, request, &access.users);
+        }
         if !access.users.is_empty() && (listed.is_none() || !matches!(credentials, Credentials::None)) {
             grants.push(self.header_grant(&access.users, &credentials).await?);
         }

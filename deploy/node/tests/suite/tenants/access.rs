@@ -152,6 +152,9 @@ async fn every_route_checks_role_and_tenant_of_every_kind_of_credential() {
         .json(&limits);
     assert_eq!(status(change.bearer_auth("id0")).await, 200);
 
+    let influx = tls_client(dir, "id0").post(server.url("/write?u=root&p=root"));
+    assert_eq!(status(influx.body("n v=1")).await, 204);
+
     let unlisted = tls_client(dir, "unlisted");
     let document = text(get(&server, "/api/v1/openapi.yaml").bearer_auth("id0")).await;
     let paths = document

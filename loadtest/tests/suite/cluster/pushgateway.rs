@@ -1,0 +1,61 @@
+//! Pushgateway groups in a ring: conflicts between members, and series deletions.
+
+use super::{
+    clients::expect,
+    ring::{Cluster, Node},
+};
+use anyhow::Result;
+use loadtest::{
+    clock::now_ms,
+    http::{Client, form},
+};
+use std::{thread, time::Duration};
+
+fn post(node: &Node, path: &str, body: &str) -> u16 {
+    let mut client = Client::new(&node.launch.url, &[], Duration::from_secs(30));
+    client.post(path, "", body.as_bytes()).unwrap().status
+}
+
+/// Waits until `count` series of the selector have been written again.
+fn expect_written(node: &Node, selector: &str, count: u32) -> Result<()> {
+    let since = now_ms() as f64 / 1000.0 + 0.3;
+    expect(node, &format!("count(timestamp({selector}) > {since})"), count)
+}
+
+#[test]
+fn a_conflict_costs_one_push_and_a_deletion_only_its_series() -> Result<()> {
+    let cluster = Cluster::start_with(3, 3, &["--pushgateway.interval=200ms"])?;
+    let [first, second] = [&cluster.nodes[0], &cluster.nodes[1]];
+    assert_eq!(post(first, "/metrics/job/whole", "n 1\n"), 200);
+    for job in 0..3 {
+        let pushes = [
+            (first, format!("/metrics/job/{job}")),
+            (second, format!("/metrics/job/{job}/k/1")),
+        ];
+        assert_eq!(post(first, &pushes[0].1, "kept 1\n"), 200);
+        let mut statuses = thread::scope(|scope| {
+            let threads = pushes
+                .each_ref()
+                .map(|(node, path)| scope.spawn(move || post(node, path, "same{k=\"1\"} 1\n")));
+            threads.map(|thread| thread.join().unwrap())
+        });
+        statuses.sort_unstable();
+        assert_eq!(statuses, [200, 400]);
+    }
+    expect_written(first, "same", 3)?;
+    expect(first, "count(kept)", 3)?;
+    expect(first, "count(push_failure_time_seconds > push_time_seconds)", 3)?;
+
+    assert_eq!(post(first, "/metrics/job/part", "m{env=\"prod\"} 1\nm 2\n"), 200);
+    let selectors = form(&[
+        ("match[]", r#"{job="part",env!="prod"}"#),
+        ("match[]", r#"{job="whole"}"#),
+    ]);
+    thread::sleep(Duration::from_millis(5));
+    assert_eq!(
+        post(first, &format!("/api/v1/admin/tsdb/delete_series?{selectors}"), ""),
+        204
+    );
+    expect_written(first, r#"m{env="prod"}"#, 1)?;
+    expect(first, r#"absent({job="whole"})"#, 1)
+}
