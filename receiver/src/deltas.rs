@@ -21,7 +21,7 @@ use model::{
     env::Env,
     label::Labels,
     memory::{Charge, Consumer, Demand},
-    push::{Push, PushError, SeriesId, WriteBatch, WriteOutcome},
+    push::{Push, PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
     tenant::Tenant,
     time::Timestamp,
 };
@@ -91,17 +91,33 @@ impl Totals {
         self.ring.get_or_init(|| ring);
     }
 
-    /// Drops the cached totals of the series that another coordinator has looked up.
-    pub fn invalidate(&self, wanted: &WriteBatch) {
+    /// Gives up the cached totals of the series that another coordinator looks up, in the form of [`read_totals`].
+    ///
+    /// `None` while this node adds to one of them. Each coordinator locks before it looks up, so two that reach each
+    /// other never add to the same total.
+    pub fn hand_over(&self, wanted: &WriteBatch) -> Option<WriteBatch> {
+        let mut found = WriteBatch {
+            tenant: wanted.tenant.clone(),
+            ..WriteBatch::default()
+        };
         let Some(tenant) = self.tenants.lock().0.get(&wanted.tenant).cloned() else {
-            return;
+            return Some(found);
         };
         let mut table = tenant.table.lock();
-        for series in &wanted.series {
-            if let SeriesId::New(labels) = &series.id {
-                table.invalidate(labels);
+        for (position, series) in (0..).zip(&wanted.series) {
+            if let SeriesId::New(labels) = &series.id
+                && let Some(entry) = table.find(labels)
+            {
+                if entry.is_locked {
+                    return None;
+                }
+                if let Some(total) = entry.total.take() {
+                    total.sample.append_to(&mut found);
+                    found.finish_series(SeriesId::Known(SeriesRef(position)));
+                }
             }
         }
+        Some(found)
     }
 
     /// Adds the deltas that another node forwarded. Each series has labels, one sample and a fingerprint.
@@ -243,6 +259,7 @@ impl Totals {
             push: &*self.push,
             batch,
             received,
+            now: self.env.clock.now(),
         };
         let mut merged = WriteOutcome::default();
         let again = round.run(deltas, others, &mut merged).await?;

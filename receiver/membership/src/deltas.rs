@@ -49,6 +49,12 @@ const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a lookup waits for the remaining members once enough have responded.
 const GRACE: Duration = Duration::from_millis(200);
 
+/// A lookup that took this long was interrupted by a pause, in which another node may have taken over.
+const LOOK_UP_AGE_MAX: Duration = Duration::from_secs(4);
+
+/// The response to a lookup of a total that the member is adding to. No frame has this length.
+const BUSY: &[u8] = &[0xff; 4];
+
 /// A decoded message takes up to this many times its size.
 const EXPANSION: usize = 8;
 
@@ -158,6 +164,11 @@ impl Members {
     }
 
     async fn serve_add(self: Arc<Self>, totals: Arc<Totals>, mut request: Bytes) -> Result<Bytes, String> {
+        let (_, is_alone) = self.generation();
+        if is_alone && !self.membership.from_file {
+            // Only the router in front of it can replicate the totals.
+            return Err("a standalone node does not coordinate the deltas of others".to_owned());
+        }
         let _charge = self.admit(&request)?;
         let PushRequest { batch, received, .. } = take_framed(&mut request)?;
         let fingerprints = Vec::from_iter(std::iter::from_fn(|| request.try_get_u64().ok().map(Fingerprint)));
@@ -173,10 +184,12 @@ impl Members {
     async fn serve_look_up(self: Arc<Self>, totals: Arc<Totals>, request: Bytes) -> Result<Bytes, String> {
         let _charge = self.admit(&request)?;
         let wanted = decode(&request)?.batch;
-        totals.invalidate(&wanted);
+        let Some(cached) = totals.hand_over(&wanted) else {
+            return Ok(Bytes::from_static(BUSY));
+        };
         let found = self.read_head(&wanted).await?;
         let mut response = Vec::new();
-        for (_, written) in encode(&found, 0) {
+        for (_, written) in encode(&found, 0).into_iter().chain(encode(&cached, 0)) {
             put_framed(&mut response, &written.message);
         }
         Ok(response.into())
@@ -196,10 +209,12 @@ impl Members {
             .ok()
     }
 
-    async fn read_member(&self, address: &str, requests: &[(usize, Bytes)]) -> Result<Vec<WriteBatch>, String> {
+    /// `None` if the member is adding to one of the totals.
+    async fn read_member(&self, address: &str, requests: &[(usize, Bytes)]) -> Result<Option<Vec<WriteBatch>>, String> {
         let mut all = Vec::new();
         for (first, request) in requests {
             let mut response = match self.client.call(address, LOOK_UP_PATH, request.clone()).await {
+                Ok(response) if response == BUSY => return Ok(None),
                 Ok(response) => response,
                 Err(InspectError::Unsupported) => {
                     self.unsupported.call_once(|| {
@@ -222,7 +237,7 @@ impl Members {
                 all.push(found);
             }
         }
-        Ok(all)
+        Ok(Some(all))
     }
 
     /// Reads the other members. Each acknowledged sample is on more members than may fail here.
@@ -241,6 +256,7 @@ impl Members {
         );
         let mut reads = FuturesUnordered::from_iter(others.iter().map(|address| self.read_member(address, &requests)));
         let (mut found, mut timeout, mut is_enough) = (Vec::new(), pin!(self.env.clock.sleep(LOOK_UP_TIMEOUT)), false);
+        let started = self.env.clock.monotonic();
         while !reads.is_empty() {
             if !is_enough && failures.len() + reads.len() <= tolerated {
                 is_enough = true;
@@ -249,11 +265,15 @@ impl Members {
             tokio::select! {
                 biased;
                 Some(result) = reads.next() => match result {
-                    Ok(batches) => found.extend(batches),
+                    Ok(Some(batches)) => found.extend(batches),
+                    Ok(None) => return Err("another member is adding deltas to the same running totals".to_owned()),
                     Err(reason) => failures.push(reason),
                 },
                 () = &mut timeout => break,
             }
+        }
+        if self.env.clock.monotonic().saturating_sub(started) > LOOK_UP_AGE_MAX {
+            return Err("reading the running totals of deltas took too long".to_owned());
         }
         match failures.len() + reads.len() {
             missing if missing <= tolerated => Ok(found),

@@ -4,7 +4,7 @@ use super::{
     part::{Part, exception_of},
     ring::DeltaRing,
     rule::{self, Step},
-    table::{Entry, Table, Total},
+    table::{Claim, Entry, Table, Total},
     value::Sample,
 };
 use formats::otlp::Fingerprint;
@@ -20,6 +20,9 @@ use tokio::sync::Notify;
 
 /// In a ring, a delta that took longer to arrive is never added to a cached total.
 const RECENT_MS: u64 = 5_000;
+
+/// The claims that a cached total keeps.
+const CLAIMS_MAX: usize = 64;
 
 #[derive(Default)]
 pub(super) struct TenantTotals {
@@ -41,6 +44,8 @@ pub(super) struct Round<'a> {
     pub(super) push: &'a dyn Push,
     pub(super) batch: &'a WriteBatch,
     pub(super) received: Timestamp,
+    /// Later than `received` if the request waited for a node that was paused.
+    pub(super) now: Timestamp,
 }
 
 /// Locked series. Unless the write is confirmed, their totals are dropped, because it may or may not have happened.
@@ -176,7 +181,7 @@ impl Round<'_> {
                     let last = before.flatten().unwrap_or(total.sample.at);
                     // Another coordinator may have added to it, unless this is the next delta of its only source, and
                     // so recent that none can have overtaken it.
-                    let is_recent = self.received.abs_diff(sample.at) <= (sample.at.abs_diff(last) / 2).min(RECENT_MS);
+                    let is_recent = self.now.abs_diff(sample.at) <= (sample.at.abs_diff(last) / 2).min(RECENT_MS);
                     let is_current = is_alone || (sample.start == last && !total.is_shared && is_recent);
                     total.generation == generation && sample.at > last && is_current
                 });
@@ -228,6 +233,12 @@ impl Round<'_> {
             } else {
                 histories.get_mut(&delta.slot)
             };
+            if let Some(last) = history.as_ref().and_then(|history| history.last())
+                && let Some(total) = entry.total.as_mut().filter(|total| total.sample.at < last.at)
+            {
+                // Another coordinator has added deltas that they do not list.
+                total.claims.clear();
+            }
             let step = match &history {
                 _ if sample.value.is_stale() => Step::Repeat(sample.clone(), None),
                 None => Step::Add(rule::next_total(
@@ -277,27 +288,62 @@ fn checked_step(total: Option<&Total>, history: &[Sample], delta: &Sample, finge
     let step = rule::step(history, delta);
     let Some(total) = total else { return step };
     let (latest, latest_at) = total.latest;
-    if (latest, latest_at) == (fingerprint, delta.at) {
+    let is_same = |claim: &Claim| (claim.fingerprint, claim.at) == (fingerprint, delta.at);
+    if (latest, latest_at) == (fingerprint, delta.at) || total.claims.iter().any(is_same) {
         return Step::Repeat(total.sample.clone(), None);
     }
+    let Step::Repeat(_, adjustment) = &step else {
+        return step;
+    };
     let is_known = (total.same_resource_since..=total.sample.at).contains(&delta.at);
     let is_other = latest_at == delta.at || (is_known && !latest.has_resource_of(fingerprint));
-    match step {
-        Step::Repeat(..) if is_other => Step::Reject(Reason::DuplicateTimestamp),
-        step => step,
+    let is_claimed = total.claims.iter().any(|claim| {
+        let is_within = (claim.from..claim.at).contains(&delta.at);
+        let is_adjustment = adjustment.as_ref().is_some_and(|one| one.at == claim.at);
+        claim.at == delta.at
+            || (is_within && !claim.fingerprint.has_resource_of(fingerprint))
+            || (is_adjustment && claim.fingerprint != fingerprint)
+    });
+    match is_other || is_claimed {
+        true => Step::Reject(Reason::DuplicateTimestamp),
+        false => step,
     }
 }
 
 #[inline]
 fn record(entry: &mut Entry, sample: Sample, (delta, fingerprint): (&Sample, Fingerprint), generation: u64) {
+    let mut claims = entry
+        .total
+        .as_mut()
+        .map(|total| std::mem::take(&mut total.claims))
+        .unwrap_or_default();
     let before = entry.total.as_ref();
     let overlaps = |total: &Total| delta.at < total.sample.at || (delta.start != 0 && delta.start < total.sample.at);
     let same_resource = before.filter(|total| total.latest.0.has_resource_of(fingerprint));
+    let is_late = sample.at != delta.at;
+    // A late delta made its claims when it was added.
+    if let Some(total) = before.filter(|total| total.latest.1 == total.sample.at)
+        && (is_late || same_resource.is_none())
+    {
+        add_claim(&mut claims, total.same_resource_since, total.latest);
+    }
+    if is_late {
+        add_claim(&mut claims, delta.at, (fingerprint, delta.at));
+        add_claim(&mut claims, sample.at, (fingerprint, sample.at));
+    }
     entry.total = Some(Total {
         generation,
         latest: (fingerprint, delta.at),
         same_resource_since: same_resource.map_or(sample.at, |total| total.same_resource_since),
         is_shared: before.is_some_and(|total| total.is_shared || overlaps(total)),
+        claims,
         sample,
     });
+}
+
+fn add_claim(claims: &mut Vec<Claim>, from: Timestamp, (fingerprint, at): (Fingerprint, Timestamp)) {
+    if claims.len() == CLAIMS_MAX {
+        claims.remove(0);
+    }
+    claims.push(Claim { from, at, fingerprint });
 }

@@ -28,6 +28,7 @@ pub(super) enum Step {
 /// The total after `delta`, which is newer than `last`.
 #[inline]
 pub(super) fn next_total(last: Option<&Sample>, delta: &Sample) -> Sample {
+    let last = last.filter(|last| delta.at - last.at <= LOOKBACK_MS);
     let sum = last.and_then(|last| Some((last.start, last.value.plus(&delta.value)?)));
     let (at, (start, value)) = (delta.at, sum.unwrap_or_else(|| (delta.start, delta.value.clone())));
     Sample { at, start, value }
@@ -47,18 +48,24 @@ pub(super) fn step(history: &[Sample], delta: &Sample) -> Step {
         if next.value.matches(&next_total(before.last(), delta).value) {
             return Step::Repeat(next.clone(), None);
         }
-        let mut adjustments = rest.windows(2).filter(|pair| pair[1].at == pair[0].at + 1);
-        return match adjustments.find(|pair| is_sum(&pair[0].value, &pair[1])) {
-            Some(pair) if next.value.matches(&base) => Step::Repeat(next.clone(), Some(pair[1].clone())),
-            _ => Step::Reject(Reason::DuplicateTimestamp),
-        };
+        // A sample without an increase serves as the marker, such as the zero at the start of a total.
+        let is_marker = next.value.matches(&base);
+        let adjustments = rest.windows(2).filter(|pair| pair[1].at == pair[0].at + 1);
+        match adjustments.clone().find(|pair| is_sum(&pair[0].value, &pair[1])) {
+            Some(pair) if is_marker => return Step::Repeat(next.clone(), Some(pair[1].clone())),
+            None if is_marker && adjustments.count() < ADJUSTMENTS_MAX => {}
+            _ => return Step::Reject(Reason::DuplicateTimestamp),
+        }
     }
     match last.value.plus(&delta.value) {
         Some(value) if last.at - delta.at <= LOOKBACK_MS => Step::AddLate {
-            marker: Sample {
-                at: delta.at,
-                start: if next.start < delta.at { next.start } else { 0 },
-                value: base,
+            marker: match next.at == delta.at {
+                true => next.clone(),
+                false => Sample {
+                    at: delta.at,
+                    start: if next.start < delta.at { next.start } else { 0 },
+                    value: base,
+                },
             },
             adjustment: Sample {
                 at: last.at + 1,

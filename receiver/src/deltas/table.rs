@@ -39,6 +39,16 @@ pub(super) struct Total {
     pub(super) same_resource_since: Timestamp,
     /// Whether deltas have overlapped in time, so that the series has several sources.
     pub(super) is_shared: bool,
+    /// The latest changes of resource and late deltas, oldest first. Empty for one source that sends in order.
+    pub(super) claims: Vec<Claim>,
+}
+
+/// The samples from `from` to `at` came from one resource, and the one at `at` from the delta with this fingerprint.
+#[derive(Clone, Copy)]
+pub(super) struct Claim {
+    pub(super) from: Timestamp,
+    pub(super) at: Timestamp,
+    pub(super) fingerprint: Fingerprint,
 }
 
 #[derive(Default)]
@@ -94,12 +104,9 @@ impl Table {
         self.slots[slot as usize].as_mut().expect("a held entry exists")
     }
 
-    /// Drops the cached total of a series, unless a request is adding to it.
-    pub(super) fn invalidate(&mut self, labels: &Labels) {
-        if let Some(&slot) = self.by_labels.get(labels) {
-            let entry = self.get(slot);
-            entry.total.take_if(|_| !entry.is_locked);
-        }
+    pub(super) fn find(&mut self, labels: &Labels) -> Option<&mut Entry> {
+        let slot = *self.by_labels.get(labels)?;
+        Some(self.get(slot))
     }
 
     pub(super) fn reference(&mut self, slot: u32) -> SeriesRef {
@@ -114,7 +121,9 @@ impl Table {
         if entry.users > 0 {
             return;
         }
-        let total = entry.total.as_ref().map_or(0, |total| total.sample.value.heap_bytes());
+        let total = entry.total.as_ref().map_or(0, |total| {
+            total.sample.value.heap_bytes() + total.claims.capacity() * size_of::<Claim>()
+        });
         // The vector and the map are at least half full.
         let bytes = 2 * (size_of::<Entry>() + 16) + entry.labels.text_len() + 8 * entry.labels.len() + total;
         let before = entry.bytes;

@@ -20,11 +20,14 @@ use receiver::{
     deltas::{DeltaRing, Fingerprint},
 };
 use serde_json::{Value, json};
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 use tower::ServiceExt as _;
 
 /// Nodes that share one store and each coordinate everything, as after a failover.
-struct Shared(Arc<MemoryTaker>);
+struct Shared(Arc<MemoryTaker>, Weak<Receiver>);
 
 impl DeltaRing for Shared {
     fn generation(&self) -> (u64, bool) {
@@ -45,6 +48,11 @@ impl DeltaRing for Shared {
     }
 
     fn look_up<'a>(&'a self, wanted: &'a WriteBatch) -> BoxFuture<'a, Result<Vec<WriteBatch>, PushError>> {
+        let handed_over = self.1.upgrade().unwrap().totals().hand_over(wanted);
+        assert!(
+            handed_over.is_none(),
+            "no other coordinator gets a total that is being added to"
+        );
         let mut found = WriteBatch::default();
         for (position, series) in (0..).zip(&wanted.series) {
             let SeriesId::New(labels) = &series.id else {
@@ -87,7 +95,8 @@ fn member(stand: &Stand) -> Arc<Receiver> {
     let mut options = Options::default();
     options.delta = Delta::Cumulative;
     node.translate_otlp_by(options);
-    node.totals().join(Arc::new(Shared(stand.taker.clone())));
+    node.totals()
+        .join(Arc::new(Shared(stand.taker.clone(), Arc::downgrade(&node))));
     node
 }
 
@@ -177,6 +186,52 @@ fn an_equal_delta_of_another_source_is_rejected_and_a_retry_is_not() {
         assert_eq!(send(&node, delta("a", interval, 10)), 204);
     }
     assert_eq!(totals(&stand), [10.0, 20.0, 30.0]);
+}
+
+#[test]
+fn sources_are_told_apart_after_others_have_added() {
+    let stand = stand();
+    let node = member(&stand);
+    let added = [("a", 0), ("a", 1), ("b", 3), ("c", 2), ("a", 4)];
+    for (host, interval) in added {
+        assert_eq!(send(&node, delta(host, interval, 10)), 204);
+    }
+    for (host, interval) in added {
+        assert_eq!(send(&node, delta("d", interval, 10)), 400, "{interval}");
+        assert_eq!(send(&node, delta(host, interval, 10)), 204, "{interval}");
+    }
+    assert_eq!(totals(&stand).last(), Some(&50.0));
+}
+
+#[test]
+fn a_delta_at_the_zero_before_a_total_counts_once() {
+    let stand = stand();
+    for (interval, value) in [(0, 0), (1, 10), (0, 7), (0, 7)] {
+        assert_eq!(send(&member(&stand), delta("a", interval, value)), 204);
+    }
+    assert_eq!(totals(&stand), [0.0, 10.0, 17.0]);
+}
+
+#[test]
+fn a_cached_total_ends_after_an_hour_and_is_handed_over_once() {
+    let stand = stand();
+    let node = member(&stand);
+    for (interval, value) in [(-400, 10), (0, 3)] {
+        assert_eq!(send(&node, delta("a", interval, value)), 204);
+    }
+    assert_eq!(totals(&stand), [10.0, 3.0]);
+    let mut wanted = WriteBatch::default();
+    wanted.finish_series(SeriesId::New(stand.taker.all_labels(&Tenant::default()).remove(0)));
+    assert_eq!(node.totals().hand_over(&wanted).unwrap().floats[0].value, 3.0);
+    assert!(node.totals().hand_over(&wanted).unwrap().series.is_empty());
+}
+
+#[test]
+fn metrics_under_the_former_name_of_a_scope_are_stored() {
+    let stand = stand();
+    let body = delta("a", 0, 4).replace("scopeMetrics", "instrumentationLibraryMetrics");
+    assert_eq!(send(&stand.receiver, body), 204);
+    assert_eq!(totals(&stand), [4.0]);
 }
 
 #[test]

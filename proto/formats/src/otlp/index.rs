@@ -95,7 +95,8 @@ fn resource_metrics(message: &[u8], body: &[u8], metrics: &mut Vec<Metric>) -> R
     while let Some(tag) = reader.tag()? {
         match tag.field {
             1 => set_once(&mut resource, 1, Span::of(bytes(tag, &mut reader)?, body))?,
-            2 => scope_metrics(bytes(tag, &mut reader)?, body, metrics)?,
+            // Protocol versions before 1.0 also have `instrumentation_library_metrics`, with the same fields.
+            2 | 1000 => scope_metrics(bytes(tag, &mut reader)?, body, metrics)?,
             _ => reader.skip(tag)?,
         }
     }

@@ -41,6 +41,7 @@ static REQUEST: Schema = Schema(&[("resourceMetrics", 1, Repeated(&Message(&RESO
 static RESOURCE_METRICS: Schema = Schema(&[
     ("resource", 1, Message(&RESOURCE)),
     ("scopeMetrics", 2, Repeated(&Message(&SCOPE_METRICS))),
+    ("instrumentationLibraryMetrics", 2, Repeated(&Message(&SCOPE_METRICS))),
 ]);
 static RESOURCE: Schema = Schema(&[("attributes", 1, Repeated(&KEY_VALUE_TYPE))]);
 static SCOPE_METRICS: Schema = Schema(&[

@@ -98,7 +98,8 @@ impl<'a> Document<'a> {
 
     /// Like [`Self::new`], but with [`Delta::Cumulative`] the caller adds up the deltas; see [`Self::fingerprints`].
     pub fn with_deltas(body: &'a [u8], options: &'a Options, now: Timestamp) -> Result<Self, String> {
-        let metrics = index::metrics(body).map_err(|error| error.to_string())?;
+        let metrics = index::metrics(body)
+            .map_err(|error| format!("{error}; expected OTLP metrics, not logs, traces or remote write"))?;
         if metrics.is_empty() && index::is_other_message(body) {
             return Err("invalid protobuf: the body is another message than OTLP metrics".to_owned());
         }
