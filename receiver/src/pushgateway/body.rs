@@ -106,7 +106,7 @@ pub(super) fn parse(
     media_type: &str,
     key: &[(String, String)],
     allowance: &Allowance,
-    mut reserve: impl FnMut(usize) -> Result<(), WriteAnswer>,
+    mut reserve: impl FnMut(usize) -> Result<(), Box<WriteAnswer>>,
 ) -> Result<BTreeMap<String, Family>, Invalid> {
     let mut families = BTreeMap::<String, (MetricType, Vec<u8>)>::new();
     let (mut bytes, mut count, mut last_buckets) = (0, 0, LastBuckets::default());
@@ -158,7 +158,7 @@ pub(super) fn parse(
                 "the request exceeds the tenant's limit of {max} samples or series"
             )));
         }
-        reserve(bytes)?;
+        reserve(bytes).map_err(Invalid::Unreadable)?;
         if name == PUSH_TIME || name == FAILURE_TIME {
             return Ok(());
         }

@@ -93,15 +93,17 @@ impl Pushgateway {
             return Err(bad_request(text));
         }
         let (mut reservation, mut decompressor) = (receiver.budget.reserve(Some(&tenant)), Decompressor::default());
-        let body = receiver.open_body(&tenant, request, &mut decompressor, &mut reservation)?;
+        let body = receiver
+            .open_body(&tenant, request, &mut decompressor, &mut reservation)
+            .map_err(|answer| *answer)?;
         // A family's metadata or a histogram is copied before its size is known.
         let base = 3 * body.len() + formats::exposition::metadata_bytes(body);
         let mut reserve = |bytes| {
             reservation
                 .resize(base + COPIES * bytes)
-                .map_err(|overload| receiver.overloaded(overload))
+                .map_err(|overload| Box::new(receiver.overloaded(overload)))
         };
-        reserve(0)?;
+        reserve(0).map_err(|answer| *answer)?;
         if request.bound {
             change.bound = PENDING;
         }

@@ -20,8 +20,8 @@ impl Receiver {
         request: &'a WriteRequest,
         decompressor: &'a mut Decompressor,
         reservation: &mut Reservation<'_>,
-    ) -> Result<&'a [u8], WriteAnswer> {
-        let refuse = |stop: Stop| self.answer(Err(stop), &Tally::default());
+    ) -> Result<&'a [u8], Box<WriteAnswer>> {
+        let refuse = |stop: Stop| Box::new(self.answer(Err(stop), &Tally::default()));
         let encoding = Protocol::Text { query: "" }.encoding(&request.headers, &request.body);
         let encoding = encoding.map_err(|refusal| refuse(refusal.into()))?;
         self.admit_request(tenant, &self.allowance_of(tenant), request.body.len())

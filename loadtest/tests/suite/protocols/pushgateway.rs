@@ -7,13 +7,16 @@ use crate::interop::fleet::TIMEOUT;
 use anyhow::Result;
 use loadtest::http::Client;
 
+/// The tenant, method, key, headers and body of a request, and its status.
+type Step<'a> = (&'a str, &'a str, &'a str, &'a str, &'a [u8], u16);
+
 #[test]
 fn groups_are_replaced_checked_limited_and_deleted_per_tenant() -> Result<()> {
     let node = with_tokens(&["a", "b"], &["--pushgateway.tenant-groups-max=3"])?;
     let protobuf = "Content-Type: application/vnd.google.protobuf; encoding=delimited\r\n";
     // The family `h`: a native histogram with two observations in one bucket.
     let histogram = b"\x11\x0a\x01h\x18\x04\x22\x0a\x3a\x08\x08\x02\x62\x02\x10\x01\x68\x04";
-    let steps: [(&str, &str, &str, &str, &[u8], u16); 12] = [
+    let steps: [Step<'_>; 12] = [
         ("a", "PUT", "job/one", "", b"old 1\n", 200),
         (
             "a",
