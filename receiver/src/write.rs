@@ -435,7 +435,11 @@ impl Receiver {
         stored.map_err(|stop| explain(stop, body))?;
         self.finish_otlp(&request, tally);
         if tally.counts.own_fields == 0 && tally.counts.foreign_fields > 0 {
-            return Err(other_version(version));
+            return Err(explain(other_version(version), body));
+        }
+        if tally.counts.own_fields == 0 && protocol == Protocol::RemoteWrite && is_other_message(body) {
+            let text = "the body is not remote write: it is another protobuf message";
+            return Err(Stop::Refused(StatusCode::BAD_REQUEST, text.to_owned()));
         }
         Ok(())
     }
@@ -761,4 +765,16 @@ fn other_version(version: Version) -> Stop {
             is.as_str()
         ),
     )
+}
+
+/// Whether a body has fields, but none of either version of remote write, whose numbers end at 5.
+#[cold]
+fn is_other_message(body: &[u8]) -> bool {
+    let mut reader = proto::protobuf::Reader::new(body);
+    while let Ok(Some(tag)) = reader.tag() {
+        if tag.field <= 5 || reader.skip(tag).is_err() {
+            return false;
+        }
+    }
+    !body.is_empty()
 }

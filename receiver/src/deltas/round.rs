@@ -7,8 +7,10 @@ use super::{
     table::{Claim, Entry, Table, Total},
     value::Sample,
 };
+use crate::series::validate::show;
 use formats::otlp::Fingerprint;
 use model::{
+    label::Labels,
     push::{Push, PushError, SampleKind, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
     sample::FloatSample,
     time::Timestamp,
@@ -24,10 +26,13 @@ const RECENT_MS: u64 = 5_000;
 /// The claims that a cached total keeps.
 const CLAIMS_MAX: usize = 64;
 
+const WARNING_INTERVAL_MS: u64 = 600_000;
+
 #[derive(Default)]
 pub(super) struct TenantTotals {
     pub(super) table: Mutex<Table>,
     unlocked: Notify,
+    warned_at: Mutex<Timestamp>,
 }
 
 /// A series of the batch that is a delta.
@@ -98,6 +103,16 @@ impl Round<'_> {
         sample.expect("a delta has one sample")
     }
 
+    #[cold]
+    fn warn(&self, labels: &Labels, cause: &str) {
+        let mut warned_at = self.tenant.warned_at.lock();
+        if self.now.abs_diff(*warned_at) >= WARNING_INTERVAL_MS {
+            *warned_at = self.now;
+            let (tenant, series) = (&self.batch.tenant, show(labels));
+            tracing::warn!(%tenant, series, "a running total may become inexact: {cause}");
+        }
+    }
+
     /// Writes the totals of `deltas`, and the series `others` as they are. Returns the deltas whose reference the
     /// replicator did not know; a second round sends them with labels.
     pub(super) async fn run(
@@ -149,12 +164,20 @@ impl Round<'_> {
             // A rejected marker leaves the adjustment stored.
             if series < written.len() && exception.sample as usize + 1 == end {
                 is_stored[series] = false;
+            } else if let Some(delta) = written.get(series) {
+                let cause = "a late delta is outside --write.out-of-order-window, so its retry may count twice";
+                self.warn(&table.get(delta.slot).labels, cause);
             }
         }
         for (delta, is_stored) in written.iter().zip(is_stored) {
             let entry = table.get(delta.slot);
             entry.is_admitted |= is_stored;
             entry.total.take_if(|_| !is_stored);
+            if !is_alone && entry.total.as_ref().is_some_and(|total| total.is_shared) {
+                let cause = "deltas of one series overlap in time, so a network partition may lose one; give each \
+                             source its own service.instance.id";
+                self.warn(&entry.labels, cause);
+            }
         }
         drop(table);
         locks.is_confirmed = true;

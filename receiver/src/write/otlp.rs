@@ -73,8 +73,8 @@ impl Receiver {
 #[cold]
 pub(super) fn explain_misdirected(stop: Stop, body: &[u8]) -> Stop {
     match stop {
-        Stop::Refused(StatusCode::BAD_REQUEST, _) if otlp::is_export(body) => Stop::Refused(
-            StatusCode::BAD_REQUEST,
+        Stop::Refused(status, _) if status != StatusCode::PAYLOAD_TOO_LARGE && otlp::is_export(body) => Stop::Refused(
+            status,
             "the body is OTLP, not remote write; send it to /v1/metrics".to_owned(),
         ),
         stop => stop,

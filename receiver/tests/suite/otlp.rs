@@ -329,3 +329,20 @@ fn oversized_and_throttled_requests_get_the_statuses_of_the_specification() {
     let headers = grpc([&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat());
     assert!(headers["grpc-status"] == "14" && headers.contains_key("grpc-status-details-bin"));
 }
+
+#[test]
+fn another_message_at_the_remote_write_url_is_refused_with_its_cause() {
+    let (stand, mut message) = (Stand::default(), Vec::new());
+    formats::otlp::json::transcode(delta("a", 0, 1).as_bytes(), &mut message, 1_000).unwrap();
+    for response in [stand.v1(&message), stand.v2(&message)] {
+        assert!(
+            response.status.is_client_error() && response.body.contains("the body is OTLP"),
+            "{response:?}"
+        );
+    }
+    let response = stand.v1(b"\x4a\x01x");
+    assert!(
+        response.status == 400 && response.body.contains("another protobuf message"),
+        "{response:?}"
+    );
+}
