@@ -7,7 +7,7 @@ use super::{
 };
 use anyhow::ensure;
 use loadtest::process::Server;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 const FEATURES: &str = "--enable-feature=otlp-native-delta-ingestion,st-storage,promql-experimental-functions";
