@@ -35,6 +35,7 @@ impl Build<'_> {
             Some(ruler) => Arc::new(OwnRules {
                 ruler: ruler.clone(),
                 external: local.external.clone(),
+                overrides: self.settings.is_thanos_ruler(),
                 head: local.ingester.as_ref().map(Arc::downgrade).unwrap_or_default(),
             }),
             None => self.fleet(reading),
@@ -45,6 +46,8 @@ impl Build<'_> {
 struct OwnRules {
     ruler: Arc<Ruler>,
     external: Labels,
+    /// Whether they replace a rule's label of the same name, as in Thanos's ruler.
+    overrides: bool,
     head: Weak<Ingester>,
 }
 
@@ -61,7 +64,10 @@ impl Inventory for OwnRules {
             return Box::pin(async { Ok(all) });
         }
         let mut listed = self.ruler.own_listing(tenant);
-        add_external_labels(&mut listed.items, &self.external);
+        match self.overrides {
+            true => rules::override_labels(&mut listed.items, &self.external),
+            false => add_external_labels(&mut listed.items, &self.external),
+        }
         Box::pin(async { Ok(listed) })
     }
 }
