@@ -32,10 +32,7 @@ use model::{
 use parking_lot::Mutex;
 use prost::Message;
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -120,8 +117,7 @@ pub struct EndpointInfo {
 pub struct StoreClient {
     channel: Verified,
     roster: Arc<Mutex<Option<Bytes>>>,
-    /// Whether the last response to an Info call had [`SERVER_KEY`].
-    is_narthex: Arc<AtomicBool>,
+    program: Arc<Mutex<Program>>,
 }
 
 impl StoreClient {
@@ -142,7 +138,7 @@ impl StoreClient {
         Ok(Self {
             channel: Verified::new(endpoint.connect_lazy()),
             roster: Arc::default(),
-            is_narthex: Arc::default(),
+            program: Arc::default(),
         })
     }
 
@@ -151,7 +147,7 @@ impl StoreClient {
         Ok(Self {
             channel: Verified::new(endpoint("http", address)?.connect_with_connector_lazy(security.connector())),
             roster: Arc::default(),
-            is_narthex: Arc::default(),
+            program: Arc::default(),
         })
     }
 
@@ -187,10 +183,12 @@ impl StoreClient {
     }
 
     /// Remembers the roster of a response, and applies [`check_program`] unless the call was Info.
-    fn verified<A>(&self, path: &str, was_narthex: bool, response: Response<A>) -> Result<Response<A>, SelectError> {
+    fn verified<A>(&self, path: &str, expected: Program, response: Response<A>) -> Result<Response<A>, SelectError> {
         match path {
-            INFO_PATH => (self.is_narthex).store(response.metadata().contains_key(SERVER_KEY), Ordering::Relaxed),
-            _ => check_program(was_narthex, &response).map_err(|status| convert::error_of(&status))?,
+            INFO_PATH if response.metadata().contains_key(SERVER_KEY) => *self.program.lock() = Program::Narthex,
+            INFO_PATH if expected == Program::Narthex => *self.program.lock() = Program::Unknown,
+            INFO_PATH => {}
+            _ => check_program(expected, &response).map_err(|status| convert::error_of(&status))?,
         }
         self.note_roster(&response);
         Ok(response)
@@ -204,7 +202,12 @@ impl StoreClient {
     /// What the endpoint serves.
     pub async fn info(&self) -> Result<EndpointInfo, SelectError> {
         let request = Request::new(wire::InfoRequest {});
-        let info: wire::InfoResponse = self.unary(request, INFO_PATH).await?.into_inner();
+        let response: Response<wire::InfoResponse> = self.unary(request, INFO_PATH).await?;
+        if !response.metadata().contains_key(SERVER_KEY) {
+            let is_thanos = response.get_ref().narthex.is_none();
+            *self.program.lock() = if is_thanos { Program::Thanos } else { Program::Unknown };
+        }
+        let info = response.into_inner();
         let label_sets = info.label_sets.iter().map(convert::labels_from_wire);
         let mut label_sets = label_sets
             .collect::<Result<Vec<Labels>, _>>()
@@ -458,12 +461,12 @@ impl StoreClient {
         Q: Message + Default + 'static,
         A: Message + Default + 'static,
     {
-        let was_narthex = self.is_narthex.load(Ordering::Relaxed);
+        let expected = *self.program.lock();
         let mut grpc = self.metered(path).await?;
         let codec = ProstCodec::<Q, A>::default();
         let answer = grpc.unary(request, PathAndQuery::from_static(path), codec).await;
         let response = answer.map_err(|status| convert::error_of(&status))?;
-        self.verified(path, was_narthex, response)
+        self.verified(path, expected, response)
     }
 
     async fn streaming<Q, A>(&self, request: Request<Q>, path: &'static str) -> Result<Streaming<A>, SelectError>
@@ -471,14 +474,14 @@ impl StoreClient {
         Q: Message + Default + 'static,
         A: Message + Default + 'static,
     {
-        let was_narthex = self.is_narthex.load(Ordering::Relaxed);
+        let expected = *self.program.lock();
         let mut grpc = self.metered(path).await?;
         let codec = ProstCodec::<Q, A>::default();
         let answer = grpc
             .server_streaming(request, PathAndQuery::from_static(path), codec)
             .await;
         let response = answer.map_err(|status| convert::error_of(&status))?;
-        self.verified(path, was_narthex, response).map(Response::into_inner)
+        self.verified(path, expected, response).map(Response::into_inner)
     }
 
     /// Like [`Self::ready`], with the response charged to the current read.
@@ -502,12 +505,22 @@ impl StoreClient {
     }
 }
 
-/// Refuses data from a Thanos component that has replaced Narthex since the last Info call. The request relied on the
-/// endpoint to keep other tenants out, which Thanos does not do.
-fn check_program<A>(was_narthex: bool, response: &Response<A>) -> Result<(), Status> {
-    match was_narthex && !response.metadata().contains_key(SERVER_KEY) {
-        true => Err(Status::unavailable(REPLACED)),
-        false => Ok(()),
+/// What responded to the last Info call.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Program {
+    /// Nothing yet, or a release of Narthex without [`SERVER_KEY`].
+    #[default]
+    Unknown,
+    Narthex,
+    Thanos,
+}
+
+/// Refuses data from a program that has replaced the other since the last Info call. Thanos does not keep other tenants
+/// out, and Narthex takes the tenant matcher that is meant for Thanos for one on a series label.
+fn check_program<A>(expected: Program, response: &Response<A>) -> Result<(), Status> {
+    match (expected, response.metadata().contains_key(SERVER_KEY)) {
+        (Program::Narthex, false) | (Program::Thanos, true) => Err(Status::unavailable(REPLACED)),
+        _ => Ok(()),
     }
 }
 
@@ -671,7 +684,8 @@ mod tests {
                     .metadata_mut()
                     .insert(SERVER_KEY, MetadataValue::from_static("1"));
             }
-            (client.verified(path, client.is_narthex.load(Ordering::Relaxed), response)).is_ok()
+            let expected = *client.program.lock();
+            client.verified(path, expected, response).is_ok()
         };
         assert!(accepts(INFO_PATH, true) && accepts(SERIES_PATH, true));
         assert!(!accepts(SERIES_PATH, false));

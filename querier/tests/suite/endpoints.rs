@@ -289,6 +289,42 @@ async fn rules_and_targets_of_a_program_that_replaced_narthex_are_refused() {
 }
 
 #[tokio::test]
+async fn series_are_refused_until_the_next_probe_once_narthex_has_replaced_thanos() {
+    let calls = Arc::new(AtomicUsize::new(0));
+    // The first call gets the Info response of a Thanos receiver.
+    let describe = move |request: axum::extract::Request, next: axum::middleware::Next| {
+        let is_first = calls.fetch_add(1, Ordering::Relaxed) == 0;
+        async move {
+            if !is_first {
+                return next.run(request).await;
+            }
+            let status = http::HeaderMap::from_iter([("grpc-status".parse().unwrap(), 0.into())]);
+            let body = axum::body::Body::from(&b"\0\0\0\0\x09\x12\x07receive"[..]);
+            let body = http_body_util::BodyExt::with_trailers(body, std::future::ready(Some(Ok(status))));
+            let response = http::Response::builder().header("content-type", "application/grpc");
+            response.body(axum::body::Body::new(body)).unwrap()
+        }
+    };
+    let service = StoreService::new(
+        one(Memory::new()),
+        || Some(description(TimeRange::ALL, &[])),
+        selectors_of,
+    );
+    let routes = proto::thanos::routes(service).layer(axum::middleware::from_fn(describe));
+    let server = serve_routes("127.0.0.1:0", routes).await;
+    let client = proto::thanos::StoreClient::new(&server.address.to_string(), None).unwrap();
+    let (tenant, request) = (
+        Tenant::default(),
+        SelectRequest::new(vec![Matcher::equal("__name__", "up")], TimeRange::ALL),
+    );
+    assert_eq!(client.info().await.unwrap().component, "receive");
+    let error = client.series(&tenant, &request, &[]).await.err().unwrap();
+    assert!(error.to_string().contains("another program"), "{error}");
+    client.info().await.unwrap();
+    assert!(client.series(&tenant, &request, &[]).await.is_ok());
+}
+
+#[tokio::test]
 async fn a_lookup_by_block_is_refused_once_narthex_has_replaced_thanos() {
     let server = serve(one(Memory::new())).await;
     let client = proto::thanos::StoreClient::new(&server.address.to_string(), None).unwrap();

@@ -47,7 +47,7 @@ fn a_directory_of_a_newer_format_is_refused_and_left_intact() -> Result<()> {
     server.kill()?;
     let file = launch.data.join("format-version");
     assert_eq!(std::fs::read_to_string(&file)?, "1\n");
-    for (content, expected) in [("2\n", "has format version 2"), ("\0\0", "is damaged")] {
+    for (content, expected) in [("3\n", "has format version 3"), ("\0\0", "is damaged")] {
         std::fs::write(&file, content)?;
         let mut refused = launch.spawn()?;
         assert!(!refused.wait_end(PATIENCE)?.success());

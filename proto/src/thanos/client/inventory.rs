@@ -15,7 +15,6 @@ use model::{
     tenant::Tenant,
 };
 use prost::Message;
-use std::sync::atomic::Ordering;
 use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 
@@ -62,12 +61,12 @@ impl StoreClient {
             },
             tenant,
         )?;
-        let was_narthex = self.is_narthex.load(Ordering::Relaxed);
+        let expected = *self.program.lock();
         let mut grpc = self.ready().await?;
         let read = async {
             let (path, codec) = (PathAndQuery::from_static(path), ProstCodec::<_, M>::default());
             let response = grpc.server_streaming(request, path, codec).await?;
-            check_program(was_narthex, &response)?;
+            check_program(expected, &response)?;
             let mut frames = response.into_inner();
             let (mut found, mut bytes) = (Listed::default(), 0);
             while let Some(frame) = frames.message().await? {
