@@ -18,6 +18,7 @@ const FOREIGN_FLAGS: &[&str] = &[
     "--receive.replication-protocol",
     "--a.b-c",
     "--storage.tsdb.path",
+    "--tsdb.max-exemplars",
     "--web.enable-lifecycle",
     "--query.enforce-tenancy",
     "--query.default-tenant-id",
