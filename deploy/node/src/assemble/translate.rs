@@ -15,7 +15,7 @@ pub(super) fn uses_starts(settings: &Settings) -> bool {
 
 /// Whether the start timestamps of writes are stored.
 pub(super) fn stores_starts(settings: &Settings) -> bool {
-    uses_starts(settings) || enabled(settings, "st-storage") || enabled(settings, "otlp-deltatocumulative")
+    uses_starts(settings) || enabled(settings, "st-storage")
 }
 
 /// Whether a start timestamp adds a sample of zero.
