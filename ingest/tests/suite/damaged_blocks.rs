@@ -284,7 +284,7 @@ async fn what_is_left_of_an_only_copy_goes_to_the_bucket_without_what_was_delete
         let left = expected(&[(series(1), &samples[CHUNK..]), (series(2), &samples[10..])]);
         assert_eq!(bucket_content(&world).await, left);
         for start in 0..3 {
-            assert!(set_aside(dir.path(), &block), "somebody may mend it");
+            assert!(set_aside(dir.path(), &block), "it is kept for repair");
             let (found, warnings) = answer(&ingester, false).await.unwrap();
             assert_eq!(found, left);
             assert!(

@@ -281,7 +281,14 @@ impl Round<'_> {
                     record(entry, adjustment.clone(), (&sample, delta.fingerprint), generation);
                     (marker, Some(adjustment))
                 }
-                Step::Repeat(first, second) => (first, second),
+                Step::Repeat(first, second) => {
+                    let is_known = |total: &Total| total.same_resource_since <= sample.at;
+                    if !sample.value.is_stale() && !entry.total.as_ref().is_some_and(is_known) {
+                        let cause = "a delta equals a stored one and counts as a retry, but may be from another source";
+                        self.warn(&entry.labels, cause);
+                    }
+                    (first, second)
+                }
                 Step::Reject(reason) => {
                     let verdict = Verdict::Rejected(reason);
                     merged.exceptions.push(exception_of(self.batch, delta.index, verdict));
