@@ -1,5 +1,6 @@
-//! What the fuzz target `query` does with bytes: take them for a query, and evaluate it. Nothing may panic, hang or take more than the
-//! budget; what was parsed prints as something that parses again. `querier/promql/tests/suite/anything.rs` runs the same with seeds.
+//! The body of the `query` fuzz target: treats the input as a query and evaluates it. Evaluation must not panic, hang
+//! or exceed its budget, and a parsed expression must print as text that parses again.
+//! `querier/promql/tests/suite/anything.rs` runs the same checks on seeded random queries.
 #![allow(dead_code, reason = "the tests and the fuzz target use different parts of it")]
 
 use futures::executor::block_on;
@@ -17,7 +18,7 @@ use promql::{
 };
 use std::sync::{Arc, OnceLock};
 
-/// The first byte chooses the time, the rest is the query.
+/// Checks one fuzz input. The first byte selects the evaluation time; the rest is the query text.
 pub(crate) fn query(bytes: &[u8]) {
     static ALL: OnceLock<(Engine, Memory)> = OnceLock::new();
     let (engine, source) = ALL.get_or_init(|| (Engine::new(EngineOptions::everything()), source()));
@@ -35,10 +36,10 @@ pub(crate) fn query(bytes: &[u8]) {
             step_ms: 7_000,
         },
     };
-    try_out(engine, source, &String::from_utf8_lossy(text), times);
+    check_query(engine, source, &String::from_utf8_lossy(text), times);
 }
 
-/// Series to ask about, with values of every kind.
+/// Returns the series to query: floats, special values, and classic and native histograms.
 pub(crate) fn source() -> Memory {
     let mut memory = Memory::new();
     for (name, job) in [("x", "a"), ("x", "b"), ("y", "a"), ("y", "c")] {
@@ -55,7 +56,7 @@ pub(crate) fn source() -> Memory {
         let labels = Labels::new([("__name__", name), ("job", job), ("le", "0.5")]).unwrap();
         memory.load(LoadedSeries { labels, samples }).unwrap();
     }
-    // Classic buckets, native histograms that change their layout, and both in one series.
+    // Classic buckets, native histograms whose layout changes, and a series that mixes floats and histograms.
     for (job, bound) in [("a", "0.1"), ("a", "1"), ("a", "+Inf"), ("b", "nonsense")] {
         let mut samples = SampleBuffer::default();
         (0..60i64).for_each(|step| samples.push_float(step * 15_000, (step % 20 * (1 + bound.len() as i64)) as f64));
@@ -81,7 +82,7 @@ pub(crate) fn source() -> Memory {
     memory
 }
 
-/// A histogram that grows, starts again, and has exponential or custom buckets.
+/// Returns the sample at `step` of a counter histogram that resets every 25 steps, with exponential or custom buckets.
 fn histogram(step: i64, custom: bool) -> Histogram {
     let count = (step % 25 + 1) as f64;
     Histogram {
@@ -101,8 +102,8 @@ fn histogram(step: i64, custom: bool) -> Histogram {
     }
 }
 
-/// Prometheus prints infinity with its sign, and so do we. Before a power that sign is read as one of the whole power, `+(Inf ^ 2)`: the
-/// same value, but printed with one sign more.
+/// Normalises `+Inf` to `Inf`. Like Prometheus, the printer writes infinity with its sign. Before `^`, that sign parses
+/// as a unary plus on the whole power, `+(Inf ^ 2)`, which has the same value but prints with one more sign.
 fn without_signs_of_inf(mut printed: String) -> String {
     while printed.contains("+Inf") {
         printed = printed.replace("+Inf", "Inf");
@@ -110,8 +111,8 @@ fn without_signs_of_inf(mut printed: String) -> String {
     printed
 }
 
-/// Parses, prints, plans and evaluates; whether there was an answer.
-pub(crate) fn try_out(engine: &Engine, source: &Memory, text: &str, times: Times) -> bool {
+/// Parses, prints, plans and evaluates `text`. Returns whether the query succeeded.
+pub(crate) fn check_query(engine: &Engine, source: &Memory, text: &str, times: Times) -> bool {
     let Ok(expr) = parse(text, ParserOptions::ALL) else {
         return false;
     };

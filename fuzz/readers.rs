@@ -1,5 +1,6 @@
-//! What the fuzz targets of `storage` do with bytes: read them to the end, whatever they are. Nothing may panic or take memory that the
-//! bytes do not account for. `storage/tests/suite/any_bytes.rs` runs the same with mutated real files.
+//! The bodies of the `storage` fuzz targets: each reads arbitrary bytes to the end. A reader must not panic or allocate
+//! memory out of proportion to its input. `storage/tests/suite/any_bytes.rs` runs the same functions on mutated real
+//! files.
 #![allow(dead_code, reason = "each fuzz target uses one of them")]
 
 use futures::executor::block_on;
@@ -18,18 +19,19 @@ use storage::{
     prometheus::read_head,
 };
 
-/// The first byte is the encoding.
+/// Decodes a chunk. The first byte selects the encoding.
 pub(crate) fn chunk(bytes: &[u8]) {
     let Some((&encoding, data)) = bytes.split_first() else {
         return;
     };
     let mut samples = SampleBuffer::default();
     let _ = chunk::decode(encoding % 8, data, TimeRange::ALL, &mut samples);
-    // A sample of an equal histogram takes a few bits, so many of them come out of few bytes; the count is a number of 16 bits.
+    // A repeated histogram takes only a few bits, so a small input can yield many samples. The 16-bit sample count
+    // bounds them.
     assert!(samples.len() <= 1 << 16, "more samples than a chunk can announce");
 }
 
-/// An index file: opened, walked, searched.
+/// Opens an index file, scans its series and lists its labels.
 pub(crate) fn index(bytes: &[u8]) {
     let Ok(index) = Index::open(Mapped::new(bytes.to_vec())) else {
         return;
@@ -45,7 +47,7 @@ pub(crate) fn index(bytes: &[u8]) {
     let _ = index.label_values("path").count();
 }
 
-/// The description and the deletions of a block.
+/// Parses the input as a block's `meta.json` and as its tombstones, and checks that both round-trip.
 pub(crate) fn block_files(bytes: &[u8]) {
     if let Ok(meta) = BlockMeta::from_json(bytes) {
         assert!(BlockMeta::from_json(&meta.to_json()).is_ok(), "it can be read again");
@@ -55,7 +57,7 @@ pub(crate) fn block_files(bytes: &[u8]) {
     }
 }
 
-/// A segment of Prometheus's log, uncompressed.
+/// Reads the input as an uncompressed Prometheus WAL segment.
 pub(crate) fn prometheus_wal(bytes: &[u8]) {
     let fs = MemoryFs::new();
     let dir = Path::new("/data/wal");
@@ -68,7 +70,7 @@ pub(crate) fn prometheus_wal(bytes: &[u8]) {
     }
 }
 
-/// A whole block of which one file was changed: read as far as it goes.
+/// Reads a block with one mutated file until the end or the first error.
 pub(crate) fn block(fs: &MemoryFs, dir: &Path) {
     let Ok(block) = Block::open(fs, dir) else { return };
     let Ok(mut set) = block_on(block.select(SelectRequest::new(Vec::new(), TimeRange::ALL))) else {

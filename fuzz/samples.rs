@@ -1,4 +1,4 @@
-//! A batch with something of every kind, for seeds.
+//! A write batch with every kind of data, for building seeds.
 
 use model::{
     histogram::{Histogram, Span},
@@ -13,7 +13,7 @@ pub(crate) fn labels() -> Labels {
     Labels::new([("__name__", "metric"), ("job", "fuzz")]).unwrap()
 }
 
-/// One series with floats, histograms, a late sample of each, an exemplar and metadata.
+/// Returns one series with floats, histograms, an out-of-order sample of each, an exemplar and metadata.
 pub(crate) fn batch(now: Timestamp) -> WriteBatch {
     let mut batch = WriteBatch::default();
     for (at, value) in [(now, 4.0), (now + 15_000, 9.0), (now - 60_000, 2.0)] {

@@ -1,4 +1,4 @@
-//! The messages of read sessions, decoded as far as the querier and the serving process decode them.
+//! Fuzzes the messages of read sessions, decoding them as far as the querier and the serving process do.
 
 use crate::{packed, samples};
 use bytes::Bytes;
@@ -92,7 +92,7 @@ impl Select for Peer<'_> {
     }
 }
 
-/// Evaluates `text` over a partial result. Returns the task of its aggregation.
+/// Evaluates `text` over a partial result. Returns the task that the engine built for its aggregation.
 fn evaluate(text: &str, partial: &[u8]) -> Vec<u8> {
     let query = Query {
         text: text.to_owned(),
@@ -169,7 +169,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// The first byte selects the message, and for fetched series the query.
+/// Decodes one message. The first byte selects its type and, for fetched series, the query.
 pub(crate) fn read(bytes: &[u8]) -> Option<()> {
     let (kind, message) = bytes.split_first()?;
     let message = Bytes::copy_from_slice(message);

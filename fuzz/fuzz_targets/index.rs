@@ -1,4 +1,5 @@
-//! An index file, as it is and with its checksums corrected. Without that, no mutation would reach the parsers.
+//! Fuzzes the index reader with the raw input, and again with its checksums corrected so that mutations reach the
+//! parsers.
 #![no_main]
 #[path = "../readers.rs"]
 mod readers;
@@ -47,13 +48,13 @@ fn seal(bytes: &mut [u8], start: usize, len: usize) -> Option<usize> {
     Some(start + len + 4)
 }
 
-/// [`seal`] for a section, which starts with its length.
+/// Like [`seal`], for a section that starts with its length.
 fn seal_section(bytes: &mut [u8], at: usize) -> Option<usize> {
     let len = u32::from_be_bytes(*bytes.get(at..)?.first_chunk()?);
     seal(bytes, at + 4, len as usize)
 }
 
-/// Corrects the checksums of all parts that the table of contents leads to.
+/// Returns a copy with correct checksums in all sections that the table of contents refers to.
 fn sealed(bytes: &[u8]) -> Option<Vec<u8>> {
     let toc = bytes.len().checked_sub(TOC_BYTES)?;
     let offset = |entry: usize| u64::from_be_bytes(*bytes[toc + entry * 8..].first_chunk().unwrap()) as usize;

@@ -62,7 +62,7 @@ fn seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// The ingester indexes the columns by these ends without checking them.
+/// Checks that each series' end offsets are ordered and in bounds, because the ingester indexes with them unchecked.
 fn check(batch: &WriteBatch) {
     let ends = batch
         .series

@@ -1,4 +1,5 @@
-//! The repair of HTTP request lines must not depend on how the bytes arrive. The first byte is the size of the reads.
+//! Checks that the repair of HTTP request lines does not depend on how the stream is split into reads. The first byte
+//! sets the read size.
 #![no_main]
 #[allow(dead_code, reason = "the server uses more of it")]
 #[path = "../../deploy/node/src/server"]

@@ -9,7 +9,7 @@ const LIMIT: usize = 1 << 20;
 
 fn decompress(bytes: &[u8]) {
     let mut decompressor = Decompressor::default();
-    // The buffer is reused, so what an earlier body left in it must not show.
+    // The buffer is reused, so fill it first to check that an earlier body does not leak into the output.
     decompressor
         .decompress(Encoding::Snappy, &snappy(&[0xaa; 512]), LIMIT)
         .unwrap();

@@ -1,4 +1,4 @@
-//! Any text is refused as a template, or expands within the limits.
+//! Checks that any text is either rejected as a template or expands within the limits.
 #![no_main]
 #[path = "../seeds.rs"]
 mod seeds;
@@ -15,7 +15,7 @@ use rules::{
 };
 use std::sync::Arc;
 
-/// Answers every query with one sample, and stores nothing.
+/// A backend that returns one sample for every query and discards writes.
 struct Backend;
 
 impl Source for Backend {

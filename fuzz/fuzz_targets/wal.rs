@@ -1,7 +1,8 @@
-//! Replays a WAL segment or head checkpoint whose checksums match whatever its records hold. The ingester must start,
-//! respond to reads, accept samples and cut.
+//! Replays a WAL segment or head checkpoint with arbitrary records and valid checksums. The ingester must start, serve
+//! reads, accept samples and cut a block.
 //!
-//! The input is a list of records: kind, length as two bytes, payload. Kinds from 32 on make it a checkpoint.
+//! The input is a list of records: a kind byte, a two-byte length and the payload. Any kind from 32 up makes the file a
+//! checkpoint.
 #![no_main]
 #![allow(dead_code, unused_imports, reason = "the ingester uses more of its modules")]
 #[path = "../../ingest/src/codec.rs"]
@@ -57,7 +58,7 @@ fn run<T>(work: impl Future<Output = T>) -> T {
     runtime.enable_time().start_paused(true).build().unwrap().block_on(work)
 }
 
-/// The records of the files of one kind, in the form of the input.
+/// Returns the records of all files of `kind`, in the format of the fuzz input.
 fn input_of(fs: &MemoryFs, kind: FileKind) -> Vec<u8> {
     let mut input = Vec::new();
     for entry in fs

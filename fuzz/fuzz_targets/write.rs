@@ -1,4 +1,5 @@
-//! A body of any write protocol through the receiver. The first byte selects the protocol and the OTLP options.
+//! Sends a request body in any write protocol through the receiver. The first byte selects the protocol and the OTLP
+//! options.
 #![no_main]
 #[path = "../../receiver/tests/common/mod.rs"]
 mod common;
@@ -98,11 +99,11 @@ fn write(bytes: &[u8]) {
     let request = request(content_type, "identity", body.to_vec());
     // The second time, series come from the cache. A retry must neither add anything nor change the kind of response.
     let [cold, warm] = [(); 2].map(|()| {
-        let answer = block_on(stand.receiver.ingest(protocol, &request)).answer;
-        assert_ne!(answer.status, 503, "{}", answer.body);
-        let is_refused = !answer.status.is_success() && !answer.is_partial;
+        let response = block_on(stand.receiver.ingest(protocol, &request)).answer;
+        assert_ne!(response.status, 503, "{}", response.body);
+        let is_rejected = !response.status.is_success() && !response.is_partial;
         (
-            is_refused,
+            is_rejected,
             stand.taker.sample_count(),
             stand.taker.all_labels(&Tenant::default()),
         )

@@ -1,7 +1,7 @@
-//! What an evaluation has to say about its result besides the result: warnings (it may be wrong) and infos (it may be worth
-//! knowing). Operators and functions add notes; the engine turns them into texts when it is done.
+//! Annotations on a query result: warnings (the result may be wrong) and infos (hints). Operators and functions add
+//! notes, and the engine renders them as text after evaluation.
 //!
-//! The same note from many series and steps is kept once.
+//! A note raised by many series and steps is stored once.
 
 mod note;
 
@@ -13,16 +13,16 @@ use model::time::Moment;
 use model::{histogram::text::Shortest, time::Timestamp};
 use std::{collections::BTreeMap, fmt};
 
-/// Where classic buckets had to be made monotonic: merged over all steps and series of a metric.
+/// A summary of the corrections that made classic buckets monotonic, merged over all steps and series of a metric.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Repair {
     /// First and last evaluation time.
     pub(crate) times: (Timestamp, Timestamp),
-    /// Lowest and highest upper bound of a bucket that was changed.
+    /// Lowest and highest upper bound of the corrected buckets.
     pub(crate) bounds: (f64, f64),
-    /// Greatest change.
+    /// Largest correction of a bucket count.
     pub(crate) difference: f64,
-    /// How many quantiles were affected.
+    /// Number of quantiles affected.
     pub(crate) count: usize,
 }
 
@@ -35,17 +35,17 @@ impl Repair {
     }
 }
 
-/// The distinct notes of an evaluation, in the order in which they first came up.
+/// The distinct notes of an evaluation, in order of first occurrence.
 #[derive(Debug, Default)]
 pub(crate) struct Annotations {
-    /// Place of each note in `entries`.
-    places: HashMap<Note<'static>, usize, foldhash::fast::RandomState>,
+    /// Index of each note in `entries`.
+    indexes: HashMap<Note<'static>, usize, foldhash::fast::RandomState>,
     entries: Vec<Entry>,
-    /// Notes of other processes.
+    /// Notes received from other processes.
     rendered: Vec<RenderedNote>,
 }
 
-/// A note as it travels between processes.
+/// A note in the form that is sent between processes.
 #[derive(Debug)]
 pub(crate) struct RenderedNote {
     pub(crate) text: String,
@@ -55,7 +55,7 @@ pub(crate) struct RenderedNote {
 
 #[derive(Debug, Clone, Copy)]
 struct Entry {
-    /// The part of the query that it is about; of several, the last.
+    /// The part of the query that the note refers to; the last one, if it was raised several times.
     span: Span,
     repair: Option<Repair>,
     occurrences: usize,
@@ -67,12 +67,12 @@ impl Annotations {
         self.insert(note, span, None, 1);
     }
 
-    /// Adds the note that classic buckets of `metric` had to be made monotonic.
+    /// Adds a note that the classic buckets of `metric` had to be made monotonic.
     pub(crate) fn add_repair(&mut self, metric: &str, span: Span, repair: Repair) {
         self.insert(Note::ForcedMonotonicity(metric.into()), span, Some(repair), 1);
     }
 
-    /// Adds all notes of `other` behind those that are already here.
+    /// Appends all notes of `other`, merging duplicates.
     pub(crate) fn merge(&mut self, mut other: Annotations) {
         self.rendered.append(&mut other.rendered);
         for (note, entry) in other.in_order() {
@@ -80,17 +80,18 @@ impl Annotations {
         }
     }
 
-    /// Adds a note of another process.
+    /// Adds a note received from another process.
     pub(crate) fn add_rendered(&mut self, note: RenderedNote) {
         self.rendered.push(note);
     }
 
-    /// The notes for another process; `None` if one has counts that would have to be added up.
+    /// Renders the notes for sending to another process. Returns `None` if a note has an occurrence count, which the
+    /// rendered form cannot carry.
     pub(crate) fn into_rendered(self) -> Option<Vec<(RenderedNote, Option<Repair>)>> {
         let render = |(note, entry): (Note<'_>, Entry)| {
             let text = match (&note, entry.repair) {
                 (Note::StartOverlap(_), _) => return None,
-                // The other process makes the note again, and adds up its repairs.
+                // Send only the metric name: the receiver rebuilds the note and merges the repairs.
                 (Note::ForcedMonotonicity(metric), Some(_)) => metric.to_string(),
                 _ => note.to_string(),
             };
@@ -101,10 +102,10 @@ impl Annotations {
     }
 
     fn insert(&mut self, note: Note<'_>, span: Span, repair: Option<Repair>, occurrences: usize) {
-        // Shared, the map of notes that live for ever can be asked for one that does not.
-        let places: &HashMap<Note<'_>, usize, _> = &self.places;
-        let Some(&place) = places.get(&note) else {
-            self.places.insert(note.into_owned(), self.entries.len());
+        // A shared reference is covariant, so the map with `'static` keys can be searched for a borrowed note.
+        let indexes: &HashMap<Note<'_>, usize, _> = &self.indexes;
+        let Some(&index) = indexes.get(&note) else {
+            self.indexes.insert(note.into_owned(), self.entries.len());
             self.entries.push(Entry {
                 span,
                 repair,
@@ -112,7 +113,7 @@ impl Annotations {
             });
             return;
         };
-        let entry = &mut self.entries[place];
+        let entry = &mut self.entries[index];
         entry.span = span;
         entry.occurrences += occurrences;
         match (&mut entry.repair, repair) {
@@ -123,12 +124,12 @@ impl Annotations {
     }
 
     fn in_order(self) -> impl Iterator<Item = (Note<'static>, Entry)> {
-        let mut notes: Vec<_> = self.places.into_iter().collect();
-        notes.sort_unstable_by_key(|(_, place)| *place);
-        notes.into_iter().map(move |(note, place)| (note, self.entries[place]))
+        let mut notes: Vec<_> = self.indexes.into_iter().collect();
+        notes.sort_unstable_by_key(|(_, index)| *index);
+        notes.into_iter().map(move |(note, index)| (note, self.entries[index]))
     }
 
-    /// The texts of warnings and of infos, each with line and column in `query`.
+    /// Returns the texts of the warnings and of the infos, each ending with its line and column in `query`.
     pub(crate) fn into_texts(mut self, query: &str) -> (Vec<String>, Vec<String>) {
         let (mut warnings, mut infos) = (Vec::new(), Vec::new());
         let rendered = std::mem::take(&mut self.rendered).into_iter();
@@ -177,7 +178,7 @@ impl fmt::Display for Repair {
     }
 }
 
-/// A float rounded to two digits, as `%.2g` of C prints it.
+/// Displays a float with two significant digits, like C's `%.2g`.
 struct TwoDigits(f64);
 
 impl fmt::Display for TwoDigits {
@@ -203,7 +204,7 @@ mod tests {
     use crate::ast::AggregateOp;
 
     #[test]
-    fn a_note_is_kept_once_and_says_where() {
+    fn notes_are_deduplicated_and_include_their_position() {
         let query = "sum(a)\n + rate(b[5m])";
         let mut notes = Annotations::default();
         notes.add(Note::NotCounterHistogram("b".into()), Span::new(15, 20));
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn repairs_of_a_metric_are_told_together() {
+    fn monotonicity_repairs_of_one_metric_are_merged() {
         let mut notes = Annotations::default();
         let repair = Repair {
             times: (1000, 1000),

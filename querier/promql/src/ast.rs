@@ -1,7 +1,7 @@
-//! The syntax tree of PromQL. [`crate::parse`] makes it, the planner and the printer read it.
+//! The PromQL syntax tree, built by [`crate::parse`] and read by the planner and the printer.
 //!
-//! Every node knows which bytes of the query it came from, because annotations and errors name line and column. The
-//! parser vouches that a tree is well typed and no higher than [`DEPTH_MAX`], so recursion over it is safe.
+//! Every node records its byte range in the query, because annotations and errors report line and column. The parser
+//! guarantees that a tree is well typed and no deeper than [`DEPTH_MAX`], so recursing over it is safe.
 
 mod duration;
 mod function;
@@ -18,21 +18,21 @@ use model::matcher::Matcher;
 use model::time::Timestamp;
 use std::fmt;
 
-/// Greatest height of a tree. A chain such as `a or b or c` is as high as it is long. Every walk recurses once or
-/// twice per level, and worker threads have stacks of 2 MiB.
+/// Maximum depth of a syntax tree. A chain such as `a or b or c` adds one level per operator. Each traversal recurses
+/// once or twice per level and must fit the 2 MiB stack of a worker thread.
 pub const DEPTH_MAX: usize = 512;
 
-/// A run of bytes of the query text, `start..end`.
+/// A byte range of the query text, `start..end`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Span {
-    /// First byte.
+    /// Offset of the first byte.
     pub start: u32,
-    /// Byte behind the last one.
+    /// Offset just past the last byte.
     pub end: u32,
 }
 
 impl Span {
-    /// The bytes from `start` up to `end`.
+    /// Returns the span `start..end`.
     pub const fn new(start: usize, end: usize) -> Self {
         Self {
             start: start as u32,
@@ -40,7 +40,7 @@ impl Span {
         }
     }
 
-    /// The smallest span that holds both.
+    /// Returns the smallest span that covers both spans.
     pub fn to(self, other: Span) -> Span {
         Span {
             start: self.start.min(other.start),
@@ -48,7 +48,7 @@ impl Span {
         }
     }
 
-    /// Line and column of the start inside `text`, both from 1, counted in bytes as Prometheus does.
+    /// Returns the 1-based line and column of the span's start in `text`. Columns count bytes, as in Prometheus.
     pub fn line_col(self, text: &str) -> (usize, usize) {
         let before = &text.as_bytes()[..(self.start as usize).min(text.len())];
         let line = before.iter().filter(|&&b| b == b'\n').count() + 1;
@@ -59,7 +59,7 @@ impl Span {
         (line, before.len() - line_start + 1)
     }
 
-    /// The start as errors and annotations name it: `line:col`.
+    /// Formats the span's start as `line:col`, for errors and annotations.
     pub fn position(self, text: &str) -> String {
         if text.is_empty() {
             return "unknown position".to_owned();
@@ -69,7 +69,7 @@ impl Span {
     }
 }
 
-/// What an expression evaluates to.
+/// The type of an expression's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ValueType {
     /// One number per step.
@@ -83,7 +83,7 @@ pub enum ValueType {
 }
 
 impl ValueType {
-    /// The name that the API uses as `resultType`.
+    /// Returns the name that the API uses as `resultType`.
     pub const fn as_str(self) -> &'static str {
         match self {
             ValueType::Scalar => "scalar",
@@ -94,7 +94,7 @@ impl ValueType {
     }
 }
 
-/// The name that error texts use.
+/// Writes the name used in error messages.
 impl fmt::Display for ValueType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -136,26 +136,26 @@ pub enum Expr {
 pub struct Aggregate {
     /// From the operator to the last parenthesis or modifier.
     pub span: Span,
-    /// Which aggregation.
+    /// The aggregation operator.
     pub op: AggregateOp,
     /// The vector that is aggregated.
     pub expr: Expr,
     /// The parameter, for the operators that take one ([`AggregateOp::takes_param`]).
     pub param: Option<Expr>,
-    /// Labels of the groups, as written.
+    /// The labels of the `by` or `without` clause, as written.
     pub grouping: Vec<String>,
-    /// Whether groups are formed by all labels except `grouping` (else by those alone).
+    /// Whether `grouping` comes from `without` rather than `by`.
     pub without: bool,
 }
 
-/// An operator between two expressions.
+/// A binary operation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Binary {
     /// From the start of `left` to the end of `right`.
     pub span: Span,
-    /// Which operator.
+    /// The operator.
     pub op: BinaryOp,
-    /// Where the operator itself stands.
+    /// Position of the operator token.
     pub op_span: Span,
     /// Left operand.
     pub left: Expr,
@@ -167,38 +167,38 @@ pub struct Binary {
     pub matching: Option<Matching>,
 }
 
-/// A call of a function.
+/// A function call.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Call {
     /// From the name to the closing parenthesis.
     pub span: Span,
-    /// Which function.
+    /// The function called.
     pub function: Function,
-    /// Its arguments, of the types that [`Function::signature`] asks for.
+    /// The arguments, whose types match [`Function::signature`].
     pub args: Vec<Expr>,
 }
 
-/// A selector of instant values.
+/// An instant vector selector.
 #[derive(Debug, Clone, PartialEq)]
 pub struct VectorSelector {
     /// From the name or brace to the last modifier.
     pub span: Span,
-    /// The name, when it stands before the braces; the last matcher then repeats it.
+    /// The metric name, if written before the braces. The last matcher then repeats it.
     pub name: Option<String>,
-    /// All conditions, the metric name included.
+    /// All label matchers, including the one for the metric name.
     pub matchers: Vec<Matcher>,
-    /// `offset` and `@`; those of a range selector are kept here as well.
+    /// The `offset` and `@` modifiers, including those of an enclosing range selector.
     pub shift: Shift,
-    /// `anchored` or `smoothed`; those of a range selector are kept here as well.
+    /// The `anchored` or `smoothed` modifier, including that of an enclosing range selector.
     pub extension: Option<Extension>,
 }
 
-/// When a selector or subquery looks, if not at the time of evaluation.
+/// The `offset` and `@` modifiers, which shift the evaluation time of a selector or subquery.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Shift {
-    /// How far back.
+    /// The `offset` modifier: how far back to shift.
     pub offset: Option<DurationExpr>,
-    /// A fixed time.
+    /// The `@` modifier: a fixed evaluation time.
     pub at: Option<At>,
 }
 
@@ -216,14 +216,14 @@ pub enum At {
 /// How a selector treats the edges of its window (experimental).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Extension {
-    /// The edge takes the last value before it.
+    /// The value at an edge is that of the last sample before it.
     Anchored,
-    /// The edge takes a value between its neighbours.
+    /// The value at an edge is interpolated between the samples on either side.
     Smoothed,
 }
 
 impl Extension {
-    /// The modifier as written.
+    /// Returns the modifier's keyword.
     pub const fn as_str(self) -> &'static str {
         match self {
             Extension::Anchored => "anchored",
@@ -232,44 +232,44 @@ impl Extension {
     }
 }
 
-/// A selector of windows of samples.
+/// A range vector selector.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MatrixSelector {
     /// From the selector to the last modifier.
     pub span: Span,
-    /// Which series, and when; it holds the modifiers written behind the brackets.
+    /// The inner selector, which also holds the modifiers written after the brackets.
     pub selector: VectorSelector,
     /// Width of the window.
     pub range: DurationExpr,
 }
 
-/// An expression evaluated over a window.
+/// A subquery: an expression evaluated at regular steps over a window.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Subquery {
     /// From the expression to the last modifier.
     pub span: Span,
-    /// What is evaluated.
+    /// The inner expression.
     pub expr: Expr,
     /// Width of the window.
     pub range: DurationExpr,
-    /// Distance of the evaluations; the global evaluation interval when absent.
+    /// The resolution; defaults to the global evaluation interval.
     pub step: Option<DurationExpr>,
     /// `offset` and `@`.
     pub shift: Shift,
 }
 
-/// A number.
+/// A number literal.
 #[derive(Debug, Clone, Copy)]
 pub struct Number {
-    /// Where it stands, a sign that belongs to it included.
+    /// Position of the literal, including its sign.
     pub span: Span,
-    /// Its value; of a duration, in seconds.
+    /// The value; in seconds for a duration.
     pub value: f64,
     /// Whether it was written as a duration, such as `5m`.
     pub duration: bool,
 }
 
-/// Bits count, so that a tree with NaN equals itself.
+/// Compares values bitwise, so that a tree with NaN equals itself.
 impl PartialEq for Number {
     fn eq(&self, other: &Self) -> bool {
         self.span == other.span && self.value.to_bits() == other.value.to_bits() && self.duration == other.duration
@@ -279,25 +279,25 @@ impl PartialEq for Number {
 /// An expression in parentheses.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Paren {
-    /// With both parentheses.
+    /// Position, including both parentheses.
     pub span: Span,
-    /// What is inside.
+    /// The inner expression.
     pub expr: Expr,
 }
 
-/// A string.
+/// A string literal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StringLiteral {
-    /// With both quotes.
+    /// Position, including both quotes.
     pub span: Span,
-    /// The text, escapes resolved; bytes that are not UTF-8 are replaced.
+    /// The unescaped text, with invalid UTF-8 replaced by U+FFFD.
     pub value: String,
-    /// The exact bytes when they are not UTF-8.
+    /// The exact bytes, if they are not valid UTF-8.
     pub bytes: Option<Vec<u8>>,
 }
 
 impl StringLiteral {
-    /// The text in quotes with Go's escapes.
+    /// Returns the text in double quotes with Go's escapes.
     pub fn quoted(&self) -> String {
         match &self.bytes {
             Some(bytes) => quote_bytes(bytes),
@@ -306,7 +306,7 @@ impl StringLiteral {
     }
 }
 
-/// A sign before an expression.
+/// A unary plus or minus.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Unary {
     /// From the sign to the end of the expression.
@@ -317,7 +317,7 @@ pub struct Unary {
     pub expr: Expr,
 }
 
-/// Which parts of the language that Prometheus keeps behind feature flags are on.
+/// Switches for the language features that Prometheus has behind feature flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ParserOptions {
     /// Experimental functions and aggregations.
@@ -331,7 +331,7 @@ pub struct ParserOptions {
 }
 
 impl ParserOptions {
-    /// Everything on, as Prometheus's test scripts want it.
+    /// All features enabled, as Prometheus's test scripts require.
     pub const ALL: Self = Self {
         experimental_functions: true,
         duration_expressions: true,
@@ -352,7 +352,7 @@ impl Default for ParserOptions {
 }
 
 impl Expr {
-    /// Where the expression stands in the query.
+    /// Returns the position of the expression in the query.
     pub fn span(&self) -> Span {
         match self {
             Expr::Aggregate(node) => node.span,
@@ -368,7 +368,7 @@ impl Expr {
         }
     }
 
-    /// What the expression evaluates to.
+    /// Returns the type of the expression's value.
     pub fn value_type(&self) -> ValueType {
         match self {
             Expr::Aggregate(_) | Expr::Vector(_) => ValueType::Vector,
@@ -385,7 +385,7 @@ impl Expr {
         }
     }
 
-    /// The expression inside any parentheses around it.
+    /// Returns the expression without its enclosing parentheses.
     pub fn unwrap_parens(&self) -> &Expr {
         let mut expr = self;
         while let Expr::Paren(paren) = expr {

@@ -1,7 +1,8 @@
-//! The engine: from a query's text to its value.
+//! The query engine, which turns query text into a result.
 //!
-//! Three steps, so that callers decide where each runs: [`Engine::prepare`] makes a plan of a [`Query`], [`Prepared::load`] does all
-//! input and output, [`Loaded::evaluate`] computes, which takes processor time only and belongs on a thread that may be busy.
+//! A query runs in three phases, and the caller decides where each runs: [`Engine::prepare`] plans a [`Query`],
+//! [`Prepared::load`] does all I/O, and [`Loaded::evaluate`] computes the result. Evaluation is CPU-bound and belongs
+//! on a thread that may block.
 
 mod task;
 mod load;
@@ -35,7 +36,7 @@ pub struct Engine {
     options: EngineOptions,
 }
 
-/// A query with its plan.
+/// A parsed and planned query.
 #[derive(Debug)]
 pub struct Prepared {
     plan: Plan,
@@ -43,38 +44,38 @@ pub struct Prepared {
     instant: bool,
     stats_by_step: bool,
     samples_max: usize,
-    /// The end that was asked for.
+    /// The requested end time.
     end: Timestamp,
     options: EngineOptions,
     pools: Vec<Arc<Pool>>,
     settings: Settings,
 }
 
-/// A query with all that must be read for it.
+/// A query whose series have been selected, ready for evaluation.
 pub struct Loaded {
     prepared: Arc<Prepared>,
     budget: Arc<Budget>,
     selected: Vec<Selected>,
-    /// Aggregations that have begun, by the index of their selection.
+    /// Partial aggregations started during loading, indexed by selection.
     partials: Vec<Option<Partial>>,
-    /// What the selected series take of the budget.
+    /// The memory charged for the selected series.
     charge: Charge,
-    /// What makes the selections incomplete.
+    /// Warnings from the sources that a selection may be incomplete.
     warnings: Vec<String>,
 }
 
 impl Engine {
-    /// An engine with these options.
+    /// Creates an engine.
     pub fn new(options: EngineOptions) -> Self {
         Self { options }
     }
 
-    /// How the engine was set up.
+    /// Returns the engine's options.
     pub fn options(&self) -> &EngineOptions {
         &self.options
     }
 
-    /// Reads an expression as this engine understands the language.
+    /// Parses an expression with the language features enabled for this engine.
     pub fn parse(&self, text: &str) -> Result<Expr, QueryError> {
         parse(text, self.options.parser_options()).map_err(|error| match error.temporary {
             true => QueryError::PoolExhausted(error.message),
@@ -131,14 +132,14 @@ impl Engine {
 }
 
 impl Prepared {
-    /// Counts what the query holds in `pool` as well.
+    /// Also charges the query's memory to `pool`.
     pub fn within(mut self, pool: Arc<Pool>) -> Self {
         self.pools.push(pool);
         self
     }
 
-    /// The longest time span in milliseconds that the query or one of its selectors covers, without the engine's
-    /// default lookback.
+    /// Returns the longest time span, in milliseconds, that the query or one of its selectors covers, excluding the
+    /// engine's default lookback.
     pub fn span_ms(&self) -> i64 {
         let spans = self.plan.selections.iter().map(|selection| {
             let lookback = if selection.hints.range_ms == 0 {
@@ -155,13 +156,13 @@ impl Prepared {
         spans.fold(self.end.saturating_sub(self.plan.grid.start), i64::max)
     }
 
-    /// [`Self::load_on`] a runner that computes on the calling thread.
+    /// Like [`Self::load_on`], but aggregates on the calling thread.
     pub async fn load(self, source: &dyn Select) -> Result<Loaded, QueryError> {
         let runner = Runner::new(Cancel::never(), |work| Box::pin(async { work() }));
         self.load_on(source, &runner).await
     }
 
-    /// Selects all series that the query needs, all selections at once. Large aggregations begin meanwhile, on `runner`.
+    /// Loads all selections of the query concurrently. Large aggregations start on `runner` while their series arrive.
     pub async fn load_on(self, source: &dyn Select, runner: &Runner) -> Result<Loaded, QueryError> {
         let budget = Budget::new(self.samples_max, self.options.bytes_max, self.pools.clone());
         let prepared = Arc::new(self);
@@ -175,9 +176,11 @@ impl Prepared {
         };
         let loaders = prepared.reductions().into_iter().enumerate().map(loader);
         let loads: Vec<_> = loaders.map(Loader::load).collect();
-        let parts = try_join_all(loads).await.map_err(|error| budget.reason(error))?;
+        let parts = try_join_all(loads)
+            .await
+            .map_err(|error| budget.underlying_error(error))?;
         let (mut selected, mut partials) = (Vec::new(), Vec::new());
-        let (mut warnings, mut charge) = (Vec::new(), budget.nothing());
+        let (mut warnings, mut charge) = (Vec::new(), budget.empty_charge());
         for part in parts {
             selected.push(part.selected);
             partials.push(part.partial);
@@ -196,35 +199,36 @@ impl Prepared {
         })
     }
 
-    /// The reductions by the index of their selection. There are none with per-step statistics, which they do not keep.
+    /// Returns each selection's reduction, if any. Reductions keep no per-step statistics, so requesting those disables
+    /// them.
     fn reductions(&self) -> Vec<Option<Reduction<'_>>> {
         let all = self.plan.reductions(self.settings.delayed_name_removal).into_iter();
         all.map(|found| found.filter(|_| !self.stats_by_step)).collect()
     }
 }
 
-/// A computation that may keep its thread busy.
+/// A CPU-bound task that may block its thread.
 pub type Work = Box<dyn FnOnce() + Send>;
 
-/// Where a query computes while it loads, and what stops it.
+/// The executor for CPU-bound work during loading, and the query's cancellation signal.
 pub struct Runner {
     cancel: Cancel,
     blocking: Box<dyn Fn(Work) -> BoxFuture<'static, ()> + Send + Sync>,
 }
 
 impl Runner {
-    /// `blocking` runs its work, and its future ends when the work has.
+    /// Creates a runner. `blocking` runs a task and returns a future that completes when the task has finished.
     pub fn new(cancel: Cancel, blocking: impl Fn(Work) -> BoxFuture<'static, ()> + Send + Sync + 'static) -> Self {
         let blocking = Box::new(blocking);
         Self { cancel, blocking }
     }
 }
 
-/// A query of more steps is not told what each of them cost.
+/// Per-step statistics are omitted for queries with more steps than this.
 const STEPS_COUNTED_MAX: usize = 100_000;
 
 impl Loaded {
-    /// Computes the value of the query.
+    /// Evaluates the query.
     pub fn evaluate(self, cancel: &Cancel) -> Result<QueryResult, QueryError> {
         let Prepared {
             ref plan,

@@ -1,11 +1,11 @@
-//! How Go writes strings, floats and durations. Query texts, error texts and annotations of Prometheus are made of these
-//! forms, so printer, parser and engine share them.
+//! Go-style formatting of strings, floats and durations. Prometheus uses these forms in printed queries, errors and
+//! annotations, so the printer, parser and engine share them.
 
 pub mod number;
 
 use std::fmt::Write;
 
-/// A text in double quotes with Go's escapes.
+/// Returns `text` in double quotes with Go's escapes.
 pub fn quote(text: &str) -> String {
     let mut quoted = String::with_capacity(text.len() + 2);
     quoted.push('"');
@@ -16,7 +16,7 @@ pub fn quote(text: &str) -> String {
     quoted
 }
 
-/// The same for bytes; those that are not UTF-8 become `\xNN`.
+/// Like [`quote`], but for bytes. Invalid UTF-8 is escaped as `\xNN`.
 pub fn quote_bytes(bytes: &[u8]) -> String {
     let mut quoted = String::with_capacity(bytes.len() + 2);
     quoted.push('"');
@@ -32,7 +32,7 @@ pub fn quote_bytes(bytes: &[u8]) -> String {
     quoted
 }
 
-/// A character in single quotes with Go's escapes.
+/// Returns `c` in single quotes with Go's escapes.
 pub fn quote_char(c: char) -> String {
     let mut quoted = String::from('\'');
     push_escaped(&mut quoted, c, '\'');
@@ -40,10 +40,10 @@ pub fn quote_char(c: char) -> String {
     quoted
 }
 
-fn push_escaped(quoted: &mut String, c: char, around: char) {
+fn push_escaped(quoted: &mut String, c: char, delimiter: char) {
     match c {
         '\\' => quoted.push_str("\\\\"),
-        _ if c == around => {
+        _ if c == delimiter => {
             quoted.push('\\');
             quoted.push(c);
         }
@@ -61,32 +61,34 @@ fn push_escaped(quoted: &mut String, c: char, around: char) {
     }
 }
 
-/// Close to Go's `unicode.IsPrint`: letters, marks, numbers, punctuation, symbols, and the ASCII space.
+/// Approximates Go's `unicode.IsPrint`: letters, marks, numbers, punctuation, symbols and the ASCII space.
 pub(crate) fn is_printable(c: char) -> bool {
     if c.is_ascii() {
         return !c.is_ascii_control();
     }
-    // `escape_debug` escapes what cannot be printed; a letter in front keeps combining marks as they are.
+    // `escape_debug` escapes unprintable characters. The leading letter stops it from escaping combining marks.
     !c.is_whitespace() && String::from_iter(['a', c]).escape_debug().count() == 2
 }
 
-/// A float as Go's `%v` and `%g` write it: the fewest digits that read back, with an exponent below 1e-4 and from 1e6 on.
+/// Formats a float like Go's `%v` and `%g`: the shortest digits that round-trip, with an exponent below 1e-4 and from
+/// 1e6 up.
 pub fn float_g(value: f64) -> String {
-    written(value, number::write_general)
+    format_with(value, number::write_general)
 }
 
-/// A float in fixed notation with the fewest digits that read back, as Go's `FormatFloat(value, 'f', -1, 64)`.
+/// Formats a float in fixed notation with the shortest digits that round-trip, like Go's `FormatFloat(value, 'f', -1,
+/// 64)`.
 pub fn float_f(value: f64) -> String {
-    written(value, number::write_fixed)
+    format_with(value, number::write_fixed)
 }
 
-fn written(value: f64, write: fn(&mut Vec<u8>, f64)) -> String {
+fn format_with(value: f64, write: fn(&mut Vec<u8>, f64)) -> String {
     let mut out = Vec::new();
     write(&mut out, value);
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// A duration as Prometheus writes it: `1h30m`, `90d`, `-5m`; years and weeks only when nothing is left over.
+/// Formats a duration like Prometheus: `1h30m`, `90d`, `-5m`. Years and weeks are used only if they leave no remainder.
 pub fn duration(milliseconds: i64) -> String {
     if milliseconds == 0 {
         return "0s".to_owned();

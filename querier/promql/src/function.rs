@@ -1,6 +1,7 @@
-//! What the functions of the language compute, apart from how series are read and put together.
+//! The computations behind PromQL functions, independent of how series are read and combined.
 //!
-//! A kernel sees one window of samples, one number or one label set; `operator` walks it over steps and series.
+//! Each kernel takes one window of samples, one number or one label set. The `operator` module applies it across steps
+//! and series.
 
 pub(crate) mod window;
 pub(crate) mod math;

@@ -1,9 +1,9 @@
-//! The lexer: from the text of a query to tokens.
+//! The lexer, which splits query text into tokens.
 //!
-//! The language has three moods: ordinary text, inside braces (where every word is a label name) and inside brackets (where
-//! words are durations or their functions). The mood follows from the text alone, so all tokens are made at once and
-//! the parser looks ahead freely. What cannot be a token becomes [`Kind::Error`], always the last token, so that the
-//! parser meets it exactly when it would have read on.
+//! It has three modes: plain text, inside braces (where every word is a label name) and inside brackets (where words
+//! are durations or duration functions). The mode depends only on the text, so the whole query is tokenized up front
+//! and the parser can look ahead freely. Invalid input becomes a final [`Kind::Error`] token, so the parser reports it
+//! only if it gets that far.
 
 mod float;
 mod number;
@@ -16,19 +16,19 @@ pub(crate) use text::unquote;
 use crate::ast::{AggregateOp, BinaryOp, Span};
 use crate::format::{quote, quote_char};
 
-/// A piece of the query.
+/// A token and its position in the query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Token {
     pub(crate) kind: Kind,
     pub(crate) span: Span,
 }
 
-/// What a piece of the query is.
+/// The type of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Behind the last piece.
+    /// End of input.
     Eof,
-    /// Text that is no token; the reason is in [`Tokens::error`].
+    /// Invalid input; the message is in [`Tokens::error`].
     Error,
     Comma,
     Colon,
@@ -40,13 +40,13 @@ pub(crate) enum Kind {
     RightBracket,
     /// `@`
     At,
-    /// `=`, a label matcher.
+    /// `=` in a label matcher.
     Assign,
     /// `=~`
     EqualRegex,
     /// `!~`
     NotEqualRegex,
-    /// A binary operator, `!=` between labels included.
+    /// A binary operator, or `!=` in a label matcher.
     Op(BinaryOp),
     Aggregate(AggregateOp),
     Keyword(Keyword),
@@ -54,11 +54,11 @@ pub(crate) enum Kind {
     Duration,
     String,
     Identifier,
-    /// A word with a colon, which can only name a metric.
+    /// An identifier containing a colon, which can only be a metric name.
     MetricIdentifier,
 }
 
-/// A word with a meaning of its own, in any case.
+/// A case-insensitive keyword.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Keyword {
     Anchored,
@@ -74,7 +74,7 @@ pub(crate) enum Keyword {
     On,
     Smoothed,
     Without,
-    /// The next four may be functions, or stand for parts of the query's time.
+    /// This and the next three keywords are also function names, and refer to the query's time range.
     Start,
     End,
     Step,
@@ -86,7 +86,7 @@ pub(crate) enum Keyword {
 pub(crate) struct Tokens {
     /// Ends with [`Kind::Eof`] or [`Kind::Error`].
     pub(crate) tokens: Vec<Token>,
-    /// Why the last token is [`Kind::Error`].
+    /// The error message, if the last token is [`Kind::Error`].
     pub(crate) error: String,
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn tokenize(text: &str) -> Tokens {
         start: 0,
         tokens: Vec::new(),
         parens: 0,
-        mood: Mood::Plain,
+        mode: Mode::Plain,
     };
     let error = match lexer.run() {
         Ok(()) => {
@@ -120,9 +120,9 @@ pub(crate) fn tokenize(text: &str) -> Tokens {
     }
 }
 
-/// What kind of text the lexer is in.
+/// The lexical context, which determines the valid tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Mood {
+enum Mode {
     Plain,
     Braces,
     Brackets { seen_duration: bool, seen_colon: bool },
@@ -130,14 +130,14 @@ enum Mood {
 
 struct Lexer<'a> {
     text: &'a str,
-    /// Next byte to read.
+    /// Offset of the next byte to read.
     position: usize,
-    /// First byte of the token that is being read.
+    /// Offset of the first byte of the current token.
     start: usize,
     tokens: Vec<Token>,
-    /// Parentheses that are open.
+    /// Number of open parentheses.
     parens: usize,
-    mood: Mood,
+    mode: Mode,
 }
 
 type Step = Result<(), String>;
@@ -149,10 +149,10 @@ impl Lexer<'_> {
             let Some(c) = self.advance() else {
                 return self.end_of_input();
             };
-            match self.mood {
-                Mood::Plain => self.plain(c)?,
-                Mood::Braces => self.inside_braces(c)?,
-                Mood::Brackets {
+            match self.mode {
+                Mode::Plain => self.plain(c)?,
+                Mode::Braces => self.inside_braces(c)?,
+                Mode::Brackets {
                     seen_duration,
                     seen_colon,
                 } => self.inside_brackets(c, seen_duration, seen_colon)?,
@@ -161,14 +161,14 @@ impl Lexer<'_> {
     }
 
     fn end_of_input(&self) -> Step {
-        Err(match self.mood {
-            Mood::Braces => "unexpected end of input inside braces",
-            Mood::Brackets {
+        Err(match self.mode {
+            Mode::Braces => "unexpected end of input inside braces",
+            Mode::Brackets {
                 seen_duration: false, ..
             } => "unexpected end of input in duration expression",
             _ if self.parens > 0 => "unclosed left parenthesis",
-            Mood::Brackets { .. } => "unclosed left bracket",
-            Mood::Plain => return Ok(()),
+            Mode::Brackets { .. } => "unclosed left bracket",
+            Mode::Plain => return Ok(()),
         }
         .to_owned())
     }
@@ -209,10 +209,10 @@ impl Lexer<'_> {
         self.bracket_or_operator(kind)
     }
 
-    /// Emits a token, and keeps the books of open brackets.
+    /// Emits a token and updates the parenthesis depth and the mode.
     fn bracket_or_operator(&mut self, kind: Kind) -> Step {
         if kind == Kind::RightParen && self.parens == 0 {
-            // Prometheus points behind the parenthesis.
+            // Prometheus reports the position after the parenthesis.
             self.start = self.position;
             return Err("unexpected right parenthesis ')'".to_owned());
         }
@@ -220,14 +220,14 @@ impl Lexer<'_> {
         match kind {
             Kind::LeftParen => self.parens += 1,
             Kind::RightParen => self.parens -= 1,
-            Kind::LeftBrace => self.mood = Mood::Braces,
+            Kind::LeftBrace => self.mode = Mode::Braces,
             Kind::LeftBracket => {
-                self.mood = Mood::Brackets {
+                self.mode = Mode::Brackets {
                     seen_duration: false,
                     seen_colon: false,
                 }
             }
-            Kind::RightBrace | Kind::RightBracket => self.mood = Mood::Plain,
+            Kind::RightBrace | Kind::RightBracket => self.mode = Mode::Plain,
             _ => {}
         }
         Ok(())
@@ -275,7 +275,7 @@ impl Lexer<'_> {
             }
             ':' if seen_colon => return Err("unexpected colon ':'".to_owned()),
             ':' => {
-                self.mood = Mood::Brackets {
+                self.mode = Mode::Brackets {
                     seen_duration,
                     seen_colon: true,
                 };
@@ -283,7 +283,7 @@ impl Lexer<'_> {
             }
             '[' => return Err("unexpected left bracket '['".to_owned()),
             _ if c.is_ascii_digit() || (c == '.' && self.peek().is_some_and(|next| next.is_ascii_digit())) => {
-                self.mood = Mood::Brackets {
+                self.mode = Mode::Brackets {
                     seen_duration: true,
                     seen_colon,
                 };
@@ -302,7 +302,7 @@ impl Lexer<'_> {
         self.bracket_or_operator(kind)
     }
 
-    /// A word inside brackets: the name of one of the few functions that durations know.
+    /// Lexes a word inside brackets, which must be one of the functions allowed in durations.
     fn duration_word(&mut self, first: char, seen_duration: bool, seen_colon: bool) -> Step {
         self.accept_while(is_alphanumeric);
         let kind = match self.text[self.start..self.position].to_ascii_lowercase().as_str() {
@@ -317,7 +317,7 @@ impl Lexer<'_> {
                 ));
             }
         };
-        self.mood = Mood::Brackets {
+        self.mode = Mode::Brackets {
             seen_duration: true,
             seen_colon,
         };
@@ -374,7 +374,7 @@ impl Lexer<'_> {
     }
 
     fn quote_next(&self) -> String {
-        // Go's lexer stands on -1 at the end and prints that as the replacement character.
+        // At the end of input, Go's lexer holds the rune -1, which prints as the replacement character.
         quote_char(self.peek().unwrap_or(char::REPLACEMENT_CHARACTER))
     }
 
@@ -402,7 +402,7 @@ impl Lexer<'_> {
     }
 }
 
-/// The meaning of a word that has one, in lower case.
+/// Returns the token kind of a reserved word. `word` must be lowercase.
 fn word_kind(word: &str) -> Option<Kind> {
     let keyword = match word {
         "and" => return Some(Kind::Op(BinaryOp::And)),
@@ -445,7 +445,7 @@ pub(crate) fn is_alphanumeric(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
 }
 
-/// How error texts name a token: `identifier "foo"`, `<op:+>`, `end of input`.
+/// Describes a token for error messages: `identifier "foo"`, `<op:+>`, `end of input`.
 pub(crate) fn describe(kind: Kind, text: &str) -> String {
     let what = match kind {
         Kind::Eof => return "end of input".to_owned(),
@@ -469,7 +469,7 @@ pub(crate) fn describe(kind: Kind, text: &str) -> String {
         Kind::Duration => "duration",
         Kind::String => "string",
     };
-    // Long texts are cut after ten characters.
+    // Truncate long tokens to ten characters.
     match text.char_indices().nth(10) {
         Some((end, _)) if text.len() > 10 => format!("{what} {}...", quote(&text[..end])),
         _ => format!("{what} {}", quote(text)),
@@ -492,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn words_mean_different_things_in_different_places() {
+    fn keywords_are_identifiers_inside_braces() {
         check(
             "sum BY(by{by=\"x\"}[5m])",
             &[
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn comments_and_colons() {
+    fn skips_comments_and_lexes_colons_by_context() {
         check(
             "a:b # not this\n[1h:STEP()]",
             &[
@@ -533,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_token_says_why() {
+    fn invalid_input_yields_error_token_with_message() {
         for (text, reason) in [
             ("1 !~ 1", "unexpected character after '!': '~'"),
             ("(1", "unclosed left parenthesis"),

@@ -1,4 +1,4 @@
-//! PromQL: lexer, parser, plan, operators, functions; sees only Select.
+//! The PromQL lexer, parser, planner, operators and functions. Reads data only through the `Select` trait.
 
 pub mod format;
 pub mod ast;

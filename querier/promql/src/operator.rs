@@ -1,7 +1,8 @@
-//! Evaluating a plan: every node becomes a matrix of columns over all steps, or a number per step.
+//! Plan evaluation. Each node evaluates to a matrix with one column per series over all steps, or to one scalar per
+//! step.
 //!
-//! An operator works on whole columns: labels are looked at once per series, not once per step. Work on many series
-//! is spread over the cores, with results in the order of the series ([`Evaluator::each`]).
+//! Operators work on whole columns, so labels are processed once per series rather than once per step. Work on many
+//! series runs in parallel, and results keep the order of the series (see [`Evaluator::par_map`]).
 
 pub(crate) mod budget;
 pub(crate) mod counts;
@@ -58,42 +59,42 @@ pub(crate) use histogram::BUCKET_LABEL;
 
 /// The series of a selection.
 pub(crate) struct Selected {
-    /// The series, in the order in which the source gave them.
+    /// The series, in the order in which the source returned them.
     pub(crate) series: Vec<Series>,
-    /// When their samples are needed.
+    /// The time range of samples to read.
     pub(crate) range: TimeRange,
-    /// Whether count and sum of histograms are enough.
+    /// Whether only the count and sum of histograms are needed.
     pub(crate) stats_only: bool,
 }
 
 impl Drop for Selected {
-    /// To free a hundred thousand series takes ten milliseconds.
+    /// Yields the CPU periodically, because freeing 100,000 series takes about 10 ms.
     fn drop(&mut self) {
         self.series.drain(..).for_each(|_| give_way_at_times());
     }
 }
 
 impl Selected {
-    /// The series behind one of [`Self::series`].
-    fn behind(&self, series: &Series) -> Option<&Series> {
+    /// Returns the series that follows `series`, which must be an element of [`Self::series`].
+    fn next_after(&self, series: &Series) -> Option<&Series> {
         self.series.get(self.series.element_offset(series)? + 1)
     }
 }
 
-/// How a query is evaluated.
+/// Options that affect evaluation.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Settings {
     /// How far instant selectors look back.
     pub(crate) lookback_ms: i64,
-    /// Whether names are dropped at the end only.
+    /// Whether metric names are dropped only at the end of the query.
     pub(crate) delayed_name_removal: bool,
-    /// Whether start timestamps tell when counters began.
+    /// Whether start timestamps are used to detect counter starts and resets.
     pub(crate) use_start_timestamps: bool,
-    /// Whether the label `__type__` tells what a counter is.
+    /// Whether the `__type__` label is used to recognise counters.
     pub(crate) type_and_unit_labels: bool,
 }
 
-/// What all parts of an evaluation share.
+/// State shared by all threads of an evaluation.
 pub(crate) struct Shared<'a> {
     pub(crate) settings: Settings,
     pub(crate) selected: &'a [Selected],
@@ -102,51 +103,51 @@ pub(crate) struct Shared<'a> {
     pub(crate) counts: Counts,
 }
 
-/// Evaluates nodes.
+/// Evaluates plan nodes.
 pub(crate) struct Evaluator<'a> {
     pub(crate) shared: Shared<'a>,
-    /// What there is to say about the result.
+    /// Warnings and infos collected so far.
     pub(crate) notes: Annotations,
-    /// Aggregations that began while series were loaded, by the index of their selection.
+    /// Partial aggregations started during loading, indexed by selection.
     pub(crate) partials: Vec<Option<partial::Partial>>,
-    /// In the evaluation of a batch, a hash of each series that a label function returns.
+    /// When evaluating a batch, the hash of each series that a label function returned.
     pub(crate) relabeled: Option<Vec<u64>>,
 }
 
-/// What one thread needs for work on series; its memory is used again from series to series.
+/// Per-thread working state, reused from one series to the next.
 #[derive(Default)]
 pub(crate) struct Scratch {
     pub(crate) buffer: SampleBuffer,
     pub(crate) notes: Annotations,
-    /// Where windows lie, for functions that look at all of them at once.
-    pub(crate) pace: sweep::Pace,
-    /// Samples looked at and read that [`Shared::counts`] was not told of yet: threads that count together wait for each other.
-    counted: [u64; 2],
+    /// Cached window positions, for functions that compute all steps in one pass.
+    pub(crate) window_cache: sweep::WindowCache,
+    /// Queryable and read samples not yet added to [`Shared::counts`]. Batching them avoids contention between threads.
+    pending_counts: [u64; 2],
 }
 
 impl Scratch {
-    /// Counts the samples of one series at all steps, see [`Counts::add`].
+    /// Counts the samples of one series over all steps; see [`Counts::add`].
     pub(crate) fn count(&mut self, queryable: u64, read: u64) {
-        let [all, all_read] = &mut self.counted;
+        let [all, all_read] = &mut self.pending_counts;
         (*all, *all_read) = (*all + queryable, *all_read + read);
     }
 }
 
-/// Fewer series than this are not worth waking other threads for.
+/// Fewer series than this are processed on the calling thread, because waking others costs more than it saves.
 const PARALLEL_SERIES_MIN: usize = 64;
 
-/// Series that are spread over the threads at once. The threads are shared by all queries and finish what they have begun, so a
-/// query with more series comes back in line after each turn, and small ones get in between.
-const PARALLEL_SERIES_TURN: usize = 4096;
+/// Number of series submitted to the thread pool per round. All queries share the pool and a round runs to completion,
+/// so a large query requeues after each round to let small ones run.
+const PARALLEL_SERIES_PER_ROUND: usize = 4096;
 
-/// Series that a thread takes at once, at least.
+/// Minimum number of series per parallel task.
 const PARALLEL_SERIES_CHUNK: usize = 32;
 
-/// Parts of a turn: enough for threads to help each other out with.
+/// Target number of tasks per round: enough for work stealing to balance the load.
 const PARALLEL_PARTS: usize = 64;
 
 impl Evaluator<'_> {
-    /// Evaluates a node that is a vector.
+    /// Evaluates a node of type instant vector.
     pub(crate) fn vector(&mut self, node: &Node, grid: Grid) -> Result<Matrix, QueryError> {
         self.shared.cancel.check()?;
         if grid.count == 0 {
@@ -162,7 +163,7 @@ impl Evaluator<'_> {
             Kind::Binary(binary) => self.binary(binary, node.span, grid),
             Kind::Negate(inner) => self.negate(inner, grid),
             Kind::Invariant(inner) => {
-                let once = self.once(grid, |evaluator, first| evaluator.vector(inner, first))?;
+                let once = self.evaluate_once(grid, |evaluator, first| evaluator.vector(inner, first))?;
                 self.repeated(once, grid)
             }
             Kind::Number(_) | Kind::Text(_) | Kind::Window(_) | Kind::Subquery(_) => {
@@ -171,14 +172,14 @@ impl Evaluator<'_> {
         }
     }
 
-    /// Evaluates a node that is a scalar.
+    /// Evaluates a node of type scalar.
     pub(crate) fn scalar(&mut self, node: &Node, grid: Grid) -> Result<Scalars, QueryError> {
         self.shared.cancel.check()?;
         let _steps = self.check_steps(grid)?;
         match &node.kind {
             Kind::Number(value) => Ok(Scalars::Constant(*value)),
             Kind::Invariant(inner) => {
-                let once = self.once(grid, |evaluator, first| evaluator.scalar(inner, first))?;
+                let once = self.evaluate_once(grid, |evaluator, first| evaluator.scalar(inner, first))?;
                 Ok(Scalars::Constant(once.at(0)))
             }
             Kind::Plus(inner) => self.scalar(inner, grid),
@@ -194,13 +195,13 @@ impl Evaluator<'_> {
         }
     }
 
-    /// What is evaluated at the first step for all of them; its samples count for each.
-    fn once<R>(
+    /// Evaluates a step-invariant expression at the first step only, and counts its samples for every step.
+    fn evaluate_once<R>(
         &mut self,
         grid: Grid,
         work: impl FnOnce(&mut Self, Grid) -> Result<R, QueryError>,
     ) -> Result<R, QueryError> {
-        let counts = self.shared.counts.apart(1);
+        let counts = self.shared.counts.for_inner_grid(1);
         let all = std::mem::replace(&mut self.shared.counts, counts);
         let result = work(self, Grid::instant(grid.start));
         let once = std::mem::replace(&mut self.shared.counts, all);
@@ -208,47 +209,49 @@ impl Evaluator<'_> {
         result
     }
 
-    /// A grid with more steps than samples may be held cannot have a result. Each level of nesting may keep a scalar
-    /// for every step.
+    /// Rejects a grid with more steps than the sample limit. Charges one scalar per step, which each level of nesting
+    /// may hold.
     fn check_steps(&self, grid: Grid) -> Result<Charge, QueryError> {
         self.shared.budget.reserve_steps(grid.count)?;
-        self.shared.budget.working(grid.count.saturating_mul(size_of::<f64>()))
+        self.shared
+            .budget
+            .charge_working(grid.count.saturating_mul(size_of::<f64>()))
     }
 
-    /// Works on each item, on several threads when there are many; results and notes are in the order of the items.
-    pub(crate) fn each<T: Sync, R: Send>(
+    /// Applies `work` to each item, in parallel if there are many. Results and notes keep the order of the items.
+    pub(crate) fn par_map<T: Sync, R: Send>(
         &mut self,
         items: &[T],
         work: impl Fn(&Shared<'_>, &T, &mut Scratch) -> Result<R, QueryError> + Sync,
     ) -> Result<Vec<R>, QueryError> {
-        let parts = self.parts(items, PARALLEL_SERIES_CHUNK, |shared, part, scratch| {
+        let parts = self.par_map_chunks(items, PARALLEL_SERIES_CHUNK, |shared, part, scratch| {
             let results = part.iter().map(|item| work(shared, item, scratch));
             results.collect::<Result<Vec<R>, _>>()
         })?;
         Ok(parts.into_iter().flatten().collect())
     }
 
-    /// Works on parts of the items as [`Self::each`] does. Parts have at least `least` items but for the last of a turn, and are the
-    /// same whatever the number of threads.
-    pub(crate) fn parts<T: Sync, R: Send>(
+    /// Like [`Self::par_map`], but applies `work` to chunks of items. Each chunk except the last of a round has at
+    /// least `chunk_min` items. Chunk boundaries do not depend on the number of threads.
+    pub(crate) fn par_map_chunks<T: Sync, R: Send>(
         &mut self,
         items: &[T],
-        least: usize,
+        chunk_min: usize,
         work: impl Fn(&Shared<'_>, &[T], &mut Scratch) -> Result<R, QueryError> + Sync,
     ) -> Result<Vec<R>, QueryError> {
         let shared = &self.shared;
         let run = |scratch: &mut Scratch, part: &[T]| {
             let result = shared.cancel.check().and_then(|()| work(shared, part, scratch));
-            let [queryable, read] = std::mem::take(&mut scratch.counted);
+            let [queryable, read] = std::mem::take(&mut scratch.pending_counts);
             shared.counts.add(queryable, read);
             (result, std::mem::take(&mut scratch.notes))
         };
         let mut all = Vec::new();
-        for turn in items.chunks(PARALLEL_SERIES_TURN) {
-            let parts = if turn.len() < PARALLEL_SERIES_MIN {
-                vec![run(&mut Scratch::default(), turn)]
+        for round in items.chunks(PARALLEL_SERIES_PER_ROUND) {
+            let parts = if round.len() < PARALLEL_SERIES_MIN {
+                vec![run(&mut Scratch::default(), round)]
             } else {
-                let chunks = turn.par_chunks((turn.len() / PARALLEL_PARTS).max(least));
+                let chunks = round.par_chunks((round.len() / PARALLEL_PARTS).max(chunk_min));
                 chunks.map_init(Scratch::default, run).collect()
             };
             for (result, notes) in parts {
@@ -259,25 +262,25 @@ impl Evaluator<'_> {
         Ok(all)
     }
 
-    /// A matrix of the columns, its samples and labels held.
+    /// Builds a matrix from `columns` and charges its samples and labels.
     pub(crate) fn matrix(&self, columns: Vec<column::Column>) -> Result<Matrix, QueryError> {
-        let labels = self.hold_labels(&columns)?;
+        let labels = self.charge_labels(&columns)?;
         let mut matrix = self.matrix_of_selected(columns)?;
         matrix.charge.join(labels);
         Ok(matrix)
     }
 
-    /// Holds a copy of the labels of each column.
-    fn hold_labels(&self, columns: &[column::Column]) -> Result<Charge, QueryError> {
+    /// Charges a copy of each column's labels.
+    fn charge_labels(&self, columns: &[column::Column]) -> Result<Charge, QueryError> {
         let bytes = columns.iter().map(|column| label_bytes(column.labels.text_len()));
-        self.shared.budget.working(bytes.sum())
+        self.shared.budget.charge_working(bytes.sum())
     }
 
     /// Like [`Self::matrix`], for columns that share their labels with selected series, which are charged already.
     fn matrix_of_selected(&self, columns: Vec<column::Column>) -> Result<Matrix, QueryError> {
         let samples = columns.iter().map(|column| column.cells.samples()).sum();
-        let mut charge = self.shared.budget.take(samples)?;
-        // Of vectors with a single step, the columns take more than their samples.
+        let mut charge = self.shared.budget.charge_samples(samples)?;
+        // With a single step, the column structs take more memory than their samples.
         charge.grow_bytes(columns.len() * size_of::<column::Column>())?;
         // Absent cells take memory too.
         let bytes: usize = columns.iter().map(|column| column.cells.bytes()).sum();
@@ -285,16 +288,16 @@ impl Evaluator<'_> {
         Ok(Matrix { columns, charge })
     }
 
-    /// A matrix of the columns without their names, which are dropped now or, with delayed name removal, at the end of the query.
-    /// Series that differ by nothing else become one.
+    /// Builds a matrix from `columns` and drops their metric names, either now or, with delayed name removal, at the
+    /// end of the query. Series that differ only by name are merged.
     pub(crate) fn without_names(&self, mut columns: Vec<column::Column>) -> Result<Matrix, QueryError> {
         if self.shared.settings.delayed_name_removal {
             columns.iter_mut().for_each(|column| column.drop_name = true);
             return self.matrix(columns);
         }
-        // Series of one metric differ by something else.
+        // Series of a single metric already differ in other labels, so they cannot collide.
         let one_metric = column::same_metadata(&columns);
-        let copies = self.hold_labels(&columns)?;
+        let copies = self.charge_labels(&columns)?;
         columns
             .iter_mut()
             .for_each(|column| column.labels = column::without_metadata(&column.labels));
@@ -306,7 +309,7 @@ impl Evaluator<'_> {
         })
     }
 
-    /// Drops the names of a column, now or later.
+    /// Drops the column's metric name, or marks it for delayed removal.
     pub(crate) fn drop_name(&self, column: &mut column::Column) {
         if self.shared.settings.delayed_name_removal {
             column.drop_name = true;
@@ -316,23 +319,24 @@ impl Evaluator<'_> {
     }
 }
 
-/// The columns without what they took of the budget while they were made; whoever holds them charges them as a matrix.
+/// Releases the temporary charges of `columns`. The caller must charge them again as a matrix.
 pub(crate) fn uncharged(columns: Vec<Option<(column::Column, Charge)>>) -> Vec<column::Column> {
     columns.into_iter().flatten().map(|(column, _)| column).collect()
 }
 
 impl Shared<'_> {
-    /// A column of one series with its charge: many are made before they are a matrix, and must not be too many by then.
+    /// Charges a new column, so that the budget is enforced while columns accumulate, before they form a matrix.
     pub(crate) fn charged(
         &self,
         column: Option<column::Column>,
     ) -> Result<Option<(column::Column, Charge)>, QueryError> {
         let Some(column) = column else { return Ok(None) };
-        let charge = self.budget.take(column.cells.weight())?;
+        let charge = self.budget.charge_samples(column.cells.weight())?;
         Ok(Some((column, charge)))
     }
 
-    /// Reads the samples of a series into the buffer, cleaned for evaluation. Tells whether there may be stale markers among them.
+    /// Reads the samples of a series into `buffer` and prepares them for evaluation. Returns whether they may include
+    /// stale markers.
     pub(crate) fn read(
         &self,
         selected: &Selected,
@@ -340,7 +344,7 @@ impl Shared<'_> {
         buffer: &mut SampleBuffer,
     ) -> Result<bool, QueryError> {
         buffer.clear();
-        if let Some(next) = selected.behind(series) {
+        if let Some(next) = selected.next_after(series) {
             next.samples.prefetch();
         }
         series.samples.read(selected.range, buffer)?;
@@ -363,14 +367,14 @@ fn clean(selected: &Selected, buffer: &mut SampleBuffer) -> bool {
         }
     }
     if selected.stats_only {
-        forget_buckets(buffer);
+        strip_buckets(buffer);
     }
     any_nan || !buffer.histograms.is_empty()
 }
 
-/// Keeps count and sum of histograms, and what their buckets have to say about resets. Gauges stay whole: no hint says what a function
-/// for counters makes of them.
-fn forget_buckets(buffer: &mut SampleBuffer) {
+/// Reduces histograms to count and sum, recording the resets detected from their buckets in the reset hint. Gauge
+/// histograms keep their buckets, because their hint cannot also record a reset for counter functions.
+fn strip_buckets(buffer: &mut SampleBuffer) {
     let mut before: Option<Arc<Histogram>> = None;
     for sample in &mut buffer.histograms {
         let whole = sample.histogram.clone();
@@ -398,14 +402,14 @@ fn forget_buckets(buffer: &mut SampleBuffer) {
     }
 }
 
-/// Whether there is a NaN. Looks at all values: without a branch for each, that is many at once.
+/// Returns whether any value is NaN. Does not short-circuit, so that the loop vectorises.
 #[inline(always)]
 fn any_nan(values: &[f64]) -> bool {
     values.iter().fold(false, |any, value| any | value.is_nan())
 }
 
-/// Removes stale markers: windows do not see them.
-pub(crate) fn forget_stale(buffer: &mut SampleBuffer) {
+/// Removes stale markers, which range selectors ignore.
+pub(crate) fn remove_stale(buffer: &mut SampleBuffer) {
     if any_nan(&buffer.values) && buffer.values.iter().any(|&value| is_stale(value)) {
         let keep: Vec<bool> = buffer.values.iter().map(|&value| !is_stale(value)).collect();
         retain(&mut buffer.timestamps, &keep);
@@ -422,13 +426,13 @@ fn retain<T>(items: &mut Vec<T>, keep: &[bool]) {
     items.retain(|_| keep.next().copied().unwrap_or(true));
 }
 
-/// Whether all series have the same name, type and unit.
+/// Returns whether all series have the same name, type and unit.
 pub(crate) fn is_one_metric(series: &[Series]) -> bool {
     let same = |pair: &[Series]| column::metadata(&pair[0].labels).eq(column::metadata(&pair[1].labels));
     series.windows(2).inspect(|_| give_way_at_times()).all(same)
 }
 
-/// The metric name of a series, or the empty string.
+/// Returns the metric name of a series, or the empty string.
 pub(crate) fn metric_name(labels: &Labels) -> &str {
     labels.metric_name()
 }

@@ -1,8 +1,8 @@
-//! The parser: from the text of a query to a checked tree.
+//! The parser, which turns query text into a type-checked syntax tree.
 //!
-//! Operators are parsed by precedence climbing, everything else by recursive descent over the tokens of [`crate::lex`].
-//! [`parse`] promises a tree that is well typed, no higher than [`DEPTH_MAX`], and spans that lie in the text; any text at
-//! all gives a tree or an error, never a panic. Errors read as those of Prometheus do.
+//! Binary operators use precedence climbing, and everything else recursive descent over the lexer's tokens. A tree
+//! returned by [`parse`] is well typed, no deeper than [`DEPTH_MAX`], and has spans within the text. No input causes a
+//! panic. Error messages match those of Prometheus.
 
 mod binary;
 mod check;
@@ -16,23 +16,24 @@ use model::label::Labels;
 use model::matcher::Matcher;
 use std::fmt;
 
-/// Longest query in bytes. Generated queries of some hundred kilobytes exist; beyond a mebibyte something is wrong.
+/// Maximum query length in bytes. Generated queries can legitimately reach several hundred kilobytes.
 pub const QUERY_BYTES_MAX: usize = 1 << 20;
 
-/// Why a text is no query.
+/// An error in parsing or type-checking a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParseError {
-    /// Which part of the text is wrong.
+    /// Position of the offending text.
     pub span: Span,
-    /// What is wrong with it.
+    /// The error message.
     pub message: String,
-    /// `line:col` of the part.
+    /// The start of `span` as `line:col`.
     pub position: String,
-    /// Whether nothing is wrong with it but that there is no room for its regular expressions now; it may be asked again.
+    /// Whether the only problem is a temporary lack of memory for the query's regular expressions, so that a retry may
+    /// succeed.
     pub temporary: bool,
 }
 
-/// `1:5: parse error: unexpected end of input`
+/// Formats as `1:5: parse error: unexpected end of input`.
 impl fmt::Display for ParseError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: parse error: {}", self.position, self.message)
@@ -41,7 +42,7 @@ impl fmt::Display for ParseError {
 
 impl std::error::Error for ParseError {}
 
-/// Parses and checks a query.
+/// Parses and type-checks a query.
 pub fn parse(text: &str, options: ParserOptions) -> Result<Expr, ParseError> {
     let mut expr = with_parser(text, options, |parser| {
         if parser.kind() == Kind::Eof {
@@ -55,17 +56,17 @@ pub fn parse(text: &str, options: ParserOptions) -> Result<Expr, ParseError> {
     Ok(expr)
 }
 
-/// Parses a lone selector such as the `match[]` of the HTTP API, and gives its matchers. Whether they may all match the
-/// empty string is for the caller to decide.
+/// Parses a single selector, such as the HTTP API's `match[]`, and returns its matchers. The caller decides whether to
+/// allow matchers that all match the empty string.
 pub fn parse_selector(text: &str) -> Result<Vec<Matcher>, ParseError> {
     with_parser(text, ParserOptions::default(), |parser| {
-        let selector = parser.lone_selector()?;
+        let selector = parser.standalone_selector()?;
         parser.end_of_input()?;
         Ok(selector.matchers)
     })
 }
 
-/// Parses a lone series, such as `up{job="x"}`, and gives its labels.
+/// Parses a series name such as `up{job="x"}` and returns its labels.
 pub fn parse_metric(text: &str) -> Result<Labels, ParseError> {
     with_parser(text, ParserOptions::default(), |parser| {
         let start = parser.token().span;
@@ -106,7 +107,7 @@ fn error_at(text: &str, span: Span, message: impl Into<String>) -> ParseError {
     }
 }
 
-/// An expression and how high its tree is.
+/// An expression and the height of its tree.
 struct Node {
     expr: Expr,
     height: usize,
@@ -116,12 +117,12 @@ struct Parser<'a> {
     text: &'a str,
     tokens: &'a [Token],
     lex_error: &'a str,
-    /// Index of the token to look at.
+    /// Index of the next token.
     next: usize,
     options: ParserOptions,
-    /// How deep the calls are nested.
+    /// Current recursion depth.
     depth: usize,
-    /// How many aggregations are being parsed; errors inside name them.
+    /// Number of enclosing aggregations. Errors inside one say "in aggregation".
     aggregations: usize,
 }
 
@@ -132,7 +133,7 @@ impl<'a> Parser<'a> {
         self.peek(0)
     }
 
-    /// The token `ahead` of the next one; the last one again beyond the end.
+    /// Returns the token `ahead` positions after the next one, or the last token if that is past the end.
     fn peek(&self, ahead: usize) -> Token {
         let index = (self.next + ahead).min(self.tokens.len() - 1);
         self.tokens[index]
@@ -160,7 +161,7 @@ impl<'a> Parser<'a> {
         &self.text[span.start as usize..span.end as usize]
     }
 
-    /// From `start` to the end of the token that was read last.
+    /// Returns the span from `start` to the end of the last consumed token.
     fn span_from(&self, start: u32) -> Span {
         let last = self.tokens[self.next.saturating_sub(1)].span;
         Span {
@@ -173,7 +174,8 @@ impl<'a> Parser<'a> {
         error_at(self.text, span, message)
     }
 
-    /// The next token cannot stand `in` this construct, where `expected` should. Both may be empty.
+    /// Returns the error "unexpected TOKEN in `construct`, expected `expected`" for the next token. Empty parts are
+    /// omitted.
     fn unexpected(&self, construct: &str, expected: &str) -> ParseError {
         let token = self.token();
         if token.kind == Kind::Error {
@@ -191,7 +193,7 @@ impl<'a> Parser<'a> {
         self.error(token.span, message)
     }
 
-    /// The same where no construct claims the error but perhaps an aggregation around it.
+    /// Like [`Self::unexpected`], naming only an enclosing aggregation, if any.
     fn unexpected_here(&self) -> ParseError {
         self.unexpected(if self.aggregations > 0 { "aggregation" } else { "" }, "")
     }
@@ -208,7 +210,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Runs `work` one level deeper.
+    /// Runs `work` one recursion level deeper, enforcing the depth limit.
     fn nested<T>(&mut self, work: impl FnOnce(&mut Self) -> Parsed<T>) -> Parsed<T> {
         if self.depth >= DEPTH_MAX {
             return Err(self.too_deep(self.token().span));
@@ -219,7 +221,7 @@ impl<'a> Parser<'a> {
         result
     }
 
-    /// Counts a level of the tree above children of this height.
+    /// Returns the height of a node whose tallest child has height `children`, enforcing the depth limit.
     fn height_above(&self, children: usize, span: Span) -> Parsed<usize> {
         if children >= DEPTH_MAX {
             Err(self.too_deep(span))
@@ -232,7 +234,7 @@ impl<'a> Parser<'a> {
         self.error(span, format!("expression is nested deeper than {DEPTH_MAX} levels"))
     }
 
-    /// The meaning of a string token that must be UTF-8.
+    /// Unescapes a string token, which must yield valid UTF-8.
     fn utf8_string(&self, token: Token) -> Parsed<String> {
         let bytes = self.string_bytes(token)?;
         String::from_utf8(bytes).map_err(|_| self.error(token.span, "string is not valid UTF-8"))

@@ -1,7 +1,7 @@
-//! The plan of a query: its tree with all times resolved, and the list of what must be selected for it.
+//! The query plan: the expression tree with all times resolved, and the list of selections to load.
 //!
-//! The engine makes it once per query ([`Plan::new`]); selections are loaded, nodes are evaluated by `operator`. Durations and
-//! `@` are plain milliseconds here, parentheses are gone, and parts that are the same at every step are marked.
+//! The engine builds it once per query ([`Plan::new`]) and loads the selections; `operator` evaluates the nodes. In a
+//! plan, durations and `@` are plain milliseconds, parentheses are removed, and step-invariant subtrees are marked.
 
 mod time;
 mod needed;
@@ -21,132 +21,131 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 
-/// A query, ready to be loaded.
+/// A planned query, ready to be loaded.
 #[derive(Debug)]
 pub(crate) struct Plan {
-    /// What is evaluated.
+    /// The expression to evaluate.
     pub(crate) root: Node,
-    /// What it evaluates to.
+    /// The type of the result.
     pub(crate) value_type: ValueType,
-    /// When it is evaluated.
+    /// The evaluation steps.
     pub(crate) grid: Grid,
     /// Distinct selections that nodes refer to by index.
     pub(crate) selections: Vec<Selection>,
 }
 
-/// Series to ask the source for.
+/// A set of series to request from the source.
 #[derive(Debug, Clone)]
 pub(crate) struct Selection {
-    /// All must match.
+    /// The label matchers, all of which must match.
     pub(crate) matchers: Vec<Matcher>,
-    /// When samples are needed.
+    /// The time range of samples needed.
     pub(crate) range: TimeRange,
-    /// What for.
+    /// Tells the source how the samples will be used.
     pub(crate) hints: Hints,
-    /// Whether count and sum of histograms are enough, so that buckets can be forgotten at once.
+    /// Whether only the count and sum of histograms are needed, so that buckets can be dropped on read.
     pub(crate) stats_only: bool,
-    /// Whether the labels that the hints name do only when all series are of one metric; else all labels are needed.
+    /// Whether the labels listed in `hints` suffice only if all series belong to one metric. If they do not, all labels
+    /// are needed.
     pub(crate) one_metric: bool,
 }
 
-/// A part of the plan.
+/// A node of the plan.
 #[derive(Debug)]
 pub(crate) struct Node {
-    /// Where it stands in the query.
+    /// Position in the query.
     pub(crate) span: Span,
-    /// What to do.
+    /// The operation.
     pub(crate) kind: Kind,
 }
 
-/// What a node does.
+/// The operation of a plan node.
 #[derive(Debug)]
 pub(crate) enum Kind {
-    /// A number.
+    /// A number literal or constant.
     Number(f64),
-    /// A text.
+    /// A string literal.
     Text(StringLiteral),
-    /// One sample per series and step.
+    /// An instant vector selector.
     Instant(Instant),
-    /// A window of samples per series and step.
+    /// A range vector selector.
     Window(Window),
-    /// A window of evaluations per step.
+    /// A subquery.
     Subquery(Box<Subquery>),
-    /// The call of a function.
+    /// A function call.
     Call(Call),
-    /// `info()`.
+    /// A call of `info()`.
     Info(Box<Info>),
     /// An aggregation.
     Aggregate(Box<Aggregate>),
-    /// An operator between two operands.
+    /// A binary operation.
     Binary(Box<Binary>),
-    /// The operand times -1.
+    /// Unary minus.
     Negate(Box<Node>),
-    /// `+vector`: the operand unchanged, but with its own position in annotations, and no selector to `absent`.
+    /// `+vector`. Returns the operand unchanged, but has its own position in annotations, and `absent` does not treat
+    /// it as a selector.
     Plus(Box<Node>),
-    /// The same at every step: evaluated at the first one.
+    /// A step-invariant subtree, evaluated only at the first step.
     Invariant(Box<Node>),
 }
 
-/// A selector of instant values.
+/// An instant vector selector.
 #[derive(Debug)]
 pub(crate) struct Instant {
     /// Index in [`Plan::selections`].
     pub(crate) selection: usize,
-    /// When it looks.
+    /// The `offset` and `@` modifiers.
     pub(crate) shift: Shift,
     /// Whether values are interpolated.
     pub(crate) smoothed: bool,
-    /// What of a sample becomes the value.
+    /// The part of each sample that is returned.
     pub(crate) yields: Yield,
-    /// Its matchers, for the labels of `absent`.
+    /// The matchers, from which `absent` derives its labels.
     pub(crate) matchers: Vec<Matcher>,
 }
 
-/// What of a sample becomes the value.
+/// The part of a sample that an instant selector returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Yield {
-    /// Its value.
+    /// The value.
     Value,
-    /// Its time: `timestamp()` directly around a selector.
+    /// The timestamp, for `timestamp()` applied directly to a selector.
     Timestamp,
-    /// Its start time: `start_timestamp()` directly around a selector.
+    /// The start timestamp, for `start_timestamp()` applied directly to a selector.
     Start,
 }
 
-/// A selector of windows of samples.
+/// A range vector selector.
 #[derive(Debug)]
 pub(crate) struct Window {
     /// Index in [`Plan::selections`].
     pub(crate) selection: usize,
-    /// When it looks.
-    pub(crate) shift: Shift,
-    /// Width.
-    pub(crate) range_ms: i64,
-    /// How edges are treated.
-    pub(crate) extension: Option<Extension>,
-    /// Its matchers, for the labels of `absent_over_time`.
-    pub(crate) matchers: Vec<Matcher>,
-}
-
-/// An expression evaluated over a window.
-#[derive(Debug)]
-pub(crate) struct Subquery {
-    /// The expression.
-    pub(crate) inner: Node,
-    /// When it looks.
+    /// The `offset` and `@` modifiers.
     pub(crate) shift: Shift,
     /// Width of the window.
     pub(crate) range_ms: i64,
-    /// Distance of the evaluations.
+    /// The `anchored` or `smoothed` modifier.
+    pub(crate) extension: Option<Extension>,
+    /// The matchers, from which `absent_over_time` derives its labels.
+    pub(crate) matchers: Vec<Matcher>,
+}
+
+/// A subquery: an expression evaluated at regular steps over a window.
+#[derive(Debug)]
+pub(crate) struct Subquery {
+    pub(crate) inner: Node,
+    /// The `offset` and `@` modifiers.
+    pub(crate) shift: Shift,
+    /// Width of the window.
+    pub(crate) range_ms: i64,
+    /// Interval between evaluations.
     pub(crate) step_ms: i64,
 }
 
-/// The call of a function.
+/// A function call.
 #[derive(Debug)]
 pub(crate) struct Call {
-    /// Which one.
     pub(crate) function: Function,
-    /// Its arguments.
     pub(crate) args: Vec<Node>,
 }
 
@@ -157,58 +156,54 @@ pub(crate) struct Info {
     pub(crate) base: Node,
     /// Index of the info series in [`Plan::selections`].
     pub(crate) selection: usize,
-    /// Shifts from the evaluation time to the time at which info series are looked up, the outermost first.
+    /// The shifts from the evaluation time to the lookup time of the info series, outermost first.
     pub(crate) shifts: Vec<Shift>,
-    /// Matchers of the names of info metrics; a base series that satisfies them is an info series itself.
+    /// Matchers on the names of the info metrics. A base series that matches them is itself an info series.
     pub(crate) names: Vec<Matcher>,
-    /// Matchers of other labels: only these labels are taken over, all when there are none.
+    /// Matchers on data labels. Only the labels they name are copied, or all if this is empty.
     pub(crate) data: Vec<Matcher>,
 }
 
 /// An aggregation.
 #[derive(Debug)]
 pub(crate) struct Aggregate {
-    /// Which one.
     pub(crate) op: AggregateOp,
-    /// What is aggregated.
+    /// The aggregated expression.
     pub(crate) inner: Node,
-    /// The parameter.
+    /// The parameter, such as k for `topk`.
     pub(crate) param: Option<Node>,
-    /// Labels of the groups.
+    /// The labels of the `by` or `without` clause.
     pub(crate) grouping: Vec<String>,
-    /// Whether groups are formed by all other labels.
+    /// Whether `grouping` comes from `without` rather than `by`.
     pub(crate) without: bool,
 }
 
-/// An operator between two operands.
+/// A binary operation.
 #[derive(Debug)]
 pub(crate) struct Binary {
-    /// Which one.
     pub(crate) op: BinaryOp,
-    /// Left operand.
     pub(crate) left: Node,
-    /// Right operand.
     pub(crate) right: Node,
-    /// Types of both.
+    /// The types of the left and right operand.
     pub(crate) types: (ValueType, ValueType),
-    /// Whether a comparison yields 0 and 1.
+    /// Whether a comparison returns 0 or 1 instead of filtering.
     pub(crate) return_bool: bool,
     /// How series of two vectors are paired.
     pub(crate) matching: Matching,
 }
 
-/// What a plan depends on besides the expression.
+/// The inputs to planning other than the expression and the grid.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PlanOptions {
     /// How far instant selectors look back.
     pub(crate) lookback_ms: i64,
-    /// Step of subqueries that state none.
+    /// Default step for subqueries that do not specify one.
     pub(crate) subquery_step_ms: i64,
-    /// Step of the query, 0 of an instant query.
+    /// Step of the query; 0 for an instant query.
     pub(crate) step_ms: i64,
-    /// End of the query as it was asked for; the last step may lie before it.
+    /// The requested end time, which may be later than the last step.
     pub(crate) end: Timestamp,
-    /// Whether names are dropped at the end only.
+    /// Whether metric names are dropped only at the end of the query.
     pub(crate) delayed_name_removal: bool,
 }
 

@@ -1,8 +1,8 @@
-//! The printer: from a tree back to text.
+//! The printer, which turns a syntax tree back into text.
 //!
-//! `Display` gives one line that parses to the same tree, in the words and order in which Prometheus prints queries; matchers
-//! are sorted, except where that would change the result. [`pretty()`] breaks long queries over several lines and
-//! [`json()`] describes the tree for tools.
+//! `Display` writes one line in Prometheus's format that parses to the same tree. Matchers are sorted, except where
+//! that would change the result. [`pretty()`] breaks long queries over several lines, and [`json()`] serialises the
+//! tree for tools.
 
 mod json;
 mod pretty;
@@ -49,7 +49,7 @@ impl Display for Aggregate {
     }
 }
 
-/// The operator with its grouping, up to the opening parenthesis.
+/// Writes the operator and its grouping clause, up to the opening parenthesis of the arguments.
 fn aggregate_head(node: &Aggregate, out: &mut impl Write) -> fmt::Result {
     out.write_str(node.op.as_str())?;
     if node.without {
@@ -68,7 +68,7 @@ impl Display for Binary {
     }
 }
 
-/// What stands behind the operator, with a space in front of each part.
+/// Writes the modifiers after a binary operator, each preceded by a space.
 fn binary_modifiers(node: &Binary, out: &mut impl Write) -> fmt::Result {
     if node.return_bool {
         out.write_str(" bool")?;
@@ -114,8 +114,8 @@ impl Display for Call {
     }
 }
 
-/// The argument of `absent` or `absent_over_time`, if the labels of the result depend on the order of its matchers: of
-/// several matchers for one label, only a sole equality at their end sets it.
+/// Returns the argument of `absent` or `absent_over_time` if the result's labels depend on the order of its matchers. A
+/// label with several matchers is set only if its sole equality matcher comes last.
 fn ordered_argument(call: &Call) -> Option<&Expr> {
     let argument = call
         .args
@@ -160,7 +160,7 @@ impl Display for VectorSelector {
     }
 }
 
-/// Name and matchers. The alternate form keeps their order.
+/// Writes the metric name and the matchers. The alternate form (`{:#}`) leaves the matchers unsorted.
 fn series(selector: &VectorSelector, f: &mut Formatter<'_>) -> fmt::Result {
     let name = selector.name.as_deref().unwrap_or("");
     let repeats_name = |matcher: &&Matcher| {
@@ -204,7 +204,7 @@ impl Display for Extension {
     }
 }
 
-/// With a space in front of each part.
+/// Writes `@` and `offset`, each preceded by a space.
 impl Display for Shift {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self.at {
@@ -222,7 +222,7 @@ impl Display for Shift {
             None => {}
         }
         match &self.offset {
-            // Prometheus does not tell an offset of nothing from none.
+            // Prometheus prints a zero offset as no offset.
             Some(offset) if offset.literal_ms() != Some(0) => write!(f, " offset {offset}"),
             _ => Ok(()),
         }
@@ -236,7 +236,7 @@ impl Display for Subquery {
     }
 }
 
-/// Range, step and modifiers.
+/// Writes a subquery's range, step and modifiers.
 fn subquery_suffix(node: &Subquery, out: &mut impl Write) -> fmt::Result {
     match &node.step {
         Some(step) => write!(out, "[{}:{step}]{}", node.range, node.shift),
@@ -261,7 +261,7 @@ impl Display for Number {
     }
 }
 
-/// Milliseconds as a duration, anything less than one as a number of seconds.
+/// Writes a duration, or a number of seconds if it is shorter than a millisecond.
 fn write_seconds(seconds: f64, f: &mut Formatter<'_>) -> fmt::Result {
     let milliseconds = whole_milliseconds(seconds);
     if milliseconds == 0 && seconds != 0.0 {
@@ -273,14 +273,14 @@ fn write_seconds(seconds: f64, f: &mut Formatter<'_>) -> fmt::Result {
 impl Display for DurationExpr {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match &self.kind {
-            // A literal alone is shown as a duration even when it was written as a number.
+            // A literal on its own is printed as a duration even if it was written as a number.
             DurationKind::Number(number) if !self.parens => write_seconds(number.value, f),
             _ => write_part(self, f),
         }
     }
 }
 
-/// A part of arithmetic, where numbers stay numbers: in `60 * 5m` only one factor is a time.
+/// Writes a node of a duration expression. Numbers stay numbers here: in `60 * 5m` only one factor is a time.
 fn write_part(part: &DurationExpr, f: &mut Formatter<'_>) -> fmt::Result {
     if part.parens {
         f.write_char('(')?;
@@ -315,7 +315,7 @@ fn write_pair(name: &str, left: &DurationExpr, right: &DurationExpr, f: &mut For
     f.write_char(')')
 }
 
-/// A label name, quoted when it must be.
+/// Displays a label name, quoted if necessary.
 struct Name<'a>(&'a str);
 
 impl Display for Name<'_> {

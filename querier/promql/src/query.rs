@@ -1,4 +1,4 @@
-//! What a query is, how it may end, and how it is stopped: the nouns of [`crate::engine`].
+//! The types used by [`crate::engine`]: options, queries, results, errors, memory pools and cancellation.
 
 use crate::{ast::ParserOptions, value::Value};
 use model::{
@@ -17,22 +17,22 @@ use std::{
     },
 };
 
-/// How an engine reads the language and bounds its work. The default is a Prometheus server without feature flags.
+/// The language features and limits of an engine. The defaults match a Prometheus server without feature flags.
 #[derive(Debug, Clone)]
 pub struct EngineOptions {
     /// How far an instant selector looks back for a sample.
     pub lookback_ms: i64,
-    /// Samples that a query may hold at once; a histogram counts as several.
+    /// Maximum number of samples that a query may hold at once. A histogram counts as several.
     pub samples_max: usize,
-    /// Bytes that the series and the labels of a query may take, samples aside.
+    /// Maximum bytes of a query's series and labels, excluding samples.
     pub bytes_max: usize,
-    /// Step of subqueries that state none.
+    /// Default step for subqueries that do not specify one.
     pub subquery_step_ms: i64,
     /// Drop metric names at the end of a query instead of in each function.
     pub delayed_name_removal: bool,
-    /// Take counter resets and beginnings from start timestamps.
+    /// Use start timestamps to detect counter starts and resets.
     pub use_start_timestamps: bool,
-    /// Tell counters by the label `__type__` instead of by the suffix of the name.
+    /// Recognise counters by the `__type__` label instead of the name's suffix.
     pub type_and_unit_labels: bool,
     /// Accept experimental functions and aggregations.
     pub experimental_functions: bool,
@@ -63,7 +63,8 @@ impl Default for EngineOptions {
 }
 
 impl EngineOptions {
-    /// Every part of the language switched on, as the language test suite needs it. What a counter is, is told by names there.
+    /// Returns options with all language features enabled, as the language test suite requires. Counters are still
+    /// recognised by name.
     pub fn everything() -> Self {
         Self {
             delayed_name_removal: true,
@@ -75,7 +76,7 @@ impl EngineOptions {
         }
     }
 
-    /// What the parser is to accept.
+    /// Returns the matching parser options.
     pub fn parser_options(&self) -> ParserOptions {
         ParserOptions {
             experimental_functions: self.experimental_functions,
@@ -86,124 +87,125 @@ impl EngineOptions {
     }
 }
 
-/// When to evaluate.
+/// The evaluation times of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Times {
-    /// At one moment.
+    /// An instant query at this time.
     Instant(Timestamp),
-    /// At `start`, `start + step_ms`, … up to `end`.
+    /// A range query at `start`, `start + step_ms`, … up to `end`.
     Range {
         /// First evaluation time.
         start: Timestamp,
-        /// No evaluation after this time.
+        /// Latest possible evaluation time, inclusive.
         end: Timestamp,
-        /// Distance of evaluation times, positive.
+        /// Interval between evaluations; must be positive.
         step_ms: i64,
     },
 }
 
-/// A question to the engine.
+/// A query to evaluate.
 #[derive(Debug, Clone)]
 pub struct Query {
-    /// The expression.
+    /// The PromQL expression.
     pub text: String,
-    /// When to evaluate it.
+    /// The evaluation times.
     pub times: Times,
-    /// Lookback instead of the engine's.
+    /// Overrides the engine's lookback.
     pub lookback_ms: Option<i64>,
-    /// Bound of samples instead of the engine's; the smaller one holds.
+    /// A sample limit for this query. The lower of this and the engine's limit applies.
     pub samples_max: Option<usize>,
-    /// Whether samples are counted at each step, which takes longer.
+    /// Whether to collect per-step statistics, which slows evaluation.
     pub stats_by_step: bool,
 }
 
-/// What a query cost.
+/// Statistics of a query.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct QueryStats {
-    /// Samples that evaluation looked at; one that several steps look at counts for each of them.
+    /// Samples that evaluation processed. A sample used by several steps counts once for each.
     pub total_queryable_samples: u64,
-    /// Samples that were read; one that several windows of a selector share counts once.
+    /// Samples read from the source. A sample in several windows of one selector counts once.
     pub samples_read: u64,
-    /// Both at each step, if that was asked for.
+    /// Per-step counts; empty unless [`Query::stats_by_step`] was set.
     pub by_step: Vec<StepStats>,
-    /// Most samples held at once.
+    /// Peak number of samples held at once.
     pub peak_samples: usize,
-    /// Series that were selected.
+    /// Number of series selected.
     pub series: usize,
 }
 
-/// What a step of a query cost.
+/// Statistics of one step of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StepStats {
-    /// The step.
+    /// The evaluation time.
     pub at: Timestamp,
-    /// As [`QueryStats::total_queryable_samples`].
+    /// This step's share of [`QueryStats::total_queryable_samples`].
     pub queryable_samples: u64,
-    /// As [`QueryStats::samples_read`].
+    /// This step's share of [`QueryStats::samples_read`].
     pub samples_read: u64,
 }
 
-/// Keeps the value of a query charged to its budget and pools: whoever takes it out of its [`QueryResult`] keeps this as long.
+/// A guard that keeps a query's value charged to its budget and pools. A caller that moves the value out of its
+/// [`QueryResult`] must keep the guard for as long as the value.
 #[derive(Debug, Clone, Default)]
 pub struct Held(#[expect(dead_code, reason = "it is there to be dropped")] Option<Arc<dyn Any + Send + Sync>>);
 
 impl Held {
-    /// Until the last clone of this is gone, `charge` is not given back.
+    /// Keeps `charge` alive until the last clone of the guard is dropped.
     pub(crate) fn by(charge: impl Any + Send + Sync) -> Self {
         Self(Some(Arc::new(charge)))
     }
 }
 
-/// The answer to a [`Query`].
+/// The result of a [`Query`].
 #[derive(Debug, Clone)]
 pub struct QueryResult {
-    /// What the expression evaluates to.
+    /// The value of the expression.
     pub value: Value,
-    /// What makes the value doubtful or incomplete.
+    /// Reasons why the value may be wrong or incomplete.
     pub warnings: Vec<String>,
-    /// What may be worth knowing about the value.
+    /// Informational annotations.
     pub infos: Vec<String>,
-    /// What the query cost.
+    /// Sample and series counts.
     pub stats: QueryStats,
-    /// Keeps the value charged to the query's budget and pools; to be kept as long as the value.
+    /// Keeps `value` charged to the query's budget and pools. Keep it for as long as the value.
     pub held: Held,
 }
 
-/// Why a query has no answer. The texts are those of Prometheus.
+/// The failure of a query. Messages match those of Prometheus where it has the same error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum QueryError {
-    /// The expression is not PromQL, or its types do not fit.
+    /// The expression has a syntax or type error.
     #[error("{0}")]
     Parse(String),
     /// The expression cannot be evaluated on this data.
     #[error("{0}")]
     Execution(String),
-    /// More samples than a query may hold.
+    /// The query exceeded its sample limit.
     #[error("query processing would load too many samples into memory in query execution")]
     TooManySamples,
-    /// More bytes of series and labels than a query may hold.
+    /// The query exceeded this limit on the bytes of series and labels.
     #[error(
         "query processing would hold more than {0} bytes of series and labels in memory; select fewer series or make shorter labels"
     )]
     TooManyBytes(usize),
-    /// All queries together hold more than they may; the query may be asked again. Says whose, and the bound.
+    /// A memory limit shared with other queries was exceeded; a retry may succeed. The message names the limit.
     #[error("{0}")]
     PoolExhausted(String),
-    /// Time was up; says during what.
+    /// The query timed out in the named phase.
     #[error("query timed out in {0}")]
     Timeout(String),
-    /// Nobody waits for the answer any more; says during what.
+    /// The caller canceled the query in the named phase.
     #[error("query was canceled in {0}")]
     Canceled(String),
-    /// Samples could not be read.
+    /// The source failed to return series or samples.
     #[error("{}", select_message(.0))]
     Select(#[from] SelectError),
-    /// The engine is at fault.
+    /// A bug in the engine.
     #[error("unexpected error: {0}")]
     Internal(String),
 }
 
-/// Refusals for memory start with the same words wherever they come from.
+/// Formats a source's error. Memory rejections get no prefix, so they read the same wherever they come from.
 fn select_message(error: &SelectError) -> String {
     match error {
         SelectError::Limit(text) if quota::is_refusal(text) => text.clone(),
@@ -226,11 +228,11 @@ impl From<Refusal> for QueryError {
     }
 }
 
-/// Bytes that a sample takes in memory: a float and its time.
+/// Size of a sample in memory: a float and its timestamp.
 pub const SAMPLE_BYTES: usize = 16;
 
-/// A bound on what several queries hold together: those of a tenant, or all of a process. It is told in samples; series, labels and
-/// answers on their way to clients count by their bytes.
+/// A memory limit shared by several queries, such as those of one tenant or of the whole process. It is expressed in
+/// samples; series, labels and responses in flight count by their size, at [`SAMPLE_BYTES`] per sample.
 #[derive(Debug)]
 pub struct Pool {
     name: String,
@@ -238,7 +240,7 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// A pool of `samples_max` samples; `name` says in errors whose it is.
+    /// Creates a pool of `samples_max` samples. `name` identifies its owner in errors.
     pub fn new(name: impl Into<String>, samples_max: usize) -> Arc<Self> {
         Arc::new(Self {
             name: name.into(),
@@ -246,7 +248,7 @@ impl Pool {
         })
     }
 
-    /// Samples that are held now, or what takes as much memory.
+    /// Returns the memory in use, in samples.
     pub fn samples(&self) -> usize {
         self.bytes.used().div_ceil(SAMPLE_BYTES)
     }
@@ -263,7 +265,7 @@ impl Pool {
     }
 }
 
-/// What something beside queries takes from their pools; given back when dropped.
+/// A reservation in the query pools for memory held outside the engine. Released on drop.
 #[derive(Debug)]
 pub struct Claim {
     pools: Vec<Arc<Pool>>,
@@ -272,7 +274,7 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// An empty claim on `pools` and on the [current read](quota::current).
+    /// Creates an empty claim on `pools` and on the lease of the [current read](quota::current).
     pub fn new(pools: Vec<Arc<Pool>>) -> Self {
         Self {
             pools,
@@ -281,7 +283,7 @@ impl Claim {
         }
     }
 
-    /// Takes `bytes` in all, more or fewer than before, or says why there is no room for them.
+    /// Grows or shrinks the claim to `bytes`. Fails if that exceeds a limit.
     pub fn set(&mut self, bytes: usize) -> Result<(), QueryError> {
         for pool in &self.pools {
             pool.bytes.add(bytes);
@@ -304,7 +306,7 @@ impl Drop for Claim {
     }
 }
 
-/// Stops an evaluation from outside. Clones share their state; every long loop looks at it.
+/// A cancellation token for an evaluation. Clones share their state, and every long loop checks it.
 #[derive(Clone)]
 pub struct Cancel {
     canceled: Arc<AtomicBool>,
@@ -312,7 +314,7 @@ pub struct Cancel {
 }
 
 impl Cancel {
-    /// A switch that also stops the evaluation as soon as `timed_out` says so.
+    /// Creates a token that also stops the evaluation once `timed_out` returns true.
     pub fn new(timed_out: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self {
             canceled: Arc::default(),
@@ -320,17 +322,18 @@ impl Cancel {
         }
     }
 
-    /// A switch without a deadline.
+    /// Creates a token without a deadline.
     pub fn never() -> Self {
         Self::new(|| false)
     }
 
-    /// Stops the evaluation soon.
+    /// Makes the evaluation stop at its next check.
     pub fn cancel(&self) {
         self.canceled.store(true, Ordering::Relaxed);
     }
 
-    /// Fails when the evaluation should stop. Where it could stop it can also wait, so others are offered the processor here.
+    /// Fails if the query was canceled or has timed out. Also offers the CPU to other threads, since any cancellation
+    /// point is a safe place to pause.
     pub fn check(&self) -> Result<(), QueryError> {
         give_way();
         if self.canceled.load(Ordering::Relaxed) {
@@ -348,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_canceled_or_late_evaluation_says_which() {
+    fn cancel_check_distinguishes_cancellation_from_timeout() {
         let cancel = Cancel::never();
         assert_eq!(cancel.check(), Ok(()));
         cancel.clone().cancel();
@@ -356,7 +359,7 @@ mod tests {
             cancel.check().unwrap_err().to_string(),
             "query was canceled in expression evaluation"
         );
-        let late = Cancel::new(|| true).check().unwrap_err();
-        assert_eq!(late.to_string(), "query timed out in expression evaluation");
+        let timeout = Cancel::new(|| true).check().unwrap_err();
+        assert_eq!(timeout.to_string(), "query timed out in expression evaluation");
     }
 }

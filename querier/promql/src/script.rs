@@ -1,8 +1,8 @@
-//! Runs Prometheus's `.test` scripts: load series, evaluate expressions, compare.
+//! Runs Prometheus's `.test` scripts, which load series, evaluate expressions and compare the results.
 //!
-//! `narthex tools promqltest` and the language tests call it. A [`Target`] is whatever stores series and answers queries; [`run`]
-//! brings its own, the engine over series in memory. Each `eval` counts once and passes only if all its variants do: as
-//! written, as the middle step of a range query, and with every selector pinned by `@` and evaluated at other times.
+//! Used by `narthex tools promqltest` and the language tests. A [`Target`] stores series and evaluates queries; [`run`]
+//! uses the engine over in-memory series. Each `eval` counts once and passes only if all its variants do: as written,
+//! as the middle step of a range query, and evaluated at other times with every selector pinned by `@`.
 
 mod command;
 mod compare;
@@ -21,60 +21,60 @@ use model::label::Labels;
 use model::sample::SampleBuffer;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// What became of a script.
+/// The outcome of a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScriptReport {
-    /// Name of the script, as the caller gave it.
+    /// The script's name, as given by the caller.
     pub name: String,
-    /// Evaluations that met all expectations.
+    /// Number of evaluations that met all expectations.
     pub passed: usize,
-    /// Evaluations that did not, and commands that could not be run.
+    /// Number of failed evaluations and of commands that could not be run.
     pub failed: usize,
-    /// Why, one for each of those.
+    /// The details of each failure.
     pub failures: Vec<Failure>,
 }
 
 impl ScriptReport {
-    /// Whether everything went as the script says.
+    /// Returns whether there were no failures.
     pub fn is_success(&self) -> bool {
         self.failures.is_empty()
     }
 }
 
-/// Something in a script that did not go as it says.
+/// A failed command of a script.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {expression}: {reason}")]
 pub struct Failure {
-    /// Line of the command, from 1.
+    /// The command's 1-based line number.
     pub line: usize,
     /// The expression, or the command when it has none.
     pub expression: String,
-    /// What went wrong.
+    /// The error or mismatch.
     pub reason: String,
 }
 
 /// A series to be stored.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LoadedSeries {
-    /// Its labels.
+    /// The series' labels.
     pub labels: Labels,
-    /// Its samples.
+    /// The series' samples.
     pub samples: SampleBuffer,
 }
 
-/// Stores series and answers queries.
+/// The system under test, which stores series and evaluates queries.
 pub trait Target {
-    /// Forgets all series.
+    /// Removes all series.
     fn clear(&mut self) -> Result<(), String>;
 
-    /// Stores series; queries that follow see them.
+    /// Stores series and makes them visible to subsequent queries.
     fn load(&mut self, series: Vec<LoadedSeries>) -> Result<(), String>;
 
-    /// Evaluates a query over what was loaded.
+    /// Evaluates a query over the loaded series.
     fn evaluate(&mut self, query: &Query) -> Result<QueryResult, QueryError>;
 }
 
-/// The engine over series in memory.
+/// A target that runs the engine over in-memory series.
 struct MemoryEngine {
     engine: Engine,
     memory: Memory,
@@ -96,7 +96,7 @@ impl Target for MemoryEngine {
     }
 }
 
-/// Runs a script on the engine over series in memory, every part of the language switched on.
+/// Runs a script on the engine over in-memory series, with all language features enabled.
 pub fn run(name: &str, text: &str) -> ScriptReport {
     let engine = Engine::new(EngineOptions::everything());
     run_on(
@@ -109,7 +109,7 @@ pub fn run(name: &str, text: &str) -> ScriptReport {
     )
 }
 
-/// Runs a script on a target. A panic of the target is a failure of the evaluation that met it.
+/// Runs a script on a target. A panic during an evaluation is reported as that evaluation's failure.
 pub fn run_on(name: &str, text: &str, target: &mut dyn Target) -> ScriptReport {
     let mut report = ScriptReport {
         name: name.to_owned(),

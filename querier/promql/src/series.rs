@@ -1,11 +1,11 @@
-//! Series descriptions: `metric{a="b"} 1+2x3 _ stale {{schema:0 count:5}}x2`, the notation of test scripts and rule tests for a
-//! series and its values at equal distances.
+//! Series descriptions such as `metric{a="b"} 1+2x3 _ stale {{schema:0 count:5}}x2`, which test scripts and rule tests
+//! use to write a series with evenly spaced values.
 //!
-//! | item | values |
+//! | Item | Expands to |
 //! |---|---|
-//! | `5`, `-0.1`, `NaN`, `stale` | one |
-//! | `5x3` | four times 5 |
-//! | `5+2x3`, `5-2x3` | 5 and three more, each 2 more or less |
+//! | `5`, `-0.1`, `NaN`, `stale` | one value |
+//! | `5x3` | 5, four times |
+//! | `5+2x3`, `5-2x3` | 5 and three more values, each 2 higher or lower |
 //! | `_`, `_x3` | one gap, three gaps |
 //! | `{{…}}`, `{{…}}x3`, `{{…}}+{{…}}x3` | the same with native histograms |
 
@@ -20,21 +20,21 @@ use model::label::Labels;
 use model::sample::STALE_NAN;
 use std::sync::Arc;
 
-/// Values that one description may unfold to; scripts use some thousands.
+/// Maximum number of values that one description may expand to. Real scripts use a few thousand.
 const VALUES_MAX: usize = 1_000_000;
 
-/// The value of a series at one place of the sequence.
+/// The value of a series at one step.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Item {
     /// No sample.
     Gap,
-    /// A float; the stale marker included.
+    /// A float, which may be the stale marker.
     Float(f64),
     /// A native histogram.
     Histogram {
         /// The histogram, not compacted.
         histogram: Arc<Histogram>,
-        /// Whether the description says something about counter resets.
+        /// Whether the description sets `counter_reset_hint`.
         hint_stated: bool,
     },
 }
@@ -42,7 +42,7 @@ pub enum Item {
 /// A series and its values.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SeriesDescription {
-    /// Labels, the metric name included.
+    /// The labels, including the metric name.
     pub labels: Labels,
     /// One value for each step.
     pub items: Vec<Item>,
@@ -60,13 +60,14 @@ pub fn parse_series_prefix(text: &str, count: usize) -> Result<SeriesDescription
     Ok(SeriesDescription { labels, items })
 }
 
-/// Whether the description gives start timestamps (`metric{…}@st …`) instead of values.
+/// Returns whether the description lists start timestamps (`metric{…}@st …`) instead of values.
 pub fn is_starts(text: &str) -> bool {
     text.get(metric_length(text)..)
         .is_some_and(|rest| rest.starts_with("@st"))
 }
 
-/// Parses a series with the start timestamps of its samples: milliseconds relative to each sample, `None` when unknown.
+/// Parses a series with the start timestamps of its samples, in milliseconds relative to each sample. `None` means
+/// unknown.
 pub fn parse_starts(text: &str) -> Result<(Labels, Vec<Option<i64>>), ParseError> {
     let (labels, end) = leading_metric(text)?;
     let mut scan = Scan {
@@ -85,7 +86,7 @@ fn leading_metric(text: &str) -> Result<(Labels, usize), ParseError> {
     Ok((parse_metric(&text[..end])?, end))
 }
 
-/// How many bytes at the start of the text are a name and labels.
+/// Returns the length in bytes of the metric name and labels at the start of `text`.
 fn metric_length(text: &str) -> usize {
     let name = text
         .find(|c: char| !is_alphanumeric(c) && c != ':')
@@ -109,11 +110,11 @@ fn metric_length(text: &str) -> usize {
     text.len()
 }
 
-/// Reads the sequence behind a series.
+/// A scanner for the values after the series name.
 struct Scan<'a> {
     text: &'a str,
     position: usize,
-    /// How many values are wanted.
+    /// Maximum number of values to expand.
     count: usize,
 }
 
@@ -156,7 +157,7 @@ impl Scan<'_> {
         Ok(starts)
     }
 
-    /// Skips the blank in front of an item; whether there is one.
+    /// Skips the whitespace before an item. Returns whether an item follows.
     fn next_item(&mut self) -> Scanned<bool> {
         let rest = self.rest();
         let blank = rest.len() - rest.trim_start_matches([' ', '\t']).len();
@@ -170,7 +171,7 @@ impl Scan<'_> {
         Ok(true)
     }
 
-    /// `a`, `axN`, `a+bxN` or `a-bxN`.
+    /// Parses and expands `a`, `axN`, `a+bxN` or `a-bxN`.
     fn progression(&mut self, before: usize, read: fn(&mut Self) -> Scanned<f64>) -> Scanned<Vec<f64>> {
         let mut value = read(self)?;
         let step = if self.rest().starts_with(['+', '-']) {
@@ -237,7 +238,7 @@ impl Scan<'_> {
         Ok(result)
     }
 
-    /// A histogram in double braces, and whether it states its reset hint.
+    /// Parses a histogram in double braces. Also returns whether it sets the reset hint.
     fn histogram(&mut self) -> Scanned<(Histogram, bool)> {
         let start = self.position;
         if !self.accept("{{") {
@@ -252,7 +253,7 @@ impl Scan<'_> {
         Ok(parsed)
     }
 
-    /// `xN`, if it follows.
+    /// Parses an optional repeat count, `xN`.
     fn times(&mut self) -> Scanned<Option<usize>> {
         if !self.accept("x") {
             return Ok(None);
@@ -274,7 +275,7 @@ impl Scan<'_> {
         parse_number(&self.text[start..self.position]).map_err(|reason| self.error_from(start, reason))
     }
 
-    /// A duration with a sign, or a number of seconds.
+    /// Parses a signed duration or a number of seconds, and returns milliseconds.
     fn milliseconds(&mut self) -> Scanned<f64> {
         let start = self.position;
         let (length, is_duration) = self.scan_value()?;
@@ -291,7 +292,7 @@ impl Scan<'_> {
         value.map_err(|reason| self.error_from(start, reason))
     }
 
-    /// Length of the number or duration that comes next, its sign included, and whether it is a duration.
+    /// Returns the length of the next number or duration, including its sign, and whether it is a duration.
     fn scan_value(&self) -> Scanned<(usize, bool)> {
         let rest = self.rest();
         let sign = usize::from(rest.starts_with(['+', '-']));
@@ -320,7 +321,7 @@ impl Scan<'_> {
         found
     }
 
-    /// How many of `more` values are wanted after `before` others.
+    /// Returns how many of `more` values to expand after `before` others. Fails if the total would exceed `VALUES_MAX`.
     fn reserve(&self, before: usize, more: usize) -> Scanned<usize> {
         match more.min(self.count - before) {
             more if before + more > VALUES_MAX => Err(self.error(format!("more than {VALUES_MAX} values"))),

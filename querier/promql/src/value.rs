@@ -1,4 +1,4 @@
-//! What a query evaluates to. The HTTP API renders these values, the script runner compares them.
+//! Query result values, which the HTTP API renders and the script runner compares.
 
 use model::{histogram::Histogram, label::Labels, time::Timestamp};
 use std::sync::Arc;
@@ -15,50 +15,51 @@ pub enum Point {
 /// An element of an instant vector.
 #[derive(Debug, Clone, PartialEq)]
 pub struct VectorSample {
-    /// Labels of the element, distinct within its vector.
+    /// The labels, unique within the vector.
     pub labels: Labels,
     /// Evaluation time, the same for all elements.
     pub at: Timestamp,
-    /// Its value.
+    /// The sample value.
     pub value: Point,
 }
 
-/// A series of a range query, or of a range vector. Floats and histograms lie apart; a timestamp is in one of the two.
+/// A series of a range query or of a range vector. Floats and histograms are stored separately and never share a
+/// timestamp.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct MatrixSeries {
-    /// Labels of the series, distinct within its matrix.
+    /// The labels, unique within the matrix.
     pub labels: Labels,
-    /// Float points, ascending by time.
+    /// Float points in time order.
     pub floats: Vec<(Timestamp, f64)>,
-    /// Histogram points, ascending by time.
+    /// Histogram points in time order.
     pub histograms: Vec<(Timestamp, Arc<Histogram>)>,
 }
 
 /// The value of an expression.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
-    /// A number, only of instant queries.
+    /// A scalar; returned only by instant queries.
     Scalar {
         /// Evaluation time.
         at: Timestamp,
         /// The number.
         value: f64,
     },
-    /// A text, only of instant queries.
+    /// A string; returned only by instant queries.
     String {
         /// Evaluation time.
         at: Timestamp,
         /// The text.
         text: String,
     },
-    /// An instant vector. Its order is that of the selected series unless the query sorts.
+    /// An instant vector, in the order of the selected series unless the query sorts it.
     Vector(Vec<VectorSample>),
     /// The series of a range query, or a range vector; sorted by labels.
     Matrix(Vec<MatrixSeries>),
 }
 
 impl Value {
-    /// The name of the type in the HTTP API.
+    /// Returns the type's name in the HTTP API.
     pub const fn kind(&self) -> &'static str {
         match self {
             Value::Scalar { .. } => "scalar",

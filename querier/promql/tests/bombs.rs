@@ -1,8 +1,8 @@
-//! Queries that ask for more than there is room: each ends with a clear error, in bounded time and memory, and a modest query beside
-//! them is answered all the while.
+//! Query bombs: each oversized query must fail with a clear error in bounded time and memory, while a small concurrent
+//! query keeps succeeding.
 //!
-//! The source makes its series up when they are asked for, so that the memory of this process is that of the engine. One test, since
-//! it measures the process.
+//! The source generates its series on demand, so the process's memory is the engine's. There is only one test, because
+//! it measures the whole process.
 #![expect(
     clippy::disallowed_methods,
     reason = "the test measures its own process, and runs queries side by side"
@@ -23,18 +23,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Series of the selector `everything`; any other name has ten.
+/// Number of series of the metric `everything`; every other metric has ten.
 const EVERYTHING: usize = 1_000_000;
 /// Milliseconds between samples.
 const INTERVAL: i64 = 15_000;
-/// Series per batch of an answer.
+/// Number of series per batch returned by the source.
 const BATCH: usize = 1_000;
 const YEAR: i64 = 365 * 86_400_000;
 
-/// Samples of an endless counter.
-struct Endless(usize);
+/// A counter whose samples are generated on demand.
+struct GeneratedCounter(usize);
 
-impl Samples for Endless {
+impl Samples for GeneratedCounter {
     fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
         let first = range.min.max(0).div_euclid(INTERVAL);
         for index in first..=range.max.min(YEAR).div_euclid(INTERVAL) {
@@ -53,12 +53,12 @@ impl Samples for Endless {
 
 struct Source;
 
-struct MadeUp {
+struct GeneratedSet {
     name: String,
     range: std::ops::Range<usize>,
 }
 
-impl SeriesSet for MadeUp {
+impl SeriesSet for GeneratedSet {
     fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
         let end = (self.range.start + BATCH).min(self.range.end);
         let series = (self.range.start..end).map(|index| Series {
@@ -66,8 +66,8 @@ impl SeriesSet for MadeUp {
                 ("__name__", self.name.clone()),
                 ("instance", format!("host-{index:07}.example.org:9100")),
             ])
-            .expect("labels are sound"),
-            samples: Box::new(Endless(index)),
+            .expect("labels are valid"),
+            samples: Box::new(GeneratedCounter(index)),
         });
         let batch: Vec<Series> = series.collect();
         self.range.start = end;
@@ -84,7 +84,7 @@ impl Select for Source {
         let name = request.matchers.iter().find(|matcher| &*matcher.name == "__name__");
         let name = name.map_or("everything", |matcher| &matcher.value).to_owned();
         let count = if name == "everything" { EVERYTHING } else { 10 };
-        Box::pin(async move { Ok(Box::new(MadeUp { name, range: 0..count }) as Box<dyn SeriesSet>) })
+        Box::pin(async move { Ok(Box::new(GeneratedSet { name, range: 0..count }) as Box<dyn SeriesSet>) })
     }
 
     fn label_names(&self, _: Vec<Matcher>, _: TimeRange, _: usize) -> BoxFuture<'_, Result<LabelList, SelectError>> {
@@ -117,7 +117,7 @@ fn run(engine: &Engine, text: &str, times: Times, pool: Option<std::sync::Arc<Po
     block_on(prepared.load(&Source))?.evaluate(&Cancel::never()).map(drop)
 }
 
-/// Most memory that this process ever had, in MiB.
+/// Returns the peak resident memory of this process in MiB.
 fn peak_mib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status
@@ -140,7 +140,7 @@ impl Drop for SetOnDrop<'_> {
 }
 
 #[test]
-fn bombs_end_in_clear_errors_while_other_queries_go_on() {
+fn oversized_queries_fail_clearly_while_other_queries_succeed() {
     const SAMPLES_MAX: usize = 2_000_000;
     const BYTES_MAX: usize = 64 << 20;
     let engine = Engine::new(EngineOptions {
@@ -161,7 +161,7 @@ fn bombs_end_in_clear_errors_while_other_queries_go_on() {
     let sum_of_many = vec!["few"; 400].join(" + ");
     let bombs: Vec<(&str, Times, &str)> = vec![
         ("everything", now, "bytes of series"),
-        // Its series are counted as they come, within the bound on memory below.
+        // The series are counted as they arrive, so this stays within the memory bound checked below.
         ("count(everything)", now, ""),
         ("count without () (everything)", now, "bytes of series"),
         ("quantile(0.5, everything)", now, "bytes of series"),
@@ -211,10 +211,10 @@ fn bombs_end_in_clear_errors_while_other_queries_go_on() {
     let stop = AtomicBool::new(false);
     let before = peak_mib();
     thread::scope(|scope| {
-        // Also when an assertion fails, or else the bystander would go on for ever.
+        // Stop the bystander thread even if an assertion fails; otherwise it would run forever.
         let stopping = SetOnDrop(&stop);
         let bystander = scope.spawn(|| {
-            let (mut slowest, mut answers) = (Duration::ZERO, 0);
+            let (mut slowest, mut successes) = (Duration::ZERO, 0);
             while !stop.load(Ordering::Relaxed) {
                 let started = Instant::now();
                 run(
@@ -223,52 +223,53 @@ fn bombs_end_in_clear_errors_while_other_queries_go_on() {
                     Times::Instant(86_400_000),
                     None,
                 )
-                .expect("it is modest");
+                .expect("the small query succeeds");
                 slowest = slowest.max(started.elapsed());
-                answers += 1;
+                successes += 1;
                 thread::sleep(Duration::from_millis(5));
             }
-            (slowest, answers)
+            (slowest, successes)
         });
         for (text, times, expected) in &bombs {
             let started = Instant::now();
             let outcome = run(&engine, text, *times, None).map_err(|error| error.to_string());
             let took = started.elapsed();
-            let told: String = text.chars().take(70).collect();
+            let summary: String = text.chars().take(70).collect();
             println!(
-                "{:>6} ms  peak {:>4} MiB  {told}: {outcome:?}",
+                "{:>6} ms  peak {:>4} MiB  {summary}: {outcome:?}",
                 took.as_millis(),
                 peak_mib()
             );
             if !expected.is_empty() {
                 assert!(
                     outcome.as_ref().is_err_and(|error| error.contains(expected)),
-                    "{told}: {outcome:?}"
+                    "{summary}: {outcome:?}"
                 );
             }
-            assert!(took < Duration::from_secs(20), "{told} took {took:?}");
+            assert!(took < Duration::from_secs(20), "{summary} took {took:?}");
         }
-        // A long sum is no bomb.
-        run(&engine, &sum_of_many, now, None).expect("a long sum is answered");
+        // A sum of many small terms is within the limits.
+        run(&engine, &sum_of_many, now, None).expect("a long sum succeeds");
         drop(stopping);
-        let (slowest, answers) = bystander.join().expect("the bystander lives");
-        println!("bystander: {answers} answers, the slowest after {slowest:?}");
+        let (slowest, successes) = bystander.join().expect("the bystander did not panic");
+        println!("bystander: {successes} answers, the slowest after {slowest:?}");
         assert!(
-            answers > 10 && slowest < Duration::from_secs(5),
-            "{answers} answers, slowest {slowest:?}"
+            successes > 10 && slowest < Duration::from_secs(5),
+            "{successes} answers, slowest {slowest:?}"
         );
     });
     let grown = peak_mib().saturating_sub(before);
-    // Samples (16 bytes) and bytes that may be held, once more for what is being made, and the text of queries.
+    // The sample limit (16 bytes each) plus the byte limit, doubled for data under construction, plus 64 MiB for query
+    // text.
     let bound = 2 * ((SAMPLES_MAX * 16 + BYTES_MAX) as u64 >> 20) + 64;
     assert!(grown < bound, "memory grew by {grown} MiB, more than {bound}");
 
-    // Together queries may hold less than one alone.
+    // A shared pool can be smaller than the limit of a single query.
     let pool = Pool::new("tenant a", 100_000);
     let error = run(&engine, "few[100d]", now, Some(pool.clone())).expect_err("the pool is small");
     assert_eq!(
         error.to_string(),
         "all queries of tenant a together would hold more than 100000 samples in memory; try again later"
     );
-    assert_eq!(pool.samples(), 0, "what a failed query held is given back");
+    assert_eq!(pool.samples(), 0, "a failed query releases its memory");
 }

@@ -1,4 +1,4 @@
-//! What `make gate` counts here: `rate` over windows of a counter.
+//! The PromQL case of `make gate`, which counts instructions: `rate` over windows of a counter.
 
 use futures::executor::block_on;
 use model::{label::Labels, sample::SampleBuffer};
@@ -23,7 +23,7 @@ fn rate() {
     for index in 0..SERIES {
         let labels = Labels::new([("__name__", "metric".to_owned()), ("i", format!("{index:04}"))]).unwrap();
         let mut samples = SampleBuffer::default();
-        // One reset each, at another time.
+        // Each series resets at a different time.
         (0..SAMPLES).for_each(|step| samples.push_float(step * 15_000, ((step + index as i64) % SAMPLES * 7) as f64));
         memory.load(LoadedSeries { labels, samples }).unwrap();
     }
@@ -39,7 +39,7 @@ fn rate() {
         stats_by_step: false,
     };
     let engine = Engine::new(EngineOptions::everything());
-    // One thread, and the counted function on it: what other threads do is not counted.
+    // Run everything on one thread, because the gate does not count the work of other threads.
     let pool = rayon::ThreadPoolBuilder::new().num_threads(1).build().unwrap();
     let result = pool.install(|| counted_rate(&engine, &memory, &query));
     assert!(format!("{:?}", result.value).contains("7"), "{:?}", result.value);

@@ -1,4 +1,4 @@
-//! The notes and their texts, which are those that Prometheus's users and tools know.
+//! The kinds of annotation and their texts, which match those of Prometheus.
 
 use crate::{
     ast::{AggregateOp, BinaryOp},
@@ -15,7 +15,7 @@ pub(crate) enum HistogramOperation {
     Aggregation,
 }
 
-/// Something to say about a result. Names of metrics may be empty.
+/// A warning or info about a query result. Metric names may be empty.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Note<'a> {
     // Warnings.
@@ -45,20 +45,20 @@ pub(crate) enum Note<'a> {
     ReconciledBounds(HistogramOperation),
 }
 
-/// Kind of a sample, as operators name it.
+/// The type of a sample, as named in annotations on binary operators.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Kind {
     Float,
     Histogram,
 }
 
-/// A float that can be compared and hashed.
+/// The bit pattern of a float, which implements `Eq` and `Hash`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Bits(u64);
 
 impl From<f64> for Bits {
     fn from(value: f64) -> Self {
-        // One NaN stands for all.
+        // Normalise all NaNs to one bit pattern.
         Self(if value.is_nan() {
             f64::NAN.to_bits()
         } else {
@@ -157,7 +157,7 @@ impl Note<'_> {
     }
 }
 
-/// ` for metric name "up"`, or nothing when the name is empty.
+/// Displays ` for metric name "up"`, or nothing if the name is empty.
 struct ForMetric<'a>(&'a str);
 
 impl fmt::Display for ForMetric<'_> {
@@ -324,7 +324,7 @@ impl Note<'_> {
     }
 }
 
-/// A quantile of a histogram that has observed NaN.
+/// Writes the info for a quantile of a histogram with NaN observations.
 fn fmt_nan_observations(f: &mut fmt::Formatter<'_>, result: &str, metric: &str) -> fmt::Result {
     let metric = ForMetric(metric);
     write!(

@@ -1,29 +1,29 @@
-//! Durations as the language writes them: literals and, since 3.14 by default, arithmetic over them.
+//! Duration expressions: literals and arithmetic on them, which Prometheus 3.14 enables by default.
 //!
-//! The parser makes them; the planner resolves them once per query, when start, end and step are known.
+//! The parser builds them, and the planner resolves them once per query, when start, end and step are known.
 
 use super::{Number, Span};
 use std::fmt;
 
-/// A duration of a range, an offset or a subquery's step.
+/// The duration of a range, an offset or a subquery step.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DurationExpr {
-    /// Where it stands, without the parentheses of `parens`.
+    /// Position in the query, excluding the parentheses recorded in `parens`.
     pub span: Span,
-    /// What it is made of.
+    /// The literal or operation.
     pub kind: DurationKind,
     /// Whether it was written in parentheses.
     pub parens: bool,
 }
 
-/// What a duration is made of.
+/// The forms of a duration expression.
 #[derive(Debug, Clone, PartialEq)]
 pub enum DurationKind {
     /// `5m`, `300`, `-1.5`
     Number(Number),
-    /// A sign before something that is no literal; `true` for `-`.
+    /// A unary sign on a non-literal operand; `true` for `-`.
     Sign(bool, Box<DurationExpr>),
-    /// Arithmetic.
+    /// A binary arithmetic operation.
     Binary(DurationOp, Box<DurationExpr>, Box<DurationExpr>),
     /// `step()`: the step of the query.
     Step,
@@ -53,7 +53,7 @@ pub enum DurationOp {
 }
 
 impl DurationOp {
-    /// The operator as written.
+    /// Returns the operator's symbol.
     pub const fn as_str(self) -> &'static str {
         match self {
             DurationOp::Add => "+",
@@ -66,7 +66,7 @@ impl DurationOp {
     }
 }
 
-/// What durations may refer to. An instant query has a step of 0 and the same start and end.
+/// The values of `step()` and `range()` in a duration expression. Both are 0 for an instant query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DurationTimes {
     /// Step of the query in milliseconds.
@@ -75,21 +75,21 @@ pub struct DurationTimes {
     pub range_ms: i64,
 }
 
-/// Why a duration has no value. Reads as Prometheus's text does: the two numbers are byte offsets.
+/// An error in resolving a duration. Displays as in Prometheus, prefixed by the start and end byte offsets.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}:{}: {reason}", span.start, span.end)]
 pub struct DurationError {
-    /// The part of the duration.
+    /// Position of the offending subexpression.
     pub span: Span,
-    /// What is wrong with it.
+    /// The error message.
     pub reason: &'static str,
 }
 
-/// Longest duration in seconds: nanoseconds must fit 64 bits, as in Prometheus.
+/// Maximum duration in seconds. As in Prometheus, the value in nanoseconds must fit in an `i64`.
 pub(crate) const SECONDS_MAX: f64 = 9_223_372_036.854_775;
 
 impl DurationExpr {
-    /// A literal.
+    /// Creates a literal duration.
     pub fn number(number: Number) -> Self {
         Self {
             span: number.span,
@@ -98,7 +98,7 @@ impl DurationExpr {
         }
     }
 
-    /// The value in milliseconds of a literal; `None` when it must be resolved.
+    /// Returns a literal's value in milliseconds, or `None` for an expression that must be resolved.
     pub fn literal_ms(&self) -> Option<i64> {
         match &self.kind {
             DurationKind::Number(number) => Some(whole_milliseconds(number.value)),
@@ -111,7 +111,7 @@ impl DurationExpr {
         }
     }
 
-    /// The value in milliseconds of a range or step, which must be positive.
+    /// Resolves a range or step to milliseconds. A computed value must be positive.
     pub fn resolve_positive(&self, times: DurationTimes) -> Result<i64, DurationError> {
         if let Some(milliseconds) = self.literal_ms() {
             return Ok(milliseconds);
@@ -123,7 +123,7 @@ impl DurationExpr {
         self.milliseconds(seconds)
     }
 
-    /// The value in milliseconds of an offset, which may be negative.
+    /// Resolves an offset to milliseconds. The value may be negative.
     pub fn resolve(&self, times: DurationTimes) -> Result<i64, DurationError> {
         if let Some(milliseconds) = self.literal_ms() {
             return Ok(milliseconds);
@@ -174,12 +174,12 @@ impl DurationExpr {
     }
 }
 
-/// The whole milliseconds of a literal in seconds. Prometheus rounds to nanoseconds and then cuts.
+/// Converts a literal from seconds to milliseconds. Like Prometheus, rounds to nanoseconds and then truncates.
 pub(crate) fn whole_milliseconds(seconds: f64) -> i64 {
     (seconds * 1e9).round() as i64 / 1_000_000
 }
 
-/// The lesser of two, NaN when either is.
+/// Returns the smaller value, or NaN if either is NaN, like Go's `math.Min`.
 fn go_min(left: f64, right: f64) -> f64 {
     if left.is_nan() || right.is_nan() {
         f64::NAN
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_durations_say_where() {
+    fn invalid_durations_report_reason_and_position() {
         let zero = expr(DurationKind::Binary(
             DurationOp::Div,
             number(1.0),

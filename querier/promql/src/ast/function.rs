@@ -1,17 +1,18 @@
-//! The functions of PromQL 3.14 and the arguments they take.
+//! The functions of PromQL 3.14 and their signatures.
 //!
-//! One table makes the enum, the names and the signatures, so that they cannot disagree. The type checker reads the
+//! One table generates the enum, the names and the signatures, so they cannot disagree. The type checker reads the
 //! signatures; the planner and the operators match on the enum.
 
 use super::ValueType::{self, Matrix, Scalar, String, Vector};
 use std::fmt;
 
-/// What a function takes and gives.
+/// The argument and return types of a function.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Signature {
-    /// Types of the arguments; the last one may repeat or be left out, see `variadic`.
+    /// Argument types. The last argument may be repeated or omitted; see `variadic`.
     pub args: &'static [ValueType],
-    /// 0: exactly `args`. n > 0: the last one stands 0 to n times. Negative: 0 or more times.
+    /// How often the last argument may occur: exactly once if 0, 0 to n times if n > 0, any number of times if
+    /// negative.
     pub variadic: i8,
     /// Type of the result.
     pub returns: ValueType,
@@ -21,22 +22,22 @@ pub struct Signature {
 
 macro_rules! functions {
     ($($variant:ident = $name:literal ($($arg:ident),*) $variadic:literal -> $returns:ident $($flag:ident)?;)*) => {
-        /// A function of the language.
+        /// A PromQL function.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         pub enum Function {
             $(#[doc = concat!("`", $name, "`")] $variant,)*
         }
 
         impl Function {
-            /// Every function, in the order of their names.
+            /// All functions, sorted by name.
             pub const ALL: &'static [Function] = &[$(Function::$variant),*];
 
-            /// The name as written.
+            /// Returns the function's name.
             pub const fn as_str(self) -> &'static str {
                 match self { $(Function::$variant => $name,)* }
             }
 
-            /// Its arguments and result.
+            /// Returns the argument and return types.
             pub const fn signature(self) -> Signature {
                 match self {
                     $(Function::$variant => Signature {
@@ -48,7 +49,7 @@ macro_rules! functions {
                 }
             }
 
-            /// The function of this name. Names are case-sensitive.
+            /// Looks up a function by its case-sensitive name.
             pub fn from_name(name: &str) -> Option<Function> {
                 match name { $($name => Some(Function::$variant),)* _ => None }
             }
@@ -152,7 +153,8 @@ functions! {
 }
 
 impl Function {
-    /// Whether the result depends on the time of evaluation even when every selector inside is fixed by `@`.
+    /// Returns whether the result depends on the evaluation time even if every selector in the arguments is pinned by
+    /// `@`.
     pub const fn depends_on_time(self) -> bool {
         matches!(
             self,
@@ -186,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_is_complete_and_sorted() {
+    fn function_table_is_complete_and_sorted() {
         assert_eq!(Function::ALL.len(), 90);
         assert!(Function::ALL.is_sorted_by_key(|function| function.as_str()));
         assert_eq!(

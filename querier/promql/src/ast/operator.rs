@@ -1,4 +1,4 @@
-//! The operators of the language and how they pair series.
+//! Aggregation operators, binary operators and vector matching.
 
 use super::ValueType;
 use std::fmt;
@@ -8,7 +8,7 @@ use std::fmt;
 pub enum AggregateOp {
     /// Mean of the values.
     Avg,
-    /// The k series with the least values.
+    /// The k series with the smallest values.
     BottomK,
     /// Number of series.
     Count,
@@ -18,11 +18,11 @@ pub enum AggregateOp {
     Group,
     /// The first k series (experimental).
     LimitK,
-    /// A pseudo-random share of the series (experimental).
+    /// A deterministic pseudo-random fraction of the series (experimental).
     LimitRatio,
-    /// Greatest value.
+    /// Maximum value.
     Max,
-    /// Least value.
+    /// Minimum value.
     Min,
     /// φ-quantile of the values.
     Quantile,
@@ -32,12 +32,12 @@ pub enum AggregateOp {
     StdVar,
     /// Sum.
     Sum,
-    /// The k series with the greatest values.
+    /// The k series with the largest values.
     TopK,
 }
 
 impl AggregateOp {
-    /// All operators, in the order of their names.
+    /// All operators, sorted by name.
     pub const ALL: [AggregateOp; 14] = [
         AggregateOp::Avg,
         AggregateOp::BottomK,
@@ -55,7 +55,7 @@ impl AggregateOp {
         AggregateOp::TopK,
     ];
 
-    /// The operator as written.
+    /// Returns the operator's keyword.
     pub const fn as_str(self) -> &'static str {
         match self {
             AggregateOp::Avg => "avg",
@@ -75,7 +75,7 @@ impl AggregateOp {
         }
     }
 
-    /// The type of the parameter, for the operators that take one.
+    /// Returns the type of the operator's parameter, or `None` if it takes none.
     pub const fn takes_param(self) -> Option<ValueType> {
         match self {
             AggregateOp::TopK
@@ -95,7 +95,7 @@ impl AggregateOp {
         }
     }
 
-    /// Whether the operator must be switched on by [`super::ParserOptions::experimental_functions`].
+    /// Returns whether the operator requires [`super::ParserOptions::experimental_functions`].
     pub const fn is_experimental(self) -> bool {
         matches!(self, AggregateOp::LimitK | AggregateOp::LimitRatio)
     }
@@ -136,9 +136,9 @@ pub enum BinaryOp {
     Greater,
     /// `>=`
     GreaterEqual,
-    /// `</`: keeps the observations of a histogram that lie below.
+    /// `</`: keeps a histogram's observations below the right operand.
     TrimUpper,
-    /// `>/`: keeps the observations of a histogram that lie above.
+    /// `>/`: keeps a histogram's observations above the right operand.
     TrimLower,
     /// `and`
     And,
@@ -149,7 +149,7 @@ pub enum BinaryOp {
 }
 
 impl BinaryOp {
-    /// The operator as written.
+    /// Returns the operator's symbol or keyword.
     pub const fn as_str(self) -> &'static str {
         match self {
             BinaryOp::Add => "+",
@@ -173,7 +173,7 @@ impl BinaryOp {
         }
     }
 
-    /// Whether it compares, and so filters or takes `bool`.
+    /// Returns whether this is a comparison, which filters unless it has the `bool` modifier.
     pub const fn is_comparison(self) -> bool {
         matches!(
             self,
@@ -186,12 +186,12 @@ impl BinaryOp {
         )
     }
 
-    /// Whether it works on sets of series.
+    /// Returns whether this is a set operator: `and`, `or` or `unless`.
     pub const fn is_set(self) -> bool {
         matches!(self, BinaryOp::And | BinaryOp::Or | BinaryOp::Unless)
     }
 
-    /// How tightly it binds; `^` most.
+    /// Returns the precedence; a higher value binds more tightly.
     pub const fn precedence(self) -> u8 {
         match self {
             BinaryOp::Or => 1,
@@ -210,7 +210,7 @@ impl BinaryOp {
         }
     }
 
-    /// Whether `a op b op c` means `a op (b op c)`.
+    /// Returns whether `a op b op c` means `a op (b op c)`.
     pub const fn is_right_associative(self) -> bool {
         matches!(self, BinaryOp::Pow)
     }
@@ -222,24 +222,24 @@ impl fmt::Display for BinaryOp {
     }
 }
 
-/// How the series of two vectors are paired.
+/// The vector matching modifiers of a binary operation.
 #[derive(Debug, Clone, Default)]
 pub struct Matching {
-    /// How many series of one side may meet one of the other.
+    /// The cardinality of the match.
     pub cardinality: Cardinality,
     /// The labels of `on` or `ignoring`.
     pub labels: Vec<String>,
-    /// Whether `labels` are those of `on` (else those of `ignoring`, or there was neither).
+    /// Whether `labels` comes from `on`. False for `ignoring` or if there is no clause.
     pub on: bool,
-    /// Labels of `group_left` and `group_right`, taken from the side "one".
+    /// The labels of `group_left` or `group_right`, which are copied from the "one" side.
     pub include: Vec<String>,
-    /// Value that stands in for a missing series of the left side.
+    /// The value substituted for a missing series on the left side.
     pub fill_left: Option<f64>,
-    /// Value that stands in for a missing series of the right side.
+    /// The value substituted for a missing series on the right side.
     pub fill_right: Option<f64>,
 }
 
-/// Bits of the fill values count, so that `fill(NaN)` equals itself.
+/// Compares fill values bitwise, so that `fill(NaN)` equals itself.
 impl PartialEq for Matching {
     fn eq(&self, other: &Self) -> bool {
         let bits = |fill: Option<f64>| fill.map(f64::to_bits);
@@ -252,22 +252,22 @@ impl PartialEq for Matching {
     }
 }
 
-/// How many series of one side may meet one of the other.
+/// How many series on each side of a binary operation may match each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Cardinality {
-    /// Exactly one with one.
+    /// Each series matches at most one on the other side.
     #[default]
     OneToOne,
-    /// `group_left`: the left side is the side "many".
+    /// `group_left`: the left side is the "many" side.
     ManyToOne,
-    /// `group_right`: the right side is the side "many".
+    /// `group_right`: the right side is the "many" side.
     OneToMany,
     /// Set operators.
     ManyToMany,
 }
 
 impl Cardinality {
-    /// The name that the API uses.
+    /// Returns the name used in the API.
     pub const fn as_str(self) -> &'static str {
         match self {
             Cardinality::OneToOne => "one-to-one",

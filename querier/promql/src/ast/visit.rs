@@ -1,10 +1,10 @@
-//! Walking over trees: children in evaluation order, and forgetting spans so that trees can be compared.
+//! Syntax tree traversal, and clearing of spans so that trees can be compared.
 
 use super::{DurationExpr, DurationKind, Expr, Shift, Span, VectorSelector};
 use model::matcher::Matcher;
 
 impl Expr {
-    /// The expressions directly inside, from left to right (the parameter of an aggregation first).
+    /// Returns the direct subexpressions from left to right; an aggregation's parameter comes first.
     pub fn children(&self) -> impl Iterator<Item = &Expr> {
         let (pair, rest): ([Option<&Expr>; 2], &[Expr]) = match self {
             Expr::Aggregate(node) => ([node.param.as_ref(), Some(&node.expr)], &[]),
@@ -18,7 +18,7 @@ impl Expr {
         pair.into_iter().flatten().chain(rest)
     }
 
-    /// The same for changing them.
+    /// Returns mutable references to the direct subexpressions, in the order of [`Self::children`].
     pub fn children_mut(&mut self) -> impl Iterator<Item = &mut Expr> {
         let (pair, rest): ([Option<&mut Expr>; 2], &mut [Expr]) = match self {
             Expr::Aggregate(node) => ([node.param.as_mut(), Some(&mut node.expr)], &mut []),
@@ -32,7 +32,7 @@ impl Expr {
         pair.into_iter().flatten().chain(rest)
     }
 
-    /// Calls `visit` for this expression and every one inside, parents first.
+    /// Calls `visit` on this expression and all its descendants, in pre-order.
     pub fn walk(&self, visit: &mut impl FnMut(&Expr)) {
         visit(self);
         for child in self.children() {
@@ -40,7 +40,8 @@ impl Expr {
         }
     }
 
-    /// Calls `visit` for this expression and every one inside, parents first; what it changes is walked into.
+    /// Calls `visit` on this expression and all its descendants, in pre-order. Descends into each node as `visit` left
+    /// it.
     pub fn walk_mut(&mut self, visit: &mut impl FnMut(&mut Expr)) {
         visit(self);
         for child in self.children_mut() {
@@ -48,7 +49,7 @@ impl Expr {
         }
     }
 
-    /// The matchers of every selector inside.
+    /// Returns the matchers of every selector in the expression.
     pub fn selectors(&self) -> Vec<Vec<Matcher>> {
         let mut sets = Vec::new();
         self.walk(&mut |node| match node {
@@ -60,7 +61,7 @@ impl Expr {
         sets
     }
 
-    /// The same tree with every span zero: equal for two spellings of one query.
+    /// Returns the tree with all spans cleared, so that differently formatted copies of a query compare equal.
     pub fn without_spans(mut self) -> Expr {
         self.walk_mut(&mut clear_spans);
         self

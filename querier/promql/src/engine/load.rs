@@ -1,5 +1,5 @@
-//! Loads the selections of a query. The series of a [`Reduction`] are aggregated as they arrive, here or by the processes
-//! that hold them.
+//! Loads the selections of a query. The series of a [`Reduction`] are aggregated as they arrive, either locally or by
+//! the processes that store them.
 
 use super::{Prepared, Runner, task};
 use crate::{
@@ -15,24 +15,24 @@ use futures::channel::oneshot;
 use model::select::{Aggregation, PushDown, Select, SelectError, SelectRequest, Series, SeriesSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// What a selected series takes besides its labels and the chunks that it holds: the handle and what it points to.
+/// Estimated memory of a selected series apart from its labels and chunks: the handle and the object behind it.
 const SERIES_BYTES: usize = 160;
 
-/// The most series for which room is reserved before they arrive.
-const ROOM_SERIES_MAX: usize = 1 << 20;
+/// Maximum number of series to preallocate for.
+const PREALLOCATED_SERIES_MAX: usize = 1 << 20;
 
-/// A reduction aggregates its series once it holds this many, or this many bytes.
-const HELD_SERIES_MAX: usize = 8192;
-const HELD_BYTES_MAX: usize = 8 << 20;
+/// A reduction aggregates its buffered series once they reach this count or `BUFFERED_BYTES_MAX` bytes.
+const BUFFERED_SERIES_MAX: usize = 8192;
+const BUFFERED_BYTES_MAX: usize = 8 << 20;
 
 /// A loaded selection.
 pub(super) struct Part {
     /// The series that are not in `partial`.
     pub(super) selected: Selected,
     pub(super) partial: Option<Partial>,
-    /// What makes it incomplete.
+    /// Warnings that the selection may be incomplete.
     pub(super) warnings: Vec<String>,
-    /// What `selected` takes of the budget.
+    /// The memory charged for `selected`.
     pub(super) charge: Charge,
 }
 
@@ -81,8 +81,8 @@ impl Aggregation for Running {
 }
 
 impl Loader<'_> {
-    /// Loads the selection. If its series may collide, which no evaluation in parts can handle, it is loaded again, whole
-    /// and with all labels.
+    /// Loads the selection. Incremental evaluation cannot handle series whose label sets may collide, so in that case
+    /// the selection is reloaded in full, with all labels.
     pub(super) async fn load(mut self) -> Result<Part, QueryError> {
         let selection = &self.prepared.plan.selections[self.index];
         let mut request = SelectRequest {
@@ -131,8 +131,8 @@ impl Loader<'_> {
         self.reduction.as_ref().map(start).transpose()
     }
 
-    /// Reads `set` to its end; `None` if series of the reduction may collide. Series are charged as they come, so that a
-    /// selector of everything fails before everything is there.
+    /// Reads `set` to its end. Returns `None` if series of the reduction may collide. Series are charged on arrival, so
+    /// an oversized selection fails before it is fully loaded.
     async fn drain(
         &self,
         mut set: Box<dyn SeriesSet>,
@@ -143,34 +143,36 @@ impl Loader<'_> {
             let bytes = |one: &Series| SERIES_BYTES + one.labels.text_len() + one.samples.held_bytes();
             series.iter().map(bytes).sum()
         };
-        let room = running.as_ref().map_or(ROOM_SERIES_MAX, |_| HELD_SERIES_MAX);
+        let room = running
+            .as_ref()
+            .map_or(PREALLOCATED_SERIES_MAX, |_| BUFFERED_SERIES_MAX);
         let mut series = Vec::with_capacity(set.series_max().min(room));
-        let (mut charge, mut held) = (self.budget.nothing(), 0);
+        let (mut charge, mut buffered_bytes) = (self.budget.empty_charge(), 0);
         while let Some(batch) = set.next().await {
             let mut batch = batch?;
             let bytes = bytes_of(&batch);
             charge.grow_bytes(bytes)?;
-            held += bytes;
+            buffered_bytes += bytes;
             series.append(&mut batch);
-            // A batch may end between the buckets of a histogram.
+            // A batch may end between the buckets of a classic histogram, so those are not aggregated early.
             let early = running.as_ref().filter(|running| !running.joins_buckets);
             let Some((running, reduction)) = early.zip(self.reduction.as_ref()) else {
                 continue;
             };
             // Whole batches only, so that the result does not depend on when series were aggregated.
             let whole = series.len() - series.len() % operator::batch_series(reduction.grid);
-            if whole > 0 && (series.len() >= HELD_SERIES_MAX || held >= HELD_BYTES_MAX) {
+            if whole > 0 && (series.len() >= BUFFERED_SERIES_MAX || buffered_bytes >= BUFFERED_BYTES_MAX) {
                 let mut rest = Vec::with_capacity(series.len());
                 rest.extend(series.drain(whole..));
                 if !running.admits(&series) {
                     return Ok(None);
                 }
                 self.aggregate(running, std::mem::replace(&mut series, rest)).await?;
-                (charge, held) = (self.budget.nothing(), bytes_of(&series));
-                charge.grow_bytes(held)?;
+                (charge, buffered_bytes) = (self.budget.empty_charge(), bytes_of(&series));
+                charge.grow_bytes(buffered_bytes)?;
             }
         }
-        // Only evaluation shows whether the remaining series collide with those that were relabeled before.
+        // Only evaluation shows whether the remaining series collide with those already relabeled.
         let has_begun = |running: &&Arc<Running>| running.partial().as_ref().is_some_and(|partial| partial.series > 0);
         if let Some(running) = running.as_ref().filter(has_begun)
             && self.reduction.as_ref().is_some_and(|of| of.operand.relabels)
@@ -179,10 +181,10 @@ impl Loader<'_> {
                 return Ok(None);
             }
             self.aggregate(running, std::mem::take(&mut series)).await?;
-            charge = self.budget.nothing();
+            charge = self.budget.empty_charge();
         }
         let mut partial = running.and_then(|running| running.partial().take());
-        // Without a total, the order of the series decides that of the result.
+        // Without a running total, the order of the result follows the order of the series.
         let keeps_total = self
             .reduction
             .as_ref()
@@ -212,7 +214,7 @@ impl Loader<'_> {
         }))
     }
 
-    /// Adds `series` to the reduction, on a thread that may compute.
+    /// Adds `series` to the reduction, on the runner's blocking thread.
     async fn aggregate(&self, running: &Arc<Running>, series: Vec<Series>) -> Result<(), QueryError> {
         let (prepared, index, running) = (self.prepared.clone(), self.index, running.clone());
         let (budget, cancel) = (self.budget.clone(), self.runner.cancel.clone());

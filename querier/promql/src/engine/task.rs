@@ -1,7 +1,7 @@
-//! Describes an aggregation to another process, which computes it over some of the series.
+//! Serialises an aggregation for another process, which computes it over a subset of the series.
 //!
-//! A task is the whole query with the querier's language options and the position of the aggregation in it, so that
-//! notes refer to the user's text and the two processes need not be configured alike.
+//! A task holds the whole query, the querier's language options and the position of the aggregation. Notes therefore
+//! refer to the user's text, and the two processes need not be configured alike.
 
 use super::{Engine, Prepared};
 use crate::{
@@ -13,13 +13,13 @@ use model::{label::Labels, select::Series};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// Changes with the format of tasks or partial results. A process refuses other versions.
+/// Format version of tasks and partial results. A process rejects other versions.
 const VERSION: i64 = 2;
 
 /// Longer queries are not sent, because every process would parse them for every selector.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 
-/// The task for a reduction of `prepared`.
+/// Serialises the task for a reduction of `prepared`. Returns `None` if the query is too long to send.
 pub(super) fn describe(prepared: &Prepared, reduction: &Reduction<'_>) -> Option<Vec<u8>> {
     let (options, grid) = (&prepared.options, prepared.plan.grid);
     (prepared.text.len() <= TEXT_BYTES_MAX).then(|| {
@@ -41,7 +41,7 @@ pub(super) fn describe(prepared: &Prepared, reduction: &Reduction<'_>) -> Option
     })
 }
 
-/// An aggregation that another process has asked this one to compute in part.
+/// An aggregation pushed down by another process, to be computed over this process's series.
 pub struct PartialAggregation {
     prepared: Prepared,
     /// The index of its selection.
@@ -55,9 +55,9 @@ impl PartialAggregation {
         let task: Value = serde_json::from_slice(task).map_err(|_| unknown())?;
         let (query, options) = read(&task).ok_or_else(unknown)?;
         let prepared = Engine::new(options).prepare(&query)?.within(pool);
-        let is_meant =
+        let is_requested =
             |reduction: &Reduction<'_>| task["position"] == json!([reduction.span.start, reduction.span.end]);
-        let reduction = prepared.reductions().into_iter().flatten().find(is_meant);
+        let reduction = prepared.reductions().into_iter().flatten().find(is_requested);
         let index = reduction.ok_or_else(unknown)?.operand.selection;
         Ok(Self { prepared, index })
     }
@@ -67,7 +67,8 @@ impl PartialAggregation {
         reduction.expect("it was found in this plan")
     }
 
-    /// Whether the partial result for series with these labels is smaller than their `chunk_bytes`.
+    /// Returns whether the partial result for series with these labels is smaller than their `chunk_bytes`, or small in
+    /// any case.
     pub fn pays_off<'l>(&self, labels: impl Iterator<Item = &'l Labels>, chunk_bytes: usize) -> bool {
         Partial::pays_off(&self.reduction(), labels, chunk_bytes)
     }
@@ -77,7 +78,8 @@ impl PartialAggregation {
         self.reduction().operand.joins_buckets.then_some(BUCKET_LABEL)
     }
 
-    /// The partial result for `series`, which are not downsampled, for [`model::select::Aggregation::add_partial`].
+    /// Computes the partial result of `series`, which must not be downsampled, for
+    /// [`model::select::Aggregation::add_partial`].
     pub fn evaluate(&self, series: Vec<Series>, cancel: &Cancel) -> Result<Vec<u8>, QueryError> {
         let (prepared, reduction) = (&self.prepared, self.reduction());
         let budget = Budget::new(prepared.samples_max, prepared.options.bytes_max, prepared.pools.clone());

@@ -1,16 +1,16 @@
-//! Numbers as Go prints them, byte for byte: clients compare, cache and diff them as text.
+//! Number formatting that matches Go byte for byte, because clients compare, cache and diff responses as text.
 
 use model::time::Timestamp;
 
-/// Appends `value` as the API writes sample values: shortest digits that read back equal, without exponent unless the value is
-/// below 1e-6 or at least 1e21.
+/// Appends `value` in the API's format for sample values: the shortest digits that round-trip, with an exponent only
+/// below 1e-6 or from 1e21 up.
 #[inline]
 pub fn write_value(out: &mut Vec<u8>, value: f64) {
-    // Most values are whole: counters, gauges of bytes, 0 and 1.
+    // Fast path: most values are integers, such as counters, byte gauges, 0 and 1.
     if value.abs() < 9e15 && value == value.trunc() && (value != 0.0 || value.is_sign_positive()) {
         return write_int(out, value as i64);
     }
-    // Between these bounds the digits come without exponent, and as we want them but for the fraction of a whole number.
+    // In this range `ryu` writes no exponent and matches Go, except that it appends `.0` to integers.
     if (1e-5..1e15).contains(&value.abs()) {
         let mut buffer = ryu::Buffer::new();
         let text = buffer.format_finite(value);
@@ -19,17 +19,18 @@ pub fn write_value(out: &mut Vec<u8>, value: f64) {
     write_float(out, value, |abs, _| !(1e-6..1e21).contains(&abs));
 }
 
-/// Appends `value` without exponent, whatever its size: how the API writes scalars.
+/// Appends `value` in fixed notation at any magnitude, which is the API's format for scalars.
 pub fn write_fixed(out: &mut Vec<u8>, value: f64) {
     write_float(out, value, |_, _| false);
 }
 
-/// Appends `value` as the text exposition format does (Go's `%g` with shortest digits): with an exponent below 1e-4 and from 1e6.
+/// Appends `value` as the text exposition format does (Go's `%g` with the shortest digits): with an exponent below 1e-4
+/// and from 1e6 up.
 pub fn write_general(out: &mut Vec<u8>, value: f64) {
     write_float(out, value, |_, exponent| !(-4..6).contains(&exponent));
 }
 
-/// Appends a timestamp in seconds: whole, or with exactly three digits after the point.
+/// Appends a timestamp in seconds, as an integer or with exactly three decimals.
 #[inline]
 pub fn write_timestamp(out: &mut Vec<u8>, at: Timestamp) {
     if at < 0 {
@@ -44,7 +45,7 @@ pub fn write_timestamp(out: &mut Vec<u8>, at: Timestamp) {
     }
 }
 
-/// Appends a timestamp in seconds with as many digits as it needs: how the API writes the time of scalars and strings.
+/// Appends a timestamp in seconds without trailing zeros, which is the API's format for scalar and string results.
 pub fn write_short_timestamp(out: &mut Vec<u8>, at: Timestamp) {
     write_timestamp(out, at);
     if at % 1000 != 0 {
@@ -60,7 +61,8 @@ pub fn write_int(out: &mut Vec<u8>, value: i64) {
     out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
 }
 
-/// Appends `value`; `scientific` decides by magnitude and decimal exponent whether it gets an exponent.
+/// Appends `value`. Given the absolute value and its decimal exponent, `scientific` decides whether to use scientific
+/// notation.
 fn write_float(out: &mut Vec<u8>, value: f64, scientific: impl Fn(f64, i32) -> bool) {
     if value.is_nan() {
         return out.extend_from_slice(b"NaN");
@@ -83,7 +85,7 @@ fn write_float(out: &mut Vec<u8>, value: f64, scientific: impl Fn(f64, i32) -> b
     }
 }
 
-/// `d.ddde±xx`, at least two digits of exponent.
+/// Appends `d.ddde±xx`, with at least two exponent digits.
 fn write_scientific(out: &mut Vec<u8>, digits: &[u8], exponent: i32) {
     out.push(digits[0]);
     if digits.len() > 1 {
@@ -98,7 +100,7 @@ fn write_scientific(out: &mut Vec<u8>, digits: &[u8], exponent: i32) {
     out.extend_from_slice(itoa::Buffer::new().format(exponent).as_bytes());
 }
 
-/// Digits with the point where it belongs, filled with zeros.
+/// Appends `digits` in fixed notation, padded with zeros as `exponent` requires.
 fn write_plain(out: &mut Vec<u8>, digits: &[u8], exponent: i32) {
     if exponent < 0 {
         out.extend_from_slice(b"0.");
@@ -116,15 +118,15 @@ fn write_plain(out: &mut Vec<u8>, digits: &[u8], exponent: i32) {
     }
 }
 
-/// The shortest digits of a number, without leading and trailing zeros.
+/// The shortest round-trip digits of a number, without leading or trailing zeros.
 struct Digits {
-    /// At most 17 are ever needed for a 64-bit float; the longest text without exponent has 16 and leading zeros.
+    /// ASCII digits. An `f64` needs at most 17 significant digits; the rest is headroom.
     bytes: [u8; 24],
     len: usize,
 }
 
 impl Digits {
-    /// Digits of a positive finite number and the power of ten of the first one.
+    /// Returns the digits of a positive finite number and the decimal exponent of the first digit.
     fn of(abs: f64) -> (Self, i32) {
         let mut buffer = ryu::Buffer::new();
         let text = buffer.format_finite(abs);
@@ -223,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn exposition_switches_to_exponents_early() {
+    fn exposition_format_uses_exponents_below_1e_minus_4_and_from_1e6() {
         let cases = [
             (10000.0, "10000"),
             (999999.0, "999999"),
@@ -239,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn every_value_reads_back_equal() {
+    fn formatted_values_round_trip() {
         let mut bits = 0x9e37_79b9_7f4a_7c15_u64;
         for _ in 0..200_000 {
             bits = bits.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
@@ -255,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_have_three_digits_or_none() {
+    fn timestamps_have_three_decimals_or_none() {
         let cases = [
             (0, "0"),
             (1, "0.001"),

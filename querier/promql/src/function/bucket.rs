@@ -1,30 +1,31 @@
-//! Quantiles and fractions of classic histograms: cumulative buckets, each a series with its upper bound in the label `le`.
+//! Quantiles and fractions of classic histograms, whose cumulative buckets are separate series with the upper bound in
+//! the `le` label.
 
 /// A cumulative bucket.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Bucket {
     /// Upper bound.
     pub(crate) upper: f64,
-    /// Observations up to it.
+    /// Number of observations up to the bound.
     pub(crate) count: f64,
 }
 
-/// Relative differences of counts up to this are rounding, not decreases.
+/// Relative differences between counts below this are treated as rounding errors, not as decreases.
 const TOLERANCE: f64 = 1e-12;
 
-/// How counts that fell from one bucket to the next were repaired.
+/// A summary of the corrections that made bucket counts monotonic.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Forced {
-    /// Lowest upper bound of a changed bucket.
+pub(crate) struct Correction {
+    /// Lowest upper bound of a corrected bucket.
     pub(crate) lowest: f64,
-    /// Highest upper bound of a changed bucket.
+    /// Highest upper bound of a corrected bucket.
     pub(crate) highest: f64,
-    /// Greatest change.
+    /// Largest correction of a count.
     pub(crate) difference: f64,
 }
 
-/// The φ-quantile, and how decreasing counts had to be repaired. The buckets are sorted and joined in place.
-pub(crate) fn quantile(phi: f64, buckets: &mut Vec<Bucket>) -> (f64, Option<Forced>) {
+/// Returns the φ-quantile and any correction needed to make the counts monotonic. Sorts and merges `buckets` in place.
+pub(crate) fn quantile(phi: f64, buckets: &mut Vec<Bucket>) -> (f64, Option<Correction>) {
     if phi.is_nan() {
         return (f64::NAN, None);
     }
@@ -34,25 +35,25 @@ pub(crate) fn quantile(phi: f64, buckets: &mut Vec<Bucket>) -> (f64, Option<Forc
     if phi > 1.0 {
         return (f64::INFINITY, None);
     }
-    if !arrange(buckets) {
+    if !sort_and_merge(buckets) {
         return (f64::NAN, None);
     }
-    let forced = make_monotonic(buckets);
+    let correction = make_monotonic(buckets);
     let last = buckets.len() - 1;
     let observations = buckets[last].count;
     if buckets.len() < 2 || observations == 0.0 {
         return (f64::NAN, None);
     }
     let rank = phi * observations;
-    // Where one of them is NaN, no bucket reaches the rank.
+    // If the count or the rank is NaN, the bucket does not reach the rank.
     let reaches = |bucket: &Bucket| bucket.count >= rank;
     let index = buckets[..last].partition_point(|bucket| !reaches(bucket));
     if index == last {
-        return (buckets[last - 1].upper, forced);
+        return (buckets[last - 1].upper, correction);
     }
     let Bucket { upper, count } = buckets[index];
     if index == 0 && upper <= 0.0 {
-        return (upper, forced);
+        return (upper, correction);
     }
     let below = if index > 0 {
         buckets[index - 1]
@@ -60,12 +61,12 @@ pub(crate) fn quantile(phi: f64, buckets: &mut Vec<Bucket>) -> (f64, Option<Forc
         Bucket { upper: 0.0, count: 0.0 }
     };
     let share = (rank - below.count) / (count - below.count);
-    (below.upper + (upper - below.upper) * share, forced)
+    (below.upper + (upper - below.upper) * share, correction)
 }
 
-/// The share of observations between `lower` and `upper`.
+/// Returns the fraction of observations between `lower` and `upper`.
 pub(crate) fn fraction(lower: f64, upper: f64, buckets: &mut Vec<Bucket>) -> f64 {
-    if !arrange(buckets) {
+    if !sort_and_merge(buckets) {
         return f64::NAN;
     }
     let observations = buckets[buckets.len() - 1].count;
@@ -76,20 +77,20 @@ pub(crate) fn fraction(lower: f64, upper: f64, buckets: &mut Vec<Bucket>) -> f64
         return 0.0;
     }
     let mut rank = 0.0;
-    // Observations of positive buckets only are taken to begin at zero.
-    let mut begin = if buckets[0].upper > 0.0 { 0.0 } else { f64::NEG_INFINITY };
+    // If the first bucket's upper bound is positive, its lower bound is assumed to be zero.
+    let mut bucket_start = if buckets[0].upper > 0.0 { 0.0 } else { f64::NEG_INFINITY };
     let (mut lower_rank, mut upper_rank) = (None, None);
     for bucket in buckets.iter() {
         for (bound, found) in [(lower, &mut lower_rank), (upper, &mut upper_rank)] {
-            if found.is_none() && begin >= bound {
+            if found.is_none() && bucket_start >= bound {
                 *found = Some(rank);
             } else if found.is_none() && bucket.upper > bound {
-                // Nothing can be said about where observations lie in a bucket without end: the bound gets none of one that
-                // has no upper end, and all of one that has no lower end.
-                let share = if begin.is_infinite() {
+                // An unbounded bucket cannot be interpolated. None of the observations of the `+Inf` bucket count as
+                // below the bound, and all of those of a bucket starting at `-Inf` do.
+                let share = if bucket_start.is_infinite() {
                     1.0
                 } else {
-                    (bound - begin) / (bucket.upper - begin)
+                    (bound - bucket_start) / (bucket.upper - bucket_start)
                 };
                 *found = Some(rank + (bucket.count - rank) * share);
             }
@@ -97,20 +98,21 @@ pub(crate) fn fraction(lower: f64, upper: f64, buckets: &mut Vec<Bucket>) -> f64
         if lower_rank.is_some() && upper_rank.is_some() {
             break;
         }
-        (rank, begin) = (bucket.count, bucket.upper);
+        (rank, bucket_start) = (bucket.count, bucket.upper);
     }
-    // What is not a number stays that.
-    let within = |rank: Option<f64>| {
+    // Clamp the rank to the total. Unlike `f64::min`, this preserves NaN.
+    let clamp = |rank: Option<f64>| {
         rank.map_or(
             observations,
             |rank| if rank > observations { observations } else { rank },
         )
     };
-    (within(upper_rank) - within(lower_rank)) / observations
+    (clamp(upper_rank) - clamp(lower_rank)) / observations
 }
 
-/// Sorts buckets and joins those with the same bound. `false` when the highest is not infinite, so that nothing can be said.
-fn arrange(buckets: &mut Vec<Bucket>) -> bool {
+/// Sorts buckets and merges those with equal bounds. Returns `false` if there is no `+Inf` bucket, which makes the
+/// histogram invalid.
+fn sort_and_merge(buckets: &mut Vec<Bucket>) -> bool {
     if !buckets.is_sorted_by(|a, b| a.upper < b.upper) {
         buckets.sort_by(|a, b| a.upper.total_cmp(&b.upper));
         buckets.dedup_by(|bucket, kept| {
@@ -124,13 +126,13 @@ fn arrange(buckets: &mut Vec<Bucket>) -> bool {
     buckets.last().is_some_and(|bucket| bucket.upper == f64::INFINITY)
 }
 
-/// Lifts counts that fall below that of the bucket before. Changes within the tolerance are silent.
-fn make_monotonic(buckets: &mut [Bucket]) -> Option<Forced> {
-    let mut forced: Option<Forced> = None;
+/// Raises each count that is below the previous bucket's. Corrections within the tolerance are not reported.
+fn make_monotonic(buckets: &mut [Bucket]) -> Option<Correction> {
+    let mut correction: Option<Correction> = None;
     let mut before = buckets[0].count;
     for bucket in &mut buckets[1..] {
         let count = bucket.count;
-        // The usual case, decided without a division.
+        // Fast path for a clear increase, which avoids a division.
         if count - before > 2.0 * TOLERANCE * (count.abs() + before.abs()).max(f64::MIN_POSITIVE) {
             before = count;
             continue;
@@ -143,7 +145,7 @@ fn make_monotonic(buckets: &mut [Bucket]) -> Option<Forced> {
             continue;
         }
         if count < before {
-            let known = forced.get_or_insert(Forced {
+            let known = correction.get_or_insert(Correction {
                 lowest: bucket.upper,
                 highest: bucket.upper,
                 difference: 0.0,
@@ -156,7 +158,7 @@ fn make_monotonic(buckets: &mut [Bucket]) -> Option<Forced> {
         }
         before = count;
     }
-    forced
+    correction
 }
 
 fn nearly_equal(a: f64, b: f64) -> bool {
@@ -179,12 +181,12 @@ mod tests {
     const INF: f64 = f64::INFINITY;
 
     #[test]
-    fn quantiles() {
-        let check = |phi: f64, pairs: &[(f64, f64)], expected: f64, is_forced: bool| {
-            let (value, forced) = quantile(phi, &mut buckets(pairs));
+    fn quantile_interpolates_and_corrects_non_monotonic_buckets() {
+        let check = |phi: f64, pairs: &[(f64, f64)], expected: f64, is_corrected: bool| {
+            let (value, correction) = quantile(phi, &mut buckets(pairs));
             let close = (value - expected).abs() < 1e-9 || value == expected || (value.is_nan() && expected.is_nan());
             assert!(close, "{phi} of {pairs:?}: {value}");
-            assert_eq!(forced.is_some(), is_forced);
+            assert_eq!(correction.is_some(), is_corrected);
         };
         let positive = [(0.1, 50.0), (0.2, 70.0), (1.0, 110.0), (INF, 120.0)];
         for (phi, expected) in [
@@ -205,7 +207,7 @@ mod tests {
         check(0.5, &positive[..3], f64::NAN, false);
         check(0.5, &[(INF, 3.0)], f64::NAN, false);
         check(0.5, &[(1.0, 0.0), (INF, 0.0)], f64::NAN, false);
-        // Bounds written in two ways, and out of order.
+        // Duplicate and unsorted bounds.
         check(0.375, &[(INF, 4.0), (0.2, 1.0), (0.1, 1.0), (0.2, 1.0)], 0.15, false);
         let falling = [
             (0.1, 2.0),
@@ -218,10 +220,10 @@ mod tests {
         for (phi, expected) in [(0.01, 0.0045), (0.5, 8.5), (0.99, 979.75)] {
             check(phi, &falling, expected, true);
         }
-        let forced = quantile(0.5, &mut buckets(&falling)).1;
+        let correction = quantile(0.5, &mut buckets(&falling)).1;
         assert_eq!(
-            forced,
-            Some(Forced {
+            correction,
+            Some(Correction {
                 lowest: 1.0,
                 highest: INF,
                 difference: 1.0
@@ -232,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn fractions() {
+    fn fraction_interpolates_within_buckets() {
         let check = |lower: f64, upper: f64, pairs: &[(f64, f64)], expected: f64| {
             let value = fraction(lower, upper, &mut buckets(pairs));
             let close = (value - expected).abs() < 1e-12 || (value.is_nan() && expected.is_nan());

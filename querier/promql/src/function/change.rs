@@ -1,4 +1,4 @@
-//! `changes` and `resets`: how often a series changed, or began anew.
+//! `changes` and `resets`, which count value changes and counter resets in a window.
 
 use crate::{
     function::window::{Notes, Sample, Samples, Window},
@@ -6,7 +6,7 @@ use crate::{
 };
 use model::time::Timestamp;
 
-/// How often the value changed.
+/// Counts the value changes.
 pub(crate) fn changes(window: &Window<'_>, _: &mut Notes<'_>) -> Option<Point> {
     count(window.samples, |before, after| match (before, after) {
         (Sample::Float { value: before, .. }, Sample::Float { value: after, .. }) => {
@@ -17,18 +17,18 @@ pub(crate) fn changes(window: &Window<'_>, _: &mut Notes<'_>) -> Option<Point> {
     })
 }
 
-/// How often the counter began anew.
+/// Counts the counter resets.
 pub(crate) fn resets(window: &Window<'_>, _: &mut Notes<'_>) -> Option<Point> {
-    let trust_starts = window.trust_starts;
+    let use_start_timestamps = window.use_start_timestamps;
     count(window.samples, |before, after| match (before, after) {
-        _ if trust_starts && began_between(before, after) => true,
+        _ if use_start_timestamps && start_implies_reset(before, after) => true,
         (Sample::Float { value: before, .. }, Sample::Float { value: after, .. }) => after < before,
         (Sample::Histogram(before), Sample::Histogram(after)) => after.histogram.is_reset_since(&before.histogram),
         _ => true,
     })
 }
 
-/// The same for anchored windows.
+/// Like [`changes`], for an anchored window.
 pub(crate) fn anchored_changes(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     changes(
         &Window {
@@ -39,12 +39,12 @@ pub(crate) fn anchored_changes(window: &Window<'_>, notes: &mut Notes<'_>) -> Op
     )
 }
 
-/// The same for anchored windows.
+/// Like [`resets`], for an anchored window.
 pub(crate) fn anchored_resets(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     resets(
         &Window {
             samples: anchored(window)?,
-            trust_starts: false,
+            use_start_timestamps: false,
             ..*window
         },
         notes,
@@ -62,7 +62,8 @@ fn count(samples: Samples<'_>, differ: impl Fn(Sample<'_>, Sample<'_>) -> bool) 
     Some(Point::Float(count as f64))
 }
 
-/// The samples inside the window and the last one at or before its left edge, of whatever kind; `None` when the window is empty.
+/// Returns the samples inside the window plus the last one, float or histogram, at or before its left edge. Returns
+/// `None` if the window is empty.
 fn anchored<'a>(window: &Window<'a>) -> Option<Samples<'a>> {
     let samples = window.samples;
     let floats_before = samples.times.partition_point(|&at| at <= window.start);
@@ -83,17 +84,17 @@ fn anchored<'a>(window: &Window<'a>) -> Option<Samples<'a>> {
     ))
 }
 
-/// Whether start timestamps say that a counter began anew between two samples.
+/// Returns whether start timestamps indicate a counter reset between two samples.
 ///
-/// A start at exactly the time of the sample before is how delta values are told (each begins where the last one ended), but
-/// also how a cumulative counter of unknown age is told whose first sample stands for its beginning. The start of the sample before,
-/// if it is a sensible one, tells the two apart.
-pub(crate) fn began_between(before: Sample<'_>, after: Sample<'_>) -> bool {
-    began_anew((before.at(), before.start()), (after.at(), after.start()))
+/// A start timestamp equal to the previous sample's time is ambiguous. It marks delta samples, where each begins when
+/// the last one ended, but also a cumulative counter of unknown age that uses its first sample as its start. It counts
+/// as a reset only if the previous sample has a valid start timestamp of its own.
+pub(crate) fn start_implies_reset(before: Sample<'_>, after: Sample<'_>) -> bool {
+    is_start_timestamp_reset((before.at(), before.start()), (after.at(), after.start()))
 }
 
-/// The same for pairs of time and start.
-pub(crate) fn began_anew(before: (Timestamp, Timestamp), after: (Timestamp, Timestamp)) -> bool {
+/// Like [`start_implies_reset`], for `(timestamp, start timestamp)` pairs.
+pub(crate) fn is_start_timestamp_reset(before: (Timestamp, Timestamp), after: (Timestamp, Timestamp)) -> bool {
     let start = after.1;
     if start == 0 || start >= after.0 {
         return false;
@@ -145,7 +146,7 @@ mod tests {
             end: 0,
             range_ms: 1000,
             params: [0.0; 2],
-            trust_starts: true,
+            use_start_timestamps: true,
         };
         let mut all = Annotations::default();
         let point = kernel(
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_kind_is_a_change_and_a_reset() {
+    fn switch_between_float_and_histogram_counts_as_change_and_reset() {
         let buffer = mixed(&[
             (1, Some(1.0)),
             (2, Some(1.0)),
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn anchored_windows_begin_with_the_last_sample_before() {
+    fn anchored_window_includes_last_sample_before_left_edge() {
         let buffer = mixed(&[(1, None), (2, Some(5.0)), (3, Some(2.0)), (4, Some(3.0))]);
         assert_eq!(apply(anchored_changes, &buffer, 2), Some(2.0));
         assert_eq!(apply(anchored_resets, &buffer, 2), Some(1.0));
@@ -189,8 +190,14 @@ mod tests {
     }
 
     #[test]
-    fn starts_tell_resets() {
-        let check = |before, after, expected| assert_eq!(began_anew(before, after), expected, "{before:?} {after:?}");
+    fn start_timestamps_indicate_counter_resets() {
+        let check = |before, after, expected| {
+            assert_eq!(
+                is_start_timestamp_reset(before, after),
+                expected,
+                "{before:?} {after:?}"
+            )
+        };
         check((60, 30), (120, 30), false);
         check((60, 30), (120, 61), true);
         check((60, 30), (120, 60), true);

@@ -1,13 +1,13 @@
-//! `rate`, `increase` and `delta` over `anchored` and `smoothed` windows, and `smoothed` instants.
+//! `rate`, `increase` and `delta` over `anchored` and `smoothed` windows, and `smoothed` instant selectors.
 //!
-//! Nothing is extrapolated. An anchored window begins with the last sample at or before its left edge and ends with its last
-//! sample. A smoothed window begins and ends with values between the neighbours of its edges; across a reset, the counter is taken
-//! to have risen from zero.
+//! These do not extrapolate. An anchored window runs from the last sample at or before its left edge to its last
+//! sample. A smoothed window interpolates a value at each edge from the samples on either side; across a reset, the
+//! counter is assumed to have risen from zero.
 
 use crate::{
     annotation::{HistogramOperation, Note},
     function::{
-        extent::Flavour,
+        extent::RateKind,
         window::{Notes, Samples, Window},
     },
     value::Point,
@@ -22,26 +22,26 @@ use model::{
 };
 use std::{ops::RangeInclusive, sync::Arc};
 
-/// Over an anchored window.
-pub(crate) fn anchored(window: &Window<'_>, notes: &mut Notes<'_>, flavour: Flavour) -> Option<Point> {
-    extended(window, notes, flavour, false)
+/// Computes `rate`, `increase` or `delta` over an anchored window.
+pub(crate) fn anchored(window: &Window<'_>, notes: &mut Notes<'_>, rate_kind: RateKind) -> Option<Point> {
+    extended(window, notes, rate_kind, false)
 }
 
-/// Over a smoothed window.
-pub(crate) fn smoothed(window: &Window<'_>, notes: &mut Notes<'_>, flavour: Flavour) -> Option<Point> {
-    extended(window, notes, flavour, true)
+/// Computes `rate`, `increase` or `delta` over a smoothed window.
+pub(crate) fn smoothed(window: &Window<'_>, notes: &mut Notes<'_>, rate_kind: RateKind) -> Option<Point> {
+    extended(window, notes, rate_kind, true)
 }
 
-fn extended(window: &Window<'_>, notes: &mut Notes<'_>, flavour: Flavour, smoothed: bool) -> Option<Point> {
-    // The lookback around the window counts too.
+fn extended(window: &Window<'_>, notes: &mut Notes<'_>, rate_kind: RateKind, smoothed: bool) -> Option<Point> {
+    // This check includes the samples in the lookback around the window.
     if window.samples.is_mixed() {
         notes.floats_and_histograms();
         return None;
     }
-    let samples = relevant(window, smoothed)?;
+    let samples = relevant_samples(window, smoothed)?;
     if samples.histograms.is_empty() {
-        let change = float_change(&samples, window, flavour.counter, smoothed);
-        return Some(Point::Float(if flavour.per_second {
+        let change = float_change(&samples, window, rate_kind.counter, smoothed);
+        return Some(Point::Float(if rate_kind.per_second {
             change / window.seconds()
         } else {
             change
@@ -49,32 +49,38 @@ fn extended(window: &Window<'_>, notes: &mut Notes<'_>, flavour: Flavour, smooth
     }
     let is_gauge = |sample: &HistogramSample| sample.histogram.reset_hint == ResetHint::Gauge;
     let (first, last) = (samples.histograms.first()?, samples.histograms.last()?);
-    if flavour.counter && samples.histograms.iter().any(is_gauge) {
+    if rate_kind.counter && samples.histograms.iter().any(is_gauge) {
         notes.not_a_counter();
     }
-    if !(flavour.counter || is_gauge(first) && is_gauge(last)) {
+    if !(rate_kind.counter || is_gauge(first) && is_gauge(last)) {
         notes.not_a_gauge();
     }
-    let mut settled = |combined: Combined, operation| {
+    let mut on_combined = |combined: Combined, operation| {
         if combined.bounds_reconciled {
             notes.add(Note::ReconciledBounds(operation));
         }
     };
-    let Ok(mut change) = histogram_change(samples.histograms, window, flavour.counter, smoothed, &mut settled) else {
+    let Ok(mut change) = histogram_change(
+        samples.histograms,
+        window,
+        rate_kind.counter,
+        smoothed,
+        &mut on_combined,
+    ) else {
         notes.exponential_and_custom();
         return None;
     };
     change.reset_hint = ResetHint::Gauge;
     change.compact();
-    if flavour.per_second {
+    if rate_kind.per_second {
         change.divide(window.seconds());
     }
     Some(Point::Histogram(Arc::new(change)))
 }
 
-/// The samples from the one that gives the left edge its value to the one that gives it to the right edge; `None` when there is
-/// nothing behind the left edge, or nothing before the right one.
-fn relevant<'a>(window: &Window<'a>, smoothed: bool) -> Option<Samples<'a>> {
+/// Returns the samples from the one that determines the left edge's value to the one that determines the right edge's.
+/// Returns `None` if there is no sample after the left edge, or none at or before the right edge.
+fn relevant_samples<'a>(window: &Window<'a>, smoothed: bool) -> Option<Samples<'a>> {
     let samples = window.samples;
     let (floats, histograms) = (samples.times, samples.histograms);
     let before = [
@@ -85,12 +91,12 @@ fn relevant<'a>(window: &Window<'a>, smoothed: bool) -> Option<Samples<'a>> {
         floats.partition_point(|&at| at <= window.end),
         histograms.partition_point(|sample| sample.at <= window.end),
     ];
-    let nothing_behind = if smoothed {
+    let nothing_after_start = if smoothed {
         before == [floats.len(), histograms.len()]
     } else {
         before == within
     };
-    if nothing_behind || within == [0, 0] {
+    if nothing_after_start || within == [0, 0] {
         return None;
     }
     let at_left = [
@@ -121,8 +127,9 @@ fn relevant<'a>(window: &Window<'a>, smoothed: bool) -> Option<Samples<'a>> {
     Some(samples.slice(first[0]..end[0], first[1]..end[1]))
 }
 
-/// Which samples are taken as they are: those at the ends are not if an edge lies between them and their neighbour.
-fn taken(
+/// Returns the indexes of the samples used unchanged. In a smoothed window, a first or last sample outside the edges is
+/// only used for interpolation.
+fn uninterpolated(
     times: impl Fn(usize) -> Timestamp,
     count: usize,
     window: &Window<'_>,
@@ -133,15 +140,15 @@ fn taken(
     usize::from(between_left)..=count - 1 - usize::from(between_right)
 }
 
-/// How far `at` lies on the way between two times.
-fn part(from: Timestamp, to: Timestamp, at: Timestamp) -> f64 {
+/// Returns the position of `at` between `from` (0) and `to` (1).
+fn fraction(from: Timestamp, to: Timestamp, at: Timestamp) -> f64 {
     at.wrapping_sub(from) as f64 / to.wrapping_sub(from) as f64
 }
 
 fn float_change(samples: &Samples<'_>, window: &Window<'_>, counter: bool, smoothed: bool) -> f64 {
     let (times, values) = (samples.times, samples.values);
     let last = values.len() - 1;
-    let taken = taken(|index| times[index], values.len(), window, smoothed);
+    let uninterpolated = uninterpolated(|index| times[index], values.len(), window, smoothed);
     let between = |from: usize, at: Timestamp| {
         interpolate(
             (times[from], values[from]),
@@ -150,12 +157,12 @@ fn float_change(samples: &Samples<'_>, window: &Window<'_>, counter: bool, smoot
             counter,
         )
     };
-    let left = if *taken.start() > 0 {
+    let left = if *uninterpolated.start() > 0 {
         between(0, window.start)
     } else {
         values[0]
     };
-    let right = if *taken.end() < last {
+    let right = if *uninterpolated.end() < last {
         between(last - 1, window.end)
     } else {
         values[last]
@@ -163,7 +170,7 @@ fn float_change(samples: &Samples<'_>, window: &Window<'_>, counter: bool, smoot
     let mut change = right - left;
     if counter {
         let (mut before, mut resets) = (left, 0.0);
-        let inner = taken.filter(|&index| times[index] > window.start && times[index] < window.end);
+        let inner = uninterpolated.filter(|&index| times[index] > window.start && times[index] < window.end);
         for value in inner.map(|index| values[index]).chain([right]) {
             if value < before {
                 resets += before;
@@ -175,7 +182,7 @@ fn float_change(samples: &Samples<'_>, window: &Window<'_>, counter: bool, smoot
     change
 }
 
-/// The value at `at` between two floats.
+/// Interpolates linearly between two float samples. After a counter reset, interpolates from zero.
 pub(crate) fn interpolate(from: (Timestamp, f64), to: (Timestamp, f64), at: Timestamp, counter: bool) -> f64 {
     let begin = if counter && to.1 < from.1 { 0.0 } else { from.1 };
     // Multiplying first rounds as Prometheus does.
@@ -187,52 +194,52 @@ fn histogram_change(
     window: &Window<'_>,
     counter: bool,
     smoothed: bool,
-    settled: &mut impl FnMut(Combined, HistogramOperation),
+    on_combined: &mut impl FnMut(Combined, HistogramOperation),
 ) -> Result<Histogram, IncompatibleSchemas> {
     let last = samples.len() - 1;
-    let taken = taken(|index| samples[index].at, samples.len(), window, smoothed);
+    let uninterpolated = uninterpolated(|index| samples[index].at, samples.len(), window, smoothed);
     let between = |from: usize, at: Timestamp| interpolate_histograms(&samples[from], &samples[from + 1], at, counter);
-    let left = if *taken.start() > 0 {
+    let left = if *uninterpolated.start() > 0 {
         between(0, window.start)?
     } else {
         (*samples[0].histogram).clone()
     };
-    let mut change = if *taken.end() < last {
+    let mut change = if *uninterpolated.end() < last {
         between(last - 1, window.end)?
     } else {
         (*samples[last].histogram).clone()
     };
-    settled(change.subtract(&left)?, HistogramOperation::Subtraction);
+    on_combined(change.subtract(&left)?, HistogramOperation::Subtraction);
     if counter {
-        // Interpolation on the left has accounted for what happened before the first sample that is taken as it is.
-        for index in *taken.start() + 1..=last {
+        // Interpolation at the left edge already accounts for a reset before the first uninterpolated sample.
+        for index in *uninterpolated.start() + 1..=last {
             let before = &samples[index - 1].histogram;
             if samples[index].histogram.is_reset_since(before) {
-                settled(change.add(before)?, HistogramOperation::Addition);
+                on_combined(change.add(before)?, HistogramOperation::Addition);
             }
         }
     }
     Ok(change)
 }
 
-/// The value at `at` between two histograms.
+/// Interpolates linearly between two histogram samples. After a counter reset, interpolates from zero.
 pub(crate) fn interpolate_histograms(
     from: &HistogramSample,
     to: &HistogramSample,
     at: Timestamp,
     counter: bool,
 ) -> Result<Histogram, IncompatibleSchemas> {
-    let part = part(from.at, to.at, at);
+    let fraction = fraction(from.at, to.at, at);
     let mut value = (*to.histogram).clone();
     if counter
         && to.histogram.uses_custom_buckets() == from.histogram.uses_custom_buckets()
         && to.histogram.is_reset_since(&from.histogram)
     {
-        value.multiply(part);
+        value.multiply(fraction);
         return Ok(value);
     }
     value.subtract(&from.histogram)?;
-    value.multiply(part);
+    value.multiply(fraction);
     value.add(&from.histogram)?;
     Ok(value)
 }
@@ -251,11 +258,11 @@ mod tests {
         values: &[Option<f64>],
         step: i64,
         (end, range): (i64, i64),
-        flavour: Flavour,
+        rate_kind: RateKind,
         is_smoothed: bool,
         expected: Option<f64>,
     ) {
-        // The same numbers as floats and as the counts of histograms.
+        // Test the same values as floats and as histogram counts.
         let mut floats = SampleBuffer::default();
         let mut histograms = SampleBuffer::default();
         for (index, value) in values.iter().enumerate() {
@@ -281,7 +288,7 @@ mod tests {
                 end,
                 range_ms: range,
                 params: [0.0; 2],
-                trust_starts: false,
+                use_start_timestamps: false,
             };
             let mut all = Annotations::default();
             let mut notes = Notes {
@@ -289,7 +296,7 @@ mod tests {
                 metric: "",
                 span: Span::default(),
             };
-            let found = match extended(&window, &mut notes, flavour, is_smoothed) {
+            let found = match extended(&window, &mut notes, rate_kind, is_smoothed) {
                 Some(Point::Float(value)) => Some(value),
                 Some(Point::Histogram(histogram)) => Some(histogram.count),
                 None => None,
@@ -303,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn edges_take_neighbours() {
+    fn window_edges_are_anchored_to_or_interpolated_from_neighbours() {
         let values: Vec<_> = (1..6).chain(9..14).map(|value| Some(f64::from(value))).collect();
         for (end, expected) in [(5, 0.0), (20, 1.0), (35, 2.0), (50, 3.0)] {
             check(&values, 15, (end, 60), INCREASE, false, Some(expected));
@@ -318,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn resets_count_from_zero() {
+    fn counter_restarts_from_zero_after_reset() {
         let some = |values: &[f64]| values.iter().copied().map(Some).collect::<Vec<_>>();
         check(&some(&[5.0, 10.0, 3.0]), 30, (75, 75), INCREASE, false, Some(8.0));
         check(&some(&[5.0, 3.0]), 30, (30, 30), INCREASE, false, Some(3.0));

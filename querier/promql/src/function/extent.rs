@@ -2,29 +2,29 @@
 
 use model::time::Timestamp;
 
-/// What is asked for.
+/// The variant being computed: `rate`, `increase` or `delta`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Flavour {
-    /// Whether values that fall are resets.
+pub(crate) struct RateKind {
+    /// Whether a decrease is a counter reset.
     pub(crate) counter: bool,
     /// Whether the result is per second.
     pub(crate) per_second: bool,
 }
 
-pub(crate) const RATE: Flavour = Flavour {
+pub(crate) const RATE: RateKind = RateKind {
     counter: true,
     per_second: true,
 };
-pub(crate) const INCREASE: Flavour = Flavour {
+pub(crate) const INCREASE: RateKind = RateKind {
     counter: true,
     per_second: false,
 };
-pub(crate) const DELTA: Flavour = Flavour {
+pub(crate) const DELTA: RateKind = RateKind {
     counter: false,
     per_second: false,
 };
 
-/// What part of a window the samples cover.
+/// The part of a window that the samples cover.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Extent {
     /// Time of the first sample.
@@ -33,22 +33,25 @@ pub(crate) struct Extent {
     pub(crate) last: Timestamp,
     /// Number of samples.
     pub(crate) count: usize,
-    /// When the counter began, if that was inside the window and before the first sample. It was zero then.
+    /// The counter's start timestamp, if it is inside the window and before the first sample. The counter was zero at
+    /// that time.
     pub(crate) known_start: Option<Timestamp>,
-    /// First value, unless negative, and total increase: how far the line must be drawn back until it meets zero.
+    /// The first value and the total increase, which determine where backward extrapolation reaches zero. `None` if the
+    /// first value is negative.
     pub(crate) from_zero: Option<(f64, f64)>,
 }
 
 impl Extent {
-    /// By what to multiply the increase between the samples so that it is that of the whole window, which reaches from one to the
-    /// other of `edges` and is `width` seconds wide, or per second of it.
+    /// Returns the factor that extrapolates the increase between the samples to the whole window, or to a per-second
+    /// rate. The window spans `edges` and is `width` seconds long.
     ///
-    /// A series that has samples up to an edge, give or take a tenth of their distance, is drawn on to that edge. One that begins
-    /// or ends inside is taken to have done so half a distance away from its samples. No counter is drawn below zero.
+    /// If the gap to an edge is less than 1.1 average sample intervals, the series is extrapolated to that edge.
+    /// Otherwise it is assumed to start or end half an interval beyond its samples. A counter is never extrapolated
+    /// below zero.
     #[inline]
-    pub(crate) fn factor(&self, edges: (Timestamp, Timestamp), width: f64, flavour: Flavour) -> f64 {
+    pub(crate) fn factor(&self, edges: (Timestamp, Timestamp), width: f64, rate_kind: RateKind) -> f64 {
         let between = seconds(self.first, self.last);
-        // A lone sample has no distance to another, and is not extrapolated.
+        // A single sample has no interval and is not extrapolated.
         let average = if self.count > 1 {
             between / (self.count - 1) as f64
         } else {
@@ -60,7 +63,7 @@ impl Extent {
             to_start = average / 2.0;
         }
         if let Some((first, increase)) = self.from_zero
-            && flavour.counter
+            && rate_kind.counter
             && increase > 0.0
         {
             to_start = to_start.min(between * (first / increase));
@@ -75,7 +78,7 @@ impl Extent {
             to_end = average / 2.0;
         }
         let factor = (sampled + to_start + to_end) / sampled;
-        if flavour.per_second { factor / width } else { factor }
+        if rate_kind.per_second { factor / width } else { factor }
     }
 }
 
@@ -88,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn series_are_drawn_to_the_edges_or_half_a_distance() {
+    fn extrapolates_to_window_edge_or_by_half_an_interval() {
         let check = |times: &[i64], edges: (i64, i64), from_zero: Option<(f64, f64)>, expected: f64| {
             let extent = Extent {
                 first: times[0],
@@ -100,20 +103,20 @@ mod tests {
             let factor = extent.factor(edges, 1.0, INCREASE);
             assert!((factor - expected).abs() < 1e-12, "{times:?} in {edges:?}: {factor}");
         };
-        // Samples reach both edges.
+        // The samples are close to both edges.
         check(&[10_000, 20_000, 30_000], (0, 40_000), None, 2.0);
         check(&[10_000, 20_000, 30_000], (10_000, 30_000), None, 1.0);
-        // An edge is more than 1.1 distances away.
+        // One edge is more than 1.1 intervals away.
         check(&[10_000, 20_000, 30_000], (-1_001, 30_000), None, 1.25);
         check(&[10_000, 20_000, 30_000], (10_000, 99_000), None, 1.25);
-        // Zero is 4 s before the first sample: 20 s * 4 / 20.
+        // The counter reaches zero 4 s before the first sample: 20 s * 4 / 20.
         check(&[10_000, 20_000, 30_000], (0, 30_000), Some((4.0, 20.0)), 1.2);
         check(&[10_000, 20_000, 30_000], (0, 30_000), Some((0.0, 20.0)), 1.0);
         check(&[10_000, 20_000, 30_000], (0, 30_000), Some((40.0, 20.0)), 1.5);
     }
 
     #[test]
-    fn a_known_start_ends_extrapolation_to_the_left() {
+    fn known_start_timestamp_limits_extrapolation_to_the_left() {
         let extent = Extent {
             first: 20_000,
             last: 30_000,

@@ -1,9 +1,9 @@
-//! How much native histograms increased inside a window.
+//! The increase of native histograms over a window.
 
 use crate::{
     annotation::{HistogramOperation, Note},
     function::{
-        change::began_between,
+        change::start_implies_reset,
         window::{Notes, Sample},
     },
 };
@@ -12,12 +12,13 @@ use model::{
     sample::HistogramSample,
 };
 
-/// Increase between the first and the last histogram as a gauge, with what was before a reset added. `from_zero` says that the
-/// counter is known to have begun at zero ahead of the first one. What cannot be told is noted.
+/// Returns the increase from the first to the last histogram as a gauge histogram, corrected for counter resets.
+/// `from_zero` means that the counter is known to have started at zero before the first sample. Returns `None`, with a
+/// warning, if the schemas are incompatible.
 pub(super) fn histogram_increase(
     samples: &[HistogramSample],
     counter: bool,
-    trust_starts: bool,
+    use_start_timestamps: bool,
     from_zero: bool,
     notes: &mut Notes<'_>,
 ) -> Option<Histogram> {
@@ -26,7 +27,7 @@ pub(super) fn histogram_increase(
     if counter && samples.iter().any(is_gauge) {
         notes.not_a_counter();
     }
-    let mut increase = Increase::new(samples, counter, trust_starts);
+    let mut increase = Increase::new(samples, counter, use_start_timestamps);
     let Ok(mut total) = increase.total(from_zero) else {
         notes.exponential_and_custom();
         return None;
@@ -44,21 +45,22 @@ pub(super) fn histogram_increase(
     Some(total)
 }
 
-/// The histograms of a window; at least one.
+/// The state of an increase computation over at least one histogram.
 struct Increase<'a> {
     samples: &'a [HistogramSample],
     counter: bool,
-    /// For each but the first one, whether the counter began anew ahead of it.
+    /// For each pair of consecutive samples, whether the counter was reset between them.
     resets: Vec<bool>,
-    /// Operations that had to bring custom bounds together.
+    /// The subtraction and the addition, if they had to reconcile custom bucket bounds.
     reconciled: [Option<HistogramOperation>; 2],
 }
 
 impl<'a> Increase<'a> {
-    fn new(samples: &'a [HistogramSample], counter: bool, trust_starts: bool) -> Self {
+    fn new(samples: &'a [HistogramSample], counter: bool, use_start_timestamps: bool) -> Self {
         let is_reset = |pair: &[HistogramSample]| {
             pair[1].histogram.is_reset_since(&pair[0].histogram)
-                || (trust_starts && began_between(Sample::Histogram(&pair[0]), Sample::Histogram(&pair[1])))
+                || (use_start_timestamps
+                    && start_implies_reset(Sample::Histogram(&pair[0]), Sample::Histogram(&pair[1])))
         };
         let resets = samples.windows(2).map(|pair| counter && is_reset(pair)).collect();
         Self {
@@ -74,10 +76,10 @@ impl<'a> Increase<'a> {
             &self.samples[0].histogram,
             &self.samples[self.samples.len() - 1].histogram,
         );
-        // A first histogram that the second one has nothing to do with says nothing but when the window's data begins. Its
-        // layout does not matter then.
-        let is_void = self.resets.first() == Some(&true);
-        let relevant = &self.samples[usize::from(is_void)..];
+        // If the counter is reset right after the first histogram, that histogram contributes only its timestamp, so
+        // its bucket layout is ignored.
+        let skips_first = self.resets.first() == Some(&true);
+        let relevant = &self.samples[usize::from(skips_first)..];
         let reference = &relevant[0].histogram;
         let differs =
             |sample: &HistogramSample| sample.histogram.uses_custom_buckets() != reference.uses_custom_buckets();
@@ -91,12 +93,12 @@ impl<'a> Increase<'a> {
             .filter(|_| self.counter)
             .map(|sample| sample.histogram.schema);
         total.reduce(inner.chain(ends).min().unwrap_or(last.schema));
-        match (is_void, from_zero) {
+        match (skips_first, from_zero) {
             (false, false) => self.combine(&mut total, first, HistogramOperation::Subtraction)?,
             (true, true) => self.combine(&mut total, first, HistogramOperation::Addition)?,
             (true, false) | (false, true) => {}
         }
-        for index in usize::from(is_void)..self.resets.len() {
+        for index in usize::from(skips_first)..self.resets.len() {
             if self.resets[index] {
                 let before = self.samples[index].histogram.clone();
                 self.combine(&mut total, &before, HistogramOperation::Addition)?;
@@ -111,12 +113,12 @@ impl<'a> Increase<'a> {
         other: &Histogram,
         operation: HistogramOperation,
     ) -> Result<(), IncompatibleSchemas> {
-        let (combined, place) = match operation {
+        let (combined, slot) = match operation {
             HistogramOperation::Subtraction => (total.subtract(other)?, 0),
             HistogramOperation::Addition | HistogramOperation::Aggregation => (total.add(other)?, 1),
         };
         if combined.bounds_reconciled {
-            self.reconciled[place] = Some(operation);
+            self.reconciled[slot] = Some(operation);
         }
         Ok(())
     }
@@ -129,7 +131,7 @@ mod tests {
     use model::histogram::CUSTOM_BUCKETS_SCHEMA;
     use std::sync::Arc;
 
-    /// Counts with schemas; each is a minute after the one before.
+    /// Checks the increase over `(count, schema)` samples one minute apart.
     fn check(items: &[(f64, i32)], counter: bool, from_zero: bool, expected: Option<f64>, expected_notes: &[&str]) {
         let sample = |(index, &(count, schema)): (usize, &(f64, i32))| HistogramSample {
             at: index as i64 * 60_000,
@@ -160,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn resets_add_what_was_before_them() {
+    fn reset_adds_the_preceding_value_to_the_increase() {
         check(&[(1.0, 0), (4.0, 0), (9.0, 0)], true, false, Some(8.0), &[]);
         check(&[(1.0, 0), (4.0, 0), (3.0, 0), (5.0, 0)], true, false, Some(8.0), &[]);
         check(&[(4.0, 0), (3.0, 0), (5.0, 0)], true, false, Some(5.0), &[]);
@@ -168,14 +170,14 @@ mod tests {
     }
 
     #[test]
-    fn a_known_beginning_counts_the_first_one_as_well() {
+    fn known_start_includes_the_first_histogram_in_the_increase() {
         check(&[(7.0, 0)], true, true, Some(7.0), &[]);
         check(&[(1.0, 0), (4.0, 0)], true, true, Some(4.0), &[]);
         check(&[(4.0, 0), (3.0, 0)], true, true, Some(7.0), &[]);
     }
 
     #[test]
-    fn kinds_of_buckets_do_not_mix_unless_the_first_is_void() {
+    fn custom_and_exponential_buckets_mix_only_if_first_sample_is_reset() {
         const CUSTOM: i32 = CUSTOM_BUCKETS_SCHEMA;
         check(&[(1.0, CUSTOM), (4.0, 0), (5.0, 0)], true, false, Some(5.0), &[]);
         check(
@@ -200,7 +202,7 @@ mod tests {
             &["exponential and custom"],
         );
         check(&[(1.0, 3), (4.0, 1), (5.0, 1)], true, false, Some(4.0), &[]);
-        // A finer resolution is a restart.
+        // An increase in resolution is a counter reset.
         check(&[(1.0, 3), (4.0, 1), (5.0, 2)], true, false, Some(8.0), &[]);
     }
 }

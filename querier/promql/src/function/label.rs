@@ -1,4 +1,4 @@
-//! The replacement of `label_replace`: a template with references to what a regular expression captured.
+//! Expansion of the `label_replace` template, which refers to the capture groups of a regular expression.
 
 use model::matcher::named_groups;
 use std::collections::BTreeMap;
@@ -12,8 +12,8 @@ pub(crate) fn group_names(regex: &regex::Regex) -> GroupNames<'_> {
     names
 }
 
-/// Expands `$1`, `${1}`, `$name`, `${name}` and `$$` in `template`. What was not captured is empty; a `$` that begins none of these
-/// stays. The expansion comes in pieces, so that its length can be known before it is made.
+/// Expands `$1`, `${1}`, `$name`, `${name}` and `$$` in `template`. An unmatched group expands to nothing, and any
+/// other `$` is kept. Returns the expansion in pieces, so that the caller can compute its length before allocating.
 pub(crate) fn expand<'a>(
     template: &'a str,
     names: &'a GroupNames<'a>,
@@ -21,20 +21,20 @@ pub(crate) fn expand<'a>(
 ) -> impl Iterator<Item = &'a str> + Clone {
     let mut rest = template;
     std::iter::from_fn(move || {
-        let Some(behind) = rest.strip_prefix('$') else {
-            let (plain, behind) = rest.split_at(rest.find('$').unwrap_or(rest.len()));
-            rest = behind;
+        let Some(after) = rest.strip_prefix('$') else {
+            let (plain, after) = rest.split_at(rest.find('$').unwrap_or(rest.len()));
+            rest = after;
             return Some(plain).filter(|plain| !plain.is_empty());
         };
-        if let Some(behind) = behind.strip_prefix('$') {
-            rest = behind;
+        if let Some(after) = after.strip_prefix('$') {
+            rest = after;
             return Some("$");
         }
-        let Some((name, behind)) = reference(behind) else {
-            rest = behind;
+        let Some((name, after)) = reference(after) else {
+            rest = after;
             return Some("$");
         };
-        rest = behind;
+        rest = after;
         let captured = match name.parse::<usize>() {
             Ok(number) if name == "0" || !name.starts_with('0') => captures.get(number),
             _ => names
@@ -45,7 +45,7 @@ pub(crate) fn expand<'a>(
     })
 }
 
-/// The name behind a `$` and what follows it.
+/// Splits the text after a `$` into the group name and the remainder.
 fn reference(text: &str) -> Option<(&str, &str)> {
     let (braced, text) = match text.strip_prefix('{') {
         Some(inside) => (true, inside),
@@ -54,14 +54,14 @@ fn reference(text: &str) -> Option<(&str, &str)> {
     let end = text
         .find(|c: char| !(c.is_alphanumeric() || c == '_'))
         .unwrap_or(text.len());
-    let (name, behind) = text.split_at(end);
+    let (name, after) = text.split_at(end);
     if name.is_empty() {
         return None;
     }
     if braced {
-        Some((name, behind.strip_prefix('}')?))
+        Some((name, after.strip_prefix('}')?))
     } else {
-        Some((name, behind))
+        Some((name, after))
     }
 }
 

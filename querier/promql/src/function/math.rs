@@ -1,10 +1,10 @@
-//! Functions of one number, as Go's `math` package computes them where results could differ.
+//! Mathematical functions on floats, matching Go's `math` package where results could differ.
 
 use crate::ast::Function;
 use model::{cpu::on_this, time::Date};
 
-/// The function of a lone float that `function` stands for.
-pub(crate) fn of_one(function: Function) -> Option<fn(f64) -> f64> {
+/// Returns the implementation of `function` if it maps one float to another.
+pub(crate) fn unary_function(function: Function) -> Option<fn(f64) -> f64> {
     Some(match function {
         Function::Abs => f64::abs,
         Function::Acos => f64::acos,
@@ -41,43 +41,43 @@ pub(crate) fn of_one(function: Function) -> Option<fn(f64) -> f64> {
     })
 }
 
-/// From here on the smaller half of a hyperbolic function is below the precision of the larger one, and Go leaves it out. What it
-/// computes instead is infinite a little earlier than the function itself.
-const HALF_FROM: f64 = 21.0;
+/// Above this magnitude Go omits the negligible `exp(-x)` term of `sinh` and `cosh`. Its formula overflows slightly
+/// earlier than the exact function.
+const HYPERBOLIC_CUTOFF: f64 = 21.0;
 
-/// From here on the square of a number swallows the one that is added to it.
-const SQUARE_FROM: f64 = (1 << 28) as f64;
+/// From this magnitude up, `x * x ± 1` rounds to `x * x`, so `asinh` and `acosh` reduce to `ln(2x)`.
+const INVERSE_HYPERBOLIC_CUTOFF: f64 = (1 << 28) as f64;
 
-/// Also of numbers whose double is infinite.
+/// Computes `asinh` without overflowing for values near `f64::MAX`.
 fn asinh(value: f64) -> f64 {
-    match value.abs() >= SQUARE_FROM {
+    match value.abs() >= INVERSE_HYPERBOLIC_CUTOFF {
         true => (value.abs().ln() + std::f64::consts::LN_2).copysign(value),
         false => value.asinh(),
     }
 }
 
 fn acosh(value: f64) -> f64 {
-    match value >= SQUARE_FROM {
+    match value >= INVERSE_HYPERBOLIC_CUTOFF {
         true => value.ln() + std::f64::consts::LN_2,
         false => value.acosh(),
     }
 }
 
 fn sinh(value: f64) -> f64 {
-    match value.abs() > HALF_FROM {
+    match value.abs() > HYPERBOLIC_CUTOFF {
         true => (value.abs().exp() * 0.5).copysign(value),
         false => value.sinh(),
     }
 }
 
 fn cosh(value: f64) -> f64 {
-    match value.abs() > HALF_FROM {
+    match value.abs() > HYPERBOLIC_CUTOFF {
         true => value.abs().exp() * 0.5,
         false => value.cosh(),
     }
 }
 
-/// -1, 0 or 1; zeros and NaN stay what they are.
+/// Returns -1 or 1 according to the sign; zeros and NaN are returned unchanged.
 fn sign(value: f64) -> f64 {
     if value < 0.0 {
         -1.0
@@ -88,14 +88,15 @@ fn sign(value: f64) -> f64 {
     }
 }
 
-/// The date of a time in seconds. What is no time at all gets the last date there is, as in Prometheus on most machines.
+/// Converts Unix seconds to a date. NaN and out-of-range values map to the latest date, as in Prometheus on most
+/// platforms.
 fn date(seconds: f64) -> Date {
-    const REACH: f64 = 9_223_372_036_854_775_808.0;
-    let is_time = (-REACH..REACH).contains(&seconds);
+    const LIMIT: f64 = 9_223_372_036_854_775_808.0;
+    let is_time = (-LIMIT..LIMIT).contains(&seconds);
     Date::of(if is_time { seconds as i64 } else { i64::MAX })
 }
 
-/// The lesser of two; NaN when either is NaN, but nothing is less than -Inf. -0 is less than 0.
+/// Like Go's `math.Min`: -Inf if either value is -Inf, otherwise NaN if either is NaN. -0 is less than 0.
 pub(crate) fn least(left: f64, right: f64) -> f64 {
     if left == f64::NEG_INFINITY || right == f64::NEG_INFINITY {
         f64::NEG_INFINITY
@@ -106,7 +107,7 @@ pub(crate) fn least(left: f64, right: f64) -> f64 {
     }
 }
 
-/// The greater of two; NaN when either is NaN, but nothing is greater than +Inf.
+/// Like Go's `math.Max`: +Inf if either value is +Inf, otherwise NaN if either is NaN.
 pub(crate) fn greatest(left: f64, right: f64) -> f64 {
     if left == f64::INFINITY || right == f64::INFINITY {
         f64::INFINITY
@@ -117,9 +118,9 @@ pub(crate) fn greatest(left: f64, right: f64) -> f64 {
     }
 }
 
-/// `value` rounded to the nearest multiple of `to`, halves up.
+/// Rounds `value` to the nearest multiple of `to`; ties round up.
 pub(crate) fn round(value: f64, to: f64) -> f64 {
-    // The inverse loses less.
+    // Working with the inverse reduces rounding errors.
     let inverse = 1.0 / to;
     (value * inverse + 0.5).floor() / inverse
 }
@@ -149,7 +150,7 @@ fn flipped(bits: i64) -> i64 {
     bits ^ ((bits >> 63) as u64 >> 1) as i64
 }
 
-/// The sort keys that `values` have at two equal or adjacent positions of their order.
+/// Returns the sort keys of `values` at two equal or adjacent positions in sorted order.
 fn keys_at(values: &[f64], [lower, upper]: [usize; 2]) -> [i64; 2] {
     on_this(
         #[inline(always)]
@@ -199,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn infinity_is_an_end_even_for_nan() {
+    fn min_and_max_prefer_infinity_to_nan() {
         assert_eq!(greatest(f64::NAN, f64::INFINITY), f64::INFINITY);
         assert_eq!(least(f64::NEG_INFINITY, f64::NAN), f64::NEG_INFINITY);
         assert!(greatest(f64::NAN, f64::NEG_INFINITY).is_nan() && least(1.0, f64::NAN).is_nan());
@@ -219,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn rounding_goes_half_up() {
+    fn round_breaks_ties_upwards() {
         for (value, to, expected) in [
             (2.5, 1.0, 3.0),
             (-2.5, 1.0, -2.0),
@@ -233,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_lie_between_ranks() {
+    fn quantile_interpolates_between_ranks() {
         let check = |phi: f64, values: &[f64], expected: f64| {
             let found = quantile(phi, values);
             assert!(
@@ -266,15 +267,15 @@ mod tests {
     }
 
     #[test]
-    fn signs_and_dates() {
-        let sgn = of_one(Function::Sgn).unwrap();
+    fn sgn_and_date_functions_handle_special_values() {
+        let sgn = unary_function(Function::Sgn).unwrap();
         assert_eq!((sgn(-3.0), sgn(0.0), sgn(f64::INFINITY)), (-1.0, 0.0, 1.0));
         assert!(sgn(f64::NAN).is_nan());
-        assert_eq!(of_one(Function::Year).unwrap()(1136239445.0), 2006.0);
-        assert_eq!(of_one(Function::Minute).unwrap()(-1.0), 59.0);
-        assert_eq!(of_one(Function::Year).unwrap()(f64::NAN), 292277026596.0);
-        assert_eq!(of_one(Function::DayOfYear).unwrap()(f64::NEG_INFINITY), 339.0);
-        assert!(of_one(Function::Year).unwrap()(-9.2e18) < -1e11);
-        assert!(of_one(Function::Rate).is_none());
+        assert_eq!(unary_function(Function::Year).unwrap()(1136239445.0), 2006.0);
+        assert_eq!(unary_function(Function::Minute).unwrap()(-1.0), 59.0);
+        assert_eq!(unary_function(Function::Year).unwrap()(f64::NAN), 292277026596.0);
+        assert_eq!(unary_function(Function::DayOfYear).unwrap()(f64::NEG_INFINITY), 339.0);
+        assert!(unary_function(Function::Year).unwrap()(-9.2e18) < -1e11);
+        assert!(unary_function(Function::Rate).is_none());
     }
 }

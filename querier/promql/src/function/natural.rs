@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-/// The order of two values.
+/// Compares two values in natural order.
 pub(crate) fn compare(left: &str, right: &str) -> Ordering {
     let (mut lefts, mut rights) = (chunks(left), chunks(right));
     loop {
@@ -23,7 +23,7 @@ pub(crate) fn compare(left: &str, right: &str) -> Ordering {
     }
 }
 
-/// A run of digits that fits 64 bits; a longer one is compared as text.
+/// Parses a run of digits. Returns `None` for other text and on overflow; such chunks are compared as text.
 fn number(chunk: &str) -> Option<u64> {
     chunk
         .parse()
@@ -31,14 +31,14 @@ fn number(chunk: &str) -> Option<u64> {
         .filter(|_| chunk.starts_with(|c: char| c.is_ascii_digit()))
 }
 
-/// Runs of digits and runs of others.
+/// Splits `text` into alternating runs of digits and non-digits.
 fn chunks(text: &str) -> impl Iterator<Item = &str> {
     let mut rest = text;
     std::iter::from_fn(move || {
         let digits = rest.chars().next()?.is_ascii_digit();
         let end = rest.find(|c: char| c.is_ascii_digit() != digits).unwrap_or(rest.len());
-        let (chunk, behind) = rest.split_at(end);
-        rest = behind;
+        let (chunk, after) = rest.split_at(end);
+        rest = after;
         Some(chunk)
     })
 }
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_inside_values_count_as_numbers() {
+    fn digit_runs_compare_numerically() {
         let sorted = [
             "", "1", "2", "10", "1.2.3", "1.11.3", "1.111.3", "4m5", "4m600", "4m1000", "a", "a1", "a9b", "a10",
         ];
@@ -65,7 +65,7 @@ mod tests {
         assert_eq!(
             compare("a01", "a1"),
             Ordering::Less,
-            "the same number written in two ways is still an order"
+            "equal numbers with different spellings are still ordered"
         );
         assert_eq!(
             compare("99999999999999999999999", "99999999999999999999999"),

@@ -1,4 +1,4 @@
-//! The `_over_time` family: what can be said about the samples of a window regardless of time.
+//! The `*_over_time` functions, which aggregate the samples of a window.
 
 use crate::{
     annotation::{HistogramOperation, Note},
@@ -18,32 +18,32 @@ use model::{
 };
 use std::sync::Arc;
 
-/// Number of samples.
+/// Returns the number of samples.
 pub(crate) fn count(window: &Window<'_>, _: &mut Notes<'_>) -> Option<Point> {
     float(window.samples.len() as f64)
 }
 
-/// 1 if there is a sample.
+/// Returns 1; kernels are only called for non-empty windows.
 pub(crate) fn present(_: &Window<'_>, _: &mut Notes<'_>) -> Option<Point> {
     float(1.0)
 }
 
-/// The last sample.
+/// Returns the last sample.
 pub(crate) fn last(window: &Window<'_>, _: &mut Notes<'_>) -> Option<Point> {
     last_sample(window).map(Sample::to_point)
 }
 
-/// The first sample.
+/// Returns the first sample.
 pub(crate) fn first(window: &Window<'_>, _: &mut Notes<'_>) -> Option<Point> {
     window.samples.iter().next().map(Sample::to_point)
 }
 
-/// Time of the last sample in seconds.
+/// Returns the time of the last sample in seconds.
 pub(crate) fn time_of_last(window: &Window<'_>, _: &mut Notes<'_>) -> Option<Point> {
     float(last_sample(window)?.at() as f64 / 1000.0)
 }
 
-/// Time of the first sample in seconds.
+/// Returns the time of the first sample in seconds.
 pub(crate) fn time_of_first(window: &Window<'_>, _: &mut Notes<'_>) -> Option<Point> {
     float(window.samples.iter().next()?.at() as f64 / 1000.0)
 }
@@ -55,7 +55,7 @@ fn last_sample<'a>(window: &Window<'a>) -> Option<Sample<'a>> {
     samples.slice(floats, histograms).iter().last()
 }
 
-/// Sum of the samples.
+/// Returns the sum of the samples.
 pub(crate) fn sum(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     let samples = &window.samples;
     if samples.is_mixed() {
@@ -72,7 +72,7 @@ pub(crate) fn sum(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     float(sum + error)
 }
 
-/// Mean of the samples.
+/// Returns the mean of the samples.
 pub(crate) fn average(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     let samples = &window.samples;
     if samples.is_mixed() {
@@ -89,11 +89,11 @@ pub(crate) fn average(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Poin
     float(mean.finish())
 }
 
-/// A mean of floats: their sum divided by their number as long as the sum is finite, and from then on the mean so far, moved by each
-/// new value.
+/// A running mean of floats. It keeps a compensated sum until that would overflow, then switches to updating the mean
+/// incrementally.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Mean {
-    /// The sum, or the mean so far.
+    /// The sum, or the mean so far if `incremental`.
     value: f64,
     error: f64,
     count: f64,
@@ -144,7 +144,7 @@ impl Mean {
         }
     }
 
-    /// Adds all values of another.
+    /// Merges in the values of another mean.
     pub(crate) fn join(&mut self, other: &Self) {
         let count = self.count + other.count;
         if !self.incremental && !other.incremental {
@@ -177,7 +177,7 @@ impl Mean {
 pub(crate) struct HistogramTotal {
     sum: HistogramSum,
     count: f64,
-    /// Whether `sum` is the mean so far, since the sum itself would be infinite.
+    /// Whether `sum` holds the mean so far, because the sum would have overflowed.
     incremental: bool,
     hints: HintsSeen,
     bounds_reconciled: bool,
@@ -234,7 +234,7 @@ impl HistogramTotal {
         Ok(())
     }
 
-    /// The sum, its count and its flags, for [`Self::from_parts`]; `None` once a mean has outgrown its sum.
+    /// Returns the sum, count and flags for [`Self::from_parts`], or `None` once the mean has become incremental.
     pub(crate) fn into_parts(self) -> Option<(Histogram, f64, [bool; 3])> {
         let flags = [self.hints.reset, self.hints.not_reset, self.bounds_reconciled];
         (!self.incremental).then(|| (self.sum.finish(), self.count, flags))
@@ -266,7 +266,7 @@ impl HistogramTotal {
         self.bounds_reconciled |= combined.bounds_reconciled;
     }
 
-    /// What is to be said about the total.
+    /// Returns the annotations for conflicting reset hints and reconciled bounds.
     pub(crate) fn notes(&self) -> impl Iterator<Item = Note<'static>> {
         let reconciled = self
             .bounds_reconciled
@@ -279,7 +279,7 @@ impl HistogramTotal {
         self.sum.finish()
     }
 
-    /// The mean.
+    /// Returns the mean.
     pub(crate) fn mean(mut self) -> Histogram {
         if !self.incremental && self.count != 1.0 {
             self.sum.divide(self.count);
@@ -288,7 +288,7 @@ impl HistogramTotal {
     }
 }
 
-/// Sum, or else mean, of histograms.
+/// Returns the sum of histograms, or their mean if `mean` is set.
 fn histogram_over_time(samples: &[HistogramSample], notes: &mut Notes<'_>, mean: bool) -> Option<Point> {
     let (first, rest) = samples.split_first()?;
     let mut total = HistogramTotal::new(&first.histogram);
@@ -311,7 +311,7 @@ fn histogram_over_time(samples: &[HistogramSample], notes: &mut Notes<'_>, mean:
     })))
 }
 
-/// The floats of a window whose histograms are ignored; `None` when there is no float. Says so when there are both.
+/// Returns the floats of a window, or `None` if it has none. Adds an info if histograms next to them are ignored.
 fn floats_only<'a>(window: &Window<'a>, notes: &mut Notes<'_>) -> Option<&'a [f64]> {
     if window.samples.values.is_empty() {
         return None;
@@ -322,7 +322,7 @@ fn floats_only<'a>(window: &Window<'a>, notes: &mut Notes<'_>) -> Option<&'a [f6
     Some(window.samples.values)
 }
 
-/// Greatest float.
+/// Returns the largest float.
 pub(crate) fn max(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     let values = floats_only(window, notes)?;
     float(values.iter().fold(
@@ -331,7 +331,7 @@ pub(crate) fn max(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     ))
 }
 
-/// Least float.
+/// Returns the smallest float.
 pub(crate) fn min(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     let values = floats_only(window, notes)?;
     float(values.iter().fold(
@@ -340,12 +340,12 @@ pub(crate) fn min(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     ))
 }
 
-/// Time of the last of the greatest floats, in seconds.
+/// Returns the time in seconds of the last occurrence of the maximum.
 pub(crate) fn time_of_max(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     time_of_best(window, notes, |value, best| value >= best)
 }
 
-/// Time of the last of the least floats, in seconds.
+/// Returns the time in seconds of the last occurrence of the minimum.
 pub(crate) fn time_of_min(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     time_of_best(window, notes, |value, best| value <= best)
 }
@@ -361,7 +361,7 @@ fn time_of_best(window: &Window<'_>, notes: &mut Notes<'_>, better: fn(f64, f64)
     float(best.1 as f64 / 1000.0)
 }
 
-/// The φ-quantile of the floats.
+/// Returns the φ-quantile of the floats.
 pub(crate) fn quantile_of(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     let phi = window.params[0];
     if window.samples.values.is_empty() {
@@ -374,12 +374,12 @@ pub(crate) fn quantile_of(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<
     float(quantile(phi, values))
 }
 
-/// Variance of the floats.
+/// Returns the variance of the floats.
 pub(crate) fn variance(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     float(variance_of(floats_only(window, notes)?))
 }
 
-/// Standard deviation of the floats.
+/// Returns the standard deviation of the floats.
 pub(crate) fn deviation(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     float(variance_of(floats_only(window, notes)?).sqrt())
 }
@@ -401,7 +401,7 @@ fn variance_of(values: &[f64]) -> f64 {
     (squares + squares_error) / count
 }
 
-/// Median of the absolute distances from the median; NaN if any float is.
+/// Returns the median absolute deviation, or NaN if any float is NaN.
 pub(crate) fn median_deviation(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     let mut values = floats_only(window, notes)?.to_vec();
     if values.iter().any(|value| value.is_nan()) {
@@ -443,7 +443,7 @@ mod tests {
             end: 0,
             range_ms: 1000,
             params: [param, 0.0],
-            trust_starts: false,
+            use_start_timestamps: false,
         };
         let point = kernel(
             &window,
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_and_means_keep_what_is_small_and_do_not_overflow() {
+    fn sum_and_mean_are_compensated_and_mean_does_not_overflow() {
         const BIG: f64 = f64::MAX / 1.8;
         const INF: f64 = f64::INFINITY;
         check(sum, &[1.0, 1e100, 1.0, -1e100], 2.0);
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn extremes_prefer_numbers_to_nan() {
+    fn min_and_max_prefer_numbers_to_nan() {
         check(max, &[2.0, f64::NAN, 1.0], 2.0);
         check(min, &[f64::NAN, 0.0, 1.0], 0.0);
         check(max, &[f64::NAN, f64::NAN], f64::NAN);
@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn spread() {
+    fn variance_deviation_and_quantile_over_time() {
         check(variance, &[0.0, 8.0, 8.0, 2.0, 3.0], 10.56);
         check(deviation, &[1.5990505637277868; 3], 0.0);
         check(median_deviation, &[4.0, 6.0, 2.0, 1.0, 999.0, 1.0, 2.0], 1.0);
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn mixed_windows_are_ignored_or_refused() {
+    fn mixed_windows_ignore_histograms_or_yield_a_warning() {
         let mut mixed = buffer(&[1.0, 2.0]);
         mixed.histograms.push(HistogramSample {
             at: 5000,

@@ -1,13 +1,14 @@
 //! `rate`, `increase`, `delta`, `irate` and `idelta`.
 //!
-//! The first three estimate what happened in the whole window from the samples inside it: they extrapolate to both edges, at
-//! most half a sample distance where a series seems to begin or end inside, and never below zero for a counter.
+//! The first three estimate the change over the whole window from the samples inside it. They extrapolate to both
+//! edges, but only by half a sample interval where a series appears to start or end inside the window, and never below
+//! zero for a counter.
 
 use crate::{
     annotation::{HistogramOperation, Note},
     function::{
-        change::{began_anew, began_between},
-        extent::{DELTA, Extent, Flavour, INCREASE, RATE},
+        change::{is_start_timestamp_reset, start_implies_reset},
+        extent::{DELTA, Extent, INCREASE, RATE, RateKind},
         histogram_rate::histogram_increase,
         window::{Notes, Sample, Window},
     },
@@ -16,45 +17,46 @@ use crate::{
 use model::{histogram::ResetHint, time::Timestamp};
 use std::sync::Arc;
 
-/// Increase per second of a counter.
+/// Returns the per-second increase of a counter.
 pub(crate) fn rate(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     extrapolated(window, notes, RATE)
 }
 
-/// Increase of a counter.
+/// Returns the increase of a counter.
 pub(crate) fn increase(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     extrapolated(window, notes, INCREASE)
 }
 
-/// Difference of a gauge.
+/// Returns the change of a gauge.
 pub(crate) fn delta(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     extrapolated(window, notes, DELTA)
 }
 
-fn extrapolated(window: &Window<'_>, notes: &mut Notes<'_>, flavour: Flavour) -> Option<Point> {
+fn extrapolated(window: &Window<'_>, notes: &mut Notes<'_>, rate_kind: RateKind) -> Option<Point> {
     let samples = &window.samples;
     if samples.is_mixed() {
         notes.floats_and_histograms();
         return None;
     }
-    let trust_starts = flavour.counter && window.trust_starts;
-    if trust_starts {
+    let use_start_timestamps = rate_kind.counter && window.use_start_timestamps;
+    if use_start_timestamps {
         note_overlaps(window, notes);
     }
     if samples.histograms.is_empty() {
         let (first, last) = (*samples.times.first()?, *samples.times.last()?);
         let start = samples.starts.first().copied().unwrap_or(0);
-        let known_start = known_start(start, first, window).filter(|_| trust_starts);
+        let known_start = known_start(start, first, window).filter(|_| use_start_timestamps);
         let count = samples.times.len();
         if count < 2 && known_start.is_none() {
             return None;
         }
         let resets = |index: usize| {
             let (before, after) = (samples.values[index - 1], samples.values[index]);
-            after < before || (trust_starts && !samples.starts.is_empty() && float_began(window, index))
+            after < before
+                || (use_start_timestamps && !samples.starts.is_empty() && float_start_implies_reset(window, index))
         };
         let mut result = samples.values[count - 1] - samples.values[0];
-        if flavour.counter {
+        if rate_kind.counter {
             for index in (1..count).filter(|&index| resets(index)) {
                 result += samples.values[index - 1];
             }
@@ -71,16 +73,22 @@ fn extrapolated(window: &Window<'_>, notes: &mut Notes<'_>, flavour: Flavour) ->
             from_zero: zero.map(|value| (value, result)),
         };
         return Some(Point::Float(
-            result * extent.factor((window.start, window.end), window.seconds(), flavour),
+            result * extent.factor((window.start, window.end), window.seconds(), rate_kind),
         ));
     }
     let histograms = samples.histograms;
     let (first, last) = (histograms.first()?, histograms.last()?);
-    let known_start = known_start(first.start, first.at, window).filter(|_| trust_starts);
+    let known_start = known_start(first.start, first.at, window).filter(|_| use_start_timestamps);
     if histograms.len() < 2 && known_start.is_none() {
         return None;
     }
-    let mut result = histogram_increase(histograms, flavour.counter, trust_starts, known_start.is_some(), notes)?;
+    let mut result = histogram_increase(
+        histograms,
+        rate_kind.counter,
+        use_start_timestamps,
+        known_start.is_some(),
+        notes,
+    )?;
     let zero = Some(first.histogram.count).filter(|&count| count >= 0.0);
     let extent = Extent {
         first: first.at,
@@ -89,23 +97,25 @@ fn extrapolated(window: &Window<'_>, notes: &mut Notes<'_>, flavour: Flavour) ->
         known_start,
         from_zero: zero.map(|count| (count, result.count)),
     };
-    result.multiply(extent.factor((window.start, window.end), window.seconds(), flavour));
+    result.multiply(extent.factor((window.start, window.end), window.seconds(), rate_kind));
     Some(Point::Histogram(Arc::new(result)))
 }
 
-/// The start timestamp of the first sample, at `first`, if the counter began inside the window. 0 stands for an unknown one.
+/// Returns `start`, the start timestamp of the sample at `first`, if the counter started inside the window. 0 means
+/// unknown.
 fn known_start(start: Timestamp, first: Timestamp, window: &Window<'_>) -> Option<Timestamp> {
     (start != 0 && start > window.start && start < first).then_some(start)
 }
 
-/// Whether the start timestamp of float `index` says that the counter began anew behind the float before it.
-fn float_began(window: &Window<'_>, index: usize) -> bool {
+/// Returns whether the start timestamp of float `index` indicates a counter reset since the previous float.
+fn float_start_implies_reset(window: &Window<'_>, index: usize) -> bool {
     let samples = &window.samples;
     let sample = |index: usize| (samples.times[index], samples.starts[index]);
-    began_anew(sample(index - 1), sample(index))
+    is_start_timestamp_reset(sample(index - 1), sample(index))
 }
 
-/// Says so when a sample's counter began before the sample ahead of it was taken, yet not when that one's did.
+/// Warns if a sample's start timestamp is before the previous sample's time but differs from that sample's start
+/// timestamp.
 fn note_overlaps(window: &Window<'_>, notes: &mut Notes<'_>) {
     let samples = &window.samples;
     let overlaps = |before: (i64, i64), after: (i64, i64)| after.1 != 0 && after.1 < before.0 && after.1 != before.1;
@@ -123,12 +133,12 @@ fn note_overlaps(window: &Window<'_>, notes: &mut Notes<'_>) {
     }
 }
 
-/// Increase per second between the last two samples of a counter.
+/// Returns the per-second increase between the last two samples of a counter.
 pub(crate) fn irate(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     between_last_two(window, notes, true)
 }
 
-/// Difference between the last two samples of a gauge.
+/// Returns the difference between the last two samples of a gauge.
 pub(crate) fn idelta(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     between_last_two(window, notes, false)
 }
@@ -147,10 +157,10 @@ fn between_last_two(window: &Window<'_>, notes: &mut Notes<'_>, is_rate: bool) -
         return None;
     }
     let seconds = interval as f64 / 1000.0;
-    let began = is_rate && window.trust_starts && began_between(before, after);
+    let reset_by_start = is_rate && window.use_start_timestamps && start_implies_reset(before, after);
     match (before, after) {
         (Sample::Float { value: before, .. }, Sample::Float { value: after, .. }) => {
-            let change = if is_rate && (after < before || began) {
+            let change = if is_rate && (after < before || reset_by_start) {
                 after
             } else {
                 after - before
@@ -167,7 +177,7 @@ fn between_last_two(window: &Window<'_>, notes: &mut Notes<'_>, is_rate: bool) -
                 notes.not_a_gauge();
             }
             let mut change = after.clone();
-            if !is_rate || !(began || after.is_reset_since(before)) {
+            if !is_rate || !(reset_by_start || after.is_reset_since(before)) {
                 match change.subtract(before) {
                     Ok(combined) if combined.bounds_reconciled => {
                         notes.add(Note::ReconciledBounds(HistogramOperation::Subtraction));

@@ -1,4 +1,4 @@
-//! `deriv`, `predict_linear` and `double_exponential_smoothing`: fitting a line to the floats of a window.
+//! `deriv`, `predict_linear` and `double_exponential_smoothing`, which fit a trend to the floats of a window.
 
 use crate::{
     function::window::{Notes, Window},
@@ -7,30 +7,30 @@ use crate::{
 };
 use model::{histogram::compensated::kahan_add, time::Timestamp};
 
-/// Slope per second.
+/// Returns the per-second slope of the regression line.
 pub(crate) fn deriv(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
-    let (times, values) = line_of_floats(window, notes)?;
-    // Any time near the samples serves: small numbers lose less.
+    let (times, values) = at_least_two_floats(window, notes)?;
+    // An origin close to the samples keeps the numbers small and reduces rounding errors.
     let (slope, _) = fit(times, values, times[0]);
     Some(Point::Float(slope))
 }
 
-/// Value that the line reaches some seconds after the evaluation.
+/// Returns the value of the regression line `params[0]` seconds after the evaluation time.
 pub(crate) fn predict_linear(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
-    let (times, values) = line_of_floats(window, notes)?;
+    let (times, values) = at_least_two_floats(window, notes)?;
     let (slope, intercept) = fit(times, values, window.at);
     Some(Point::Float(slope * window.params[0] + intercept))
 }
 
-/// The floats of a window, if there are two at least. Says so when histograms are ignored.
-fn line_of_floats<'a>(window: &Window<'a>, notes: &mut Notes<'_>) -> Option<(&'a [Timestamp], &'a [f64])> {
+/// Returns the floats of a window if there are at least two. Adds an info if histograms are ignored.
+fn at_least_two_floats<'a>(window: &Window<'a>, notes: &mut Notes<'_>) -> Option<(&'a [Timestamp], &'a [f64])> {
     if window.samples.is_mixed() {
         notes.histogram_ignored_in_range();
     }
     (window.samples.times.len() >= 2).then_some((window.samples.times, window.samples.values))
 }
 
-/// Least squares: slope per second, and value at `origin`.
+/// Fits a least-squares line. Returns the per-second slope and the value at `origin`.
 fn fit(times: &[Timestamp], values: &[f64], origin: Timestamp) -> (f64, f64) {
     if values.iter().all(|&value| value == values[0]) {
         return if values[0].is_infinite() {
@@ -52,9 +52,9 @@ fn fit(times: &[Timestamp], values: &[f64], origin: Timestamp) -> (f64, f64) {
     (slope, y / count - slope * x / count)
 }
 
-/// The smoothed value at the end of the window, with the smoothing and the trend factor as parameters.
+/// Returns the smoothed value at the end of the window. The parameters are the smoothing and trend factors.
 pub(crate) fn smooth(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
-    let (_, values) = line_of_floats(window, notes)?;
+    let (_, values) = at_least_two_floats(window, notes)?;
     let [smoothing, trend_factor] = window.params;
     let (mut before, mut smoothed) = (0.0, values[0]);
     let mut trend = values[1] - values[0];
@@ -68,7 +68,7 @@ pub(crate) fn smooth(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point
     Some(Point::Float(smoothed))
 }
 
-/// Refuses factors of [`smooth`] that are not strictly between 0 and 1.
+/// Rejects factors for [`smooth`] that are not strictly between 0 and 1.
 pub(crate) fn check_smoothing(smoothing: f64, trend: f64) -> Result<(), QueryError> {
     for (name, factor, letters) in [("smoothing", smoothing, "sf"), ("trend", trend, "tf")] {
         if factor <= 0.0 || factor >= 1.0 {
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_fitted() {
+    fn fit_returns_least_squares_slope_and_intercept() {
         let times: Vec<i64> = (0..11).map(|index| index * 300_000).collect();
         let values = [0.0, 10.0, 20.0, 30.0, 40.0, 0.0, 10.0, 20.0, 30.0, 40.0, 50.0];
         let (slope, intercept) = fit(&times, &values, 3_000_000);
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn factors_are_checked() {
+    fn smoothing_factors_outside_zero_to_one_are_rejected() {
         assert!(check_smoothing(0.5, 0.5).is_ok());
         let text = check_smoothing(1.0, 0.5).unwrap_err().to_string();
         assert_eq!(text, "invalid smoothing factor. Expected: 0 < sf < 1, got: 1.000000");

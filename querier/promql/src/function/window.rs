@@ -1,4 +1,4 @@
-//! The samples that a range function looks at.
+//! The window of samples passed to a range function.
 
 use crate::{
     annotation::{Annotations, HistogramOperation, Note, Repair},
@@ -12,21 +12,21 @@ use model::{
 };
 use std::ops::Range;
 
-/// Samples of one series, ascending by time; floats and histograms apart. Stale markers are not among them.
+/// Samples of one series in time order, with floats and histograms stored separately. Contains no stale markers.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Samples<'a> {
-    /// Times of the floats.
+    /// Timestamps of the floats.
     pub(crate) times: &'a [Timestamp],
-    /// The floats.
+    /// Values of the floats.
     pub(crate) values: &'a [f64],
-    /// Start timestamps of the floats: empty, or one for each.
+    /// Start timestamps of the floats: either empty or one per float.
     pub(crate) starts: &'a [Timestamp],
-    /// The histograms.
+    /// The histogram samples.
     pub(crate) histograms: &'a [HistogramSample],
 }
 
 impl<'a> Samples<'a> {
-    /// All of `buffer`.
+    /// Borrows all samples of `buffer`.
     pub(crate) fn of(buffer: &'a SampleBuffer) -> Self {
         Self {
             times: &buffer.timestamps,
@@ -36,7 +36,7 @@ impl<'a> Samples<'a> {
         }
     }
 
-    /// The floats and histograms with these indexes.
+    /// Returns the floats and histograms in the given index ranges.
     pub(crate) fn slice(&self, floats: Range<usize>, histograms: Range<usize>) -> Self {
         Self {
             times: &self.times[floats.clone()],
@@ -50,35 +50,34 @@ impl<'a> Samples<'a> {
         }
     }
 
-    /// Those behind `time`.
-    pub(crate) fn behind(&self, time: Timestamp) -> Self {
+    /// Returns the samples after `time`.
+    pub(crate) fn after(&self, time: Timestamp) -> Self {
         let floats = self.times.partition_point(|&at| at <= time);
         let histograms = self.histograms.partition_point(|sample| sample.at <= time);
         self.slice(floats..self.times.len(), histograms..self.histograms.len())
     }
 
-    /// Time of the newest one.
+    /// Returns the timestamp of the newest sample.
     pub(crate) fn newest(&self) -> Option<Timestamp> {
         let float = self.times.last().copied();
         float.max(self.histograms.last().map(|sample| sample.at))
     }
 
-    /// Number of samples of both kinds.
+    /// Returns the number of floats and histograms.
     pub(crate) fn len(&self) -> usize {
         self.times.len() + self.histograms.len()
     }
 
-    /// Whether there is no sample.
     pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Whether there are samples of both kinds.
+    /// Returns whether there are both floats and histograms.
     pub(crate) fn is_mixed(&self) -> bool {
         !self.times.is_empty() && !self.histograms.is_empty()
     }
 
-    /// Samples of both kinds in order of time.
+    /// Iterates over floats and histograms together, in time order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = Sample<'a>> + use<'a> {
         let samples = *self;
         let (mut float, mut histogram) = (0, 0);
@@ -103,7 +102,7 @@ impl<'a> Samples<'a> {
     }
 }
 
-/// A sample of either kind.
+/// A float or histogram sample.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Sample<'a> {
     Float {
@@ -115,7 +114,7 @@ pub(crate) enum Sample<'a> {
 }
 
 impl Sample<'_> {
-    /// When it was taken.
+    /// Returns the sample's timestamp.
     pub(crate) fn at(&self) -> Timestamp {
         match self {
             Sample::Float { at, .. } => *at,
@@ -123,7 +122,7 @@ impl Sample<'_> {
         }
     }
 
-    /// When its counter began, 0 when unknown.
+    /// Returns the start timestamp, or 0 if it is unknown.
     pub(crate) fn start(&self) -> Timestamp {
         match self {
             Sample::Float { start, .. } => *start,
@@ -131,7 +130,7 @@ impl Sample<'_> {
         }
     }
 
-    /// Its value for keeps.
+    /// Returns the value as an owned `Point`.
     pub(crate) fn to_point(self) -> Point {
         match self {
             Sample::Float { value, .. } => Point::Float(value),
@@ -140,44 +139,44 @@ impl Sample<'_> {
     }
 }
 
-/// A window at one step.
+/// The window of a range selector or subquery at one step.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Window<'a> {
-    /// The samples. Those of `anchored` and `smoothed` windows reach beyond the edges.
+    /// The samples. For `anchored` and `smoothed` windows, these extend beyond the edges.
     pub(crate) samples: Samples<'a>,
-    /// Time of evaluation.
+    /// Evaluation time.
     pub(crate) at: Timestamp,
-    /// Left edge, which does not belong to the window.
+    /// Left edge, exclusive.
     pub(crate) start: Timestamp,
-    /// Right edge, which does.
+    /// Right edge, inclusive.
     pub(crate) end: Timestamp,
-    /// Width, as the query states it.
+    /// The range as written in the query.
     pub(crate) range_ms: i64,
     /// Scalar arguments at this step.
     pub(crate) params: [f64; 2],
-    /// Whether start timestamps tell when counters began.
-    pub(crate) trust_starts: bool,
+    /// Whether start timestamps are used to detect counter starts and resets.
+    pub(crate) use_start_timestamps: bool,
 }
 
 impl Window<'_> {
-    /// The width in seconds.
+    /// Returns the range in seconds.
     pub(crate) fn seconds(&self) -> f64 {
         self.range_ms as f64 / 1000.0
     }
 }
 
-/// Where kernels leave notes about the series at hand.
+/// The sink for a kernel's annotations on the current series.
 pub(crate) struct Notes<'a> {
     /// All notes of the evaluation.
     pub(crate) all: &'a mut Annotations,
-    /// Name of the metric, or empty.
+    /// The metric name, or empty.
     pub(crate) metric: &'a str,
-    /// Where the query speaks of it.
+    /// The part of the query that the notes refer to.
     pub(crate) span: Span,
 }
 
 impl Notes<'_> {
-    /// Leaves a note.
+    /// Adds a note.
     pub(crate) fn add(&mut self, note: Note<'_>) {
         self.all.add(note, self.span);
     }
@@ -208,8 +207,7 @@ impl Notes<'_> {
     }
 }
 
-/// Remembers which kinds of reset hints histograms had that are combined without regard to their order. Resets in some and none
-/// in others contradict each other.
+/// The counter reset hints seen while aggregating histograms. Having both `Reset` and `NotReset` is a conflict.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct HintsSeen {
     pub(crate) reset: bool,
@@ -225,7 +223,7 @@ impl HintsSeen {
         }
     }
 
-    /// The note to leave, if the hints contradict each other.
+    /// Returns a warning if the hints conflict.
     pub(crate) fn conflict(&self) -> Option<Note<'static>> {
         (self.reset && self.not_reset).then_some(Note::ConflictingResets(HistogramOperation::Aggregation))
     }

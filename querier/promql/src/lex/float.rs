@@ -1,6 +1,6 @@
 //! Floats in the syntax of Go's `strconv.ParseFloat`, which Prometheus applies to `le` labels.
 
-/// Parses a decimal or hexadecimal float, infinity or NaN. `None` for other text and on overflow.
+/// Parses a decimal or hexadecimal float, infinity or NaN. Returns `None` for other text and on overflow.
 pub(crate) fn parse_float(text: &str) -> Option<f64> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     if !unsigned.starts_with(|c: char| c.is_ascii_digit() || c == '.') {
@@ -20,14 +20,14 @@ pub(crate) fn parse_float(text: &str) -> Option<f64> {
     value.is_finite().then_some(value)
 }
 
-/// `None` unless each underscore is between two digits.
+/// Removes underscores. Returns `None` unless each is between two digits.
 fn without_underscores(text: &str, radix: u32) -> Option<String> {
     let is_digit = |c: char| c.is_digit(radix);
     let separates = |(at, _): (usize, &str)| text[..at].ends_with(is_digit) && text[at + 1..].starts_with(is_digit);
     text.match_indices('_').all(separates).then(|| text.replace('_', ""))
 }
 
-/// The value of `1.8p3`: a hexadecimal mantissa and a mandatory binary exponent.
+/// Parses a hexadecimal mantissa with a mandatory binary exponent, such as `1.8p3`.
 fn hexadecimal(text: &str) -> Option<f64> {
     let (digits, exponent) = text.split_once(['p', 'P'])?;
     let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));

@@ -1,11 +1,12 @@
-//! Numbers and durations: how far they reach in a text, and what they are worth.
+//! Scanning and parsing of number and duration literals.
 
 use super::is_alphanumeric;
 use crate::format::quote;
 use model::time::{self, DurationError};
 
-/// How many bytes at the start of `text` are a number (`Some(false)`) or a duration (`Some(true)`), or, with `None`, how
-/// many belong to what is neither. In series descriptions an `x` may follow a number and nothing is hexadecimal.
+/// Scans the literal at the start of `text`. Returns its length in bytes and `Some(false)` for a number, `Some(true)`
+/// for a duration, or `None` if it is malformed. With `in_series` (series descriptions in test scripts), an `x` may
+/// follow the literal and hexadecimal is not recognised.
 pub(crate) fn scan_number_or_duration(text: &str, in_series: bool) -> (usize, Option<bool>) {
     let mut scan = Scan {
         bytes: text.as_bytes(),
@@ -48,7 +49,8 @@ impl Scan<'_> {
         self.peek().is_some_and(|byte| is_alphanumeric(byte as char))
     }
 
-    /// `[.]digits`, dot, exponent and underscores between digits.
+    /// Scans digits with an optional decimal point, exponent and underscores. Returns whether they form a whole number
+    /// token.
     fn number(&mut self) -> bool {
         let mut hexadecimal = false;
         if !self.in_series && self.accept(b"0") && self.accept(b"xX") {
@@ -84,7 +86,7 @@ impl Scan<'_> {
         self.position > 0 && (!self.at_word() || (self.in_series && self.peek() == Some(b'x')))
     }
 
-    /// The units of a duration whose first number was read already.
+    /// Scans the rest of a duration after its first number. Returns whether it is valid.
     fn rest_of_duration(&mut self) -> bool {
         if !self.accept(b"smhdwy") {
             return false;
@@ -92,20 +94,20 @@ impl Scan<'_> {
         self.accept(b"s");
         while self.accept(b"0123456789") {
             self.accept_run(|byte| byte.is_ascii_digit());
-            // Years come first, so they cannot come again.
+            // `y` is valid only as the first unit.
             if !self.accept(b"smhdw") {
                 return false;
             }
             self.accept(b"s");
         }
         let ended = !self.at_word() || (self.in_series && self.peek() == Some(b'x'));
-        // Error texts quote the text up to and with the byte that is wrong.
+        // Error messages quote the text up to and including the offending byte.
         self.position += usize::from(!ended);
         ended
     }
 }
 
-/// The milliseconds of a duration such as `1h30m`: units descend and stand once each.
+/// Parses a duration such as `1h30m` to milliseconds. Units must be in descending order and may not repeat.
 pub(crate) fn parse_duration(text: &str) -> Result<i64, String> {
     if text == "0" {
         return Ok(0);
@@ -120,8 +122,8 @@ pub(crate) fn parse_duration(text: &str) -> Result<i64, String> {
     })
 }
 
-/// The value of a number as [`scan_number_or_duration`] finds it, with or without a sign: decimal, hexadecimal, octal with
-/// a leading zero, underscores between digits, infinity, NaN.
+/// Parses a number found by [`scan_number_or_duration`], with an optional sign. Accepts decimal, hexadecimal, octal
+/// with a leading zero, underscores between digits, infinity and NaN.
 pub(crate) fn parse_number(text: &str) -> Result<f64, String> {
     let (negative, digits) = match text.strip_prefix(['+', '-']) {
         Some(rest) => (text.starts_with('-'), rest),
@@ -172,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_in_all_their_forms() {
+    fn parses_every_number_format() {
         for (text, value) in [
             ("1", 1.0),
             (".5", 0.5),
@@ -207,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_number() {
+    fn malformed_numbers_are_rejected() {
         for text in ["1__0", "1e", "1_", "1e5e5", "1.2.3", "0x", "1._5", "5m_", "5m1", "1foo"] {
             assert!(
                 scan_number_or_duration(text, false).1.is_none() || parse_number(text).is_err(),
@@ -217,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_descend() {
+    fn durations_require_descending_units_and_a_value_in_range() {
         for (text, milliseconds) in [
             ("5m", 300_000),
             ("1h30m", 5_400_000),

@@ -1,10 +1,10 @@
-//! Strings: how far they reach and what they mean.
+//! Scanning and unescaping of string literals.
 //!
-//! Escapes may produce bytes that are not UTF-8, so a meaning is bytes first.
+//! Escapes can produce invalid UTF-8, so a literal unescapes to bytes.
 
 use crate::format::is_printable;
 
-/// How many bytes a string takes behind its opening quote, the closing one included.
+/// Returns the length in bytes of a string after its opening quote, including the closing quote.
 pub(super) fn scan_string(rest: &str, open: char) -> Result<usize, String> {
     if open == '`' {
         return rest
@@ -29,13 +29,13 @@ pub(super) fn scan_string(rest: &str, open: char) -> Result<usize, String> {
     Err("unterminated quoted string".to_owned())
 }
 
-/// What an escape stands for.
+/// The value of an escape sequence.
 enum Escaped {
     Byte(u8),
     Char(char),
 }
 
-/// The meaning of the escape behind a backslash, and the bytes it takes.
+/// Decodes the escape sequence after a backslash. Returns its value and its length in bytes.
 fn escape(rest: &str, open: char) -> Result<(Escaped, usize), String> {
     let not_terminated = || "escape sequence not terminated".to_owned();
     let c = rest.chars().next().ok_or_else(not_terminated)?;
@@ -81,7 +81,7 @@ fn escape(rest: &str, open: char) -> Result<(Escaped, usize), String> {
     Ok((escaped, skip + digits))
 }
 
-/// `U+0071 'q'`, as Go's `%#U` writes a character.
+/// Formats a character like Go's `%#U`: `U+0071 'q'`.
 fn name_char(c: char) -> String {
     if is_printable(c) {
         format!("U+{:04X} '{c}'", c as u32)
@@ -90,7 +90,7 @@ fn name_char(c: char) -> String {
     }
 }
 
-/// The meaning of a string token with its quotes, which the lexer has found valid.
+/// Removes the quotes from a string token that the lexer has validated, and resolves its escapes.
 pub(crate) fn unquote(token: &str) -> Result<Vec<u8>, String> {
     let mut chars = token.chars();
     let open = chars.next().unwrap_or('"');
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn escapes_mean_what_they_mean_in_go() {
+    fn escapes_are_decoded_as_in_go() {
         check(r#""a\n\t\\\"b""#, b"a\n\t\\\"b");
         check(r"'it\'s'", b"it's");
         check("`raw \\n \"`", b"raw \\n \"");
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_escapes_are_errors() {
+    fn invalid_escapes_are_rejected() {
         for (rest, reason) in [
             (r#"\'""#, "unknown escape sequence U+0027 '''"),
             (r#"\xg1""#, "illegal character U+0067 'g' in escape sequence"),
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn quoting_is_read_back() {
+    fn quote_and_unquote_round_trip() {
         for text in [
             "",
             "plain",

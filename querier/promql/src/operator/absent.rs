@@ -1,4 +1,4 @@
-//! `absent` and `absent_over_time`: a series where there is none.
+//! `absent` and `absent_over_time`, which return a series at the steps where their argument has none.
 
 use crate::{
     function::window::Samples,
@@ -6,7 +6,7 @@ use crate::{
         Evaluator, Scratch,
         column::{Cells, Column, Matrix},
         part::PART_SERIES_MIN,
-        range::{Look, check_extension, for_each_window},
+        range::{SampleCounter, check_extension, for_each_window},
     },
     plan::{Call, Grid, Kind, Node, Yield},
     query::QueryError,
@@ -32,8 +32,8 @@ impl Evaluator<'_> {
             check_extension(call.function, extension)?;
         }
         let items = source.items();
-        let presence = self.parts(&items, PART_SERIES_MIN, |shared, items, scratch: &mut Scratch| {
-            let charge = shared.budget.working(grid.count)?;
+        let presence = self.par_map_chunks(&items, PART_SERIES_MIN, |shared, items, scratch: &mut Scratch| {
+            let charge = shared.budget.charge_working(grid.count)?;
             let mut present = vec![false; grid.count];
             for item in items {
                 item.for_each_run(
@@ -42,12 +42,12 @@ impl Evaluator<'_> {
                     grid,
                     scratch,
                     |first, grid, scratch| {
-                        let (samples, mut look) = (Samples::of(&scratch.buffer), Look::default());
+                        let (samples, mut counter) = (Samples::of(&scratch.buffer), SampleCounter::default());
                         for_each_window(samples, frame, grid, shared.settings.lookback_ms, |step, window| {
                             present[first + step] |= !window.samples.is_empty();
-                            look.at(first + step, &window.samples, shared).map(drop)
+                            counter.add(first + step, &window.samples, shared).map(drop)
                         })?;
-                        look.end(scratch);
+                        counter.finish(scratch);
                         Ok(())
                     },
                 )?;
@@ -61,7 +61,7 @@ impl Evaluator<'_> {
         self.absence(arg, &present)
     }
 
-    /// A series that is 1 where nothing is present, with the labels that `arg` asked for.
+    /// Returns a series with value 1 at each step that is not `present`, labelled from the matchers of `arg`.
     fn absence(&self, arg: &Node, present: &[bool]) -> Result<Matrix, QueryError> {
         let mut cells = Cells::default();
         for (step, _) in present.iter().enumerate().filter(|(_, present)| !**present) {
@@ -71,7 +71,7 @@ impl Evaluator<'_> {
             return Ok(Matrix::default());
         }
         self.matrix(vec![Column {
-            labels: labels_asked_for(arg),
+            labels: equality_labels(arg),
             drop_name: false,
             cells,
         }])
@@ -84,15 +84,16 @@ fn only_arg(call: &Call) -> Result<&Node, QueryError> {
         .ok_or_else(|| QueryError::Internal(format!("{} without an argument", call.function)))
 }
 
-/// The labels that a selector fixes by equality, each if it is not named again. Anything but a selector fixes none.
-fn labels_asked_for(arg: &Node) -> Labels {
+/// Returns the labels that a selector fixes with an equality matcher. Other expressions yield no labels.
+fn equality_labels(arg: &Node) -> Labels {
     let matchers: &[Matcher] = match &arg.kind {
         Kind::Instant(instant) if instant.yields == Yield::Value => &instant.matchers,
         Kind::Window(window) => &window.matchers,
-        Kind::Invariant(inner) => return labels_asked_for(inner),
+        Kind::Invariant(inner) => return equality_labels(inner),
         _ => &[],
     };
-    // In the order of the query: whatever comes behind the first equality takes the label away again, what came before does not count.
+    // Matcher order matters: any matcher after a label's first equality matcher removes the label, and those before it
+    // are ignored.
     let mut fixed: BTreeMap<&str, Option<&str>> = BTreeMap::new();
     for matcher in matchers.iter().filter(|matcher| &*matcher.name != METRIC_NAME) {
         match fixed.entry(&matcher.name) {
@@ -117,7 +118,7 @@ mod tests {
     };
 
     #[test]
-    fn labels_named_twice_or_not_by_equality_are_unknown() {
+    fn absent_labels_omit_repeated_and_non_equality_matchers() {
         let matchers = vec![
             Matcher::equal("__name__", "x"),
             Matcher::equal("job", "a"),
@@ -138,9 +139,9 @@ mod tests {
             span: Span::default(),
             kind: Kind::Instant(instant),
         };
-        assert_eq!(labels_asked_for(&node).to_string(), "{after=\"a\", job=\"a\"}");
+        assert_eq!(equality_labels(&node).to_string(), "{after=\"a\", job=\"a\"}");
         assert!(
-            labels_asked_for(&Node {
+            equality_labels(&Node {
                 span: Span::default(),
                 kind: Kind::Number(1.0)
             })

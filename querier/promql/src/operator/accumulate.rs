@@ -1,4 +1,4 @@
-//! What an aggregation knows about a group while its series come by, step by step.
+//! The per-step running state of an aggregation group, updated one series at a time.
 
 use crate::{
     annotation::Note,
@@ -19,39 +19,39 @@ use model::{
 };
 use std::sync::Arc;
 
-/// A group so far.
+/// The running state of one group.
 #[derive(Clone)]
 pub(super) enum Accumulator {
     Sum(Totals, Sums),
     Mean(Totals, Vec<Mean>),
-    /// Number of series, or else 1 where there are any.
+    /// Series count per step. The flag is true for `count` and false for `group`.
     Count(Vec<u32>, bool),
-    /// Greatest or else least value.
+    /// Best value per step. The flag is true for `max` and false for `min`.
     Extreme(Vec<Option<f64>>, bool),
-    /// Standard deviation or else variance.
-    Spread(Vec<Spread>, bool),
+    /// Variance state per step. The flag is true for `stddev` and false for `stdvar`.
+    Variance(Vec<Variance>, bool),
 }
 
-/// What was met by step, and histograms that are added up.
+/// The sample types seen at each step, as bit flags, and the histogram totals by step.
 #[derive(Clone)]
 pub(super) struct Totals {
-    met: Vec<u8>,
+    seen: Vec<u8>,
     histograms: HashMap<usize, HistogramTotal, foldhash::fast::RandomState>,
 }
 
-/// Sums of floats by step, and what they are too small to hold: columns, so that several steps are added at once.
+/// Per-step float sums and their Kahan compensation terms, in separate vectors so that the addition vectorises.
 #[derive(Clone)]
 pub(super) struct Sums {
     sums: Vec<f64>,
     errors: Vec<f64>,
 }
 
-/// How far floats lie from their mean (Welford's method).
+/// A running variance (Welford's method).
 #[derive(Clone, Default)]
-pub(super) struct Spread {
+pub(super) struct Variance {
     count: f64,
     mean: f64,
-    /// Sum of the squared distances.
+    /// Sum of squared deviations from the mean.
     squares: f64,
 }
 
@@ -60,11 +60,11 @@ const HISTOGRAM: u8 = 2;
 const INCOMPATIBLE: u8 = 4;
 
 impl Accumulator {
-    /// A group without series; `None` for aggregations that need all series at once.
+    /// Returns an empty accumulator, or `None` for aggregations that need all series at once.
     pub(super) fn new(op: AggregateOp, steps: usize) -> Option<Self> {
         Some(match op {
             AggregateOp::Sum => {
-                // Zero is not neutral: added to a negative zero it makes a positive one.
+                // The identity of addition is -0.0: starting from 0.0 would turn a sum of -0.0 into 0.0.
                 let (sums, errors) = (vec![-0.0; steps], vec![0.0; steps]);
                 Self::Sum(Totals::new(steps), Sums { sums, errors })
             }
@@ -73,8 +73,8 @@ impl Accumulator {
             AggregateOp::Group => Self::Count(vec![0; steps], false),
             AggregateOp::Max => Self::Extreme(vec![None; steps], true),
             AggregateOp::Min => Self::Extreme(vec![None; steps], false),
-            AggregateOp::StdDev => Self::Spread(vec![Spread::default(); steps], true),
-            AggregateOp::StdVar => Self::Spread(vec![Spread::default(); steps], false),
+            AggregateOp::StdDev => Self::Variance(vec![Variance::default(); steps], true),
+            AggregateOp::StdVar => Self::Variance(vec![Variance::default(); steps], false),
             AggregateOp::BottomK
             | AggregateOp::CountValues
             | AggregateOp::LimitK
@@ -97,12 +97,12 @@ impl Accumulator {
         match self {
             Self::Sum(totals, sums) => on_this(
                 #[inline(always)]
-                || sums.add(cells, &mut totals.met),
+                || sums.add(cells, &mut totals.seen),
             ),
             Self::Mean(totals, means) => {
                 for (step, value) in cells.floats() {
-                    if totals.met[step] & FLOAT == 0 {
-                        totals.met[step] |= FLOAT;
+                    if totals.seen[step] & FLOAT == 0 {
+                        totals.seen[step] |= FLOAT;
                         means[step] = Mean::new(value);
                     } else {
                         means[step].add(value);
@@ -118,7 +118,7 @@ impl Accumulator {
                     keep_better(&mut best[step], value, *greatest);
                 }
             }
-            Self::Spread(spreads, _) => cells.floats().for_each(|(step, value)| spreads[step].add(value)),
+            Self::Variance(variances, _) => cells.floats().for_each(|(step, value)| variances[step].add(value)),
         }
     }
 
@@ -130,15 +130,15 @@ impl Accumulator {
                 let histograms = cells.iter().filter(|(_, cell)| matches!(cell, Cell::Histogram(_)));
                 histograms.for_each(|(step, _)| counts[step] += 1);
             }
-            Self::Extreme(..) | Self::Spread(..) => note(Note::HistogramIgnored(op)),
+            Self::Extreme(..) | Self::Variance(..) => note(Note::HistogramIgnored(op)),
         }
     }
 
-    /// Adds what another made of the floats of later series.
+    /// Merges in the floats that `other` accumulated from later series.
     pub(super) fn join(&mut self, other: &Self) {
         match (self, other) {
             (Self::Sum(totals, sums), Self::Sum(others, more)) => {
-                totals.meet(others);
+                totals.merge_seen(others);
                 on_this(
                     #[inline(always)]
                     || sums.join(more),
@@ -148,15 +148,15 @@ impl Accumulator {
                 for (step, mean) in more
                     .iter()
                     .enumerate()
-                    .filter(|(step, _)| others.met[*step] & FLOAT != 0)
+                    .filter(|(step, _)| others.seen[*step] & FLOAT != 0)
                 {
-                    if totals.met[step] & FLOAT == 0 {
+                    if totals.seen[step] & FLOAT == 0 {
                         means[step] = *mean;
                     } else {
                         means[step].join(mean);
                     }
                 }
-                totals.meet(others);
+                totals.merge_seen(others);
             }
             (Self::Count(counts, _), Self::Count(more, _)) => {
                 counts
@@ -169,21 +169,21 @@ impl Accumulator {
                     value.iter().for_each(|&value| keep_better(best, value, *greatest));
                 }
             }
-            (Self::Spread(spreads, _), Self::Spread(more, _)) => {
-                spreads
+            (Self::Variance(variances, _), Self::Variance(more, _)) => {
+                variances
                     .iter_mut()
                     .zip(more)
-                    .for_each(|(spread, more)| spread.join(more));
+                    .for_each(|(state, more)| state.join(more));
             }
             _ => unreachable!("the groups of an aggregation are all of one kind"),
         }
     }
 
-    /// Writes the state of each step, floats first; `None` if histograms did not add up.
+    /// Encodes the state of each step, floats first. Returns `None` if histograms had incompatible schemas.
     pub(super) fn encode(self, out: &mut Writer) -> Option<()> {
         if let Self::Sum(totals, _) | Self::Mean(totals, _) = &self {
-            for &met in &totals.met {
-                out.flag((met & INCOMPATIBLE == 0).then_some(met & FLOAT != 0)?);
+            for &seen in &totals.seen {
+                out.flag((seen & INCOMPATIBLE == 0).then_some(seen & FLOAT != 0)?);
             }
         }
         match &self {
@@ -201,8 +201,8 @@ impl Accumulator {
                     out.float(best.unwrap_or(0.0));
                 }
             }
-            Self::Spread(spreads, _) => {
-                let numbers = spreads.iter().flat_map(|of| [of.count, of.mean, of.squares]);
+            Self::Variance(variances, _) => {
+                let numbers = variances.iter().flat_map(|of| [of.count, of.mean, of.squares]);
                 numbers.for_each(|value| out.float(value));
             }
         }
@@ -219,15 +219,16 @@ impl Accumulator {
         Some(())
     }
 
-    /// Adds the histograms that follow what [`Self::decode`] has read; `None` also if they do not add up.
+    /// Adds the encoded histograms that follow the part read by [`Self::decode`]. Returns `None` if the input is
+    /// malformed or the histograms cannot be added.
     pub(super) fn add_encoded_histograms(&mut self, input: &mut Reader<'_>) -> Option<()> {
         let (Self::Sum(totals, _) | Self::Mean(totals, _)) = self else {
             return Some(());
         };
         for _ in 0..input.number()? {
-            let (step, sum, count) = (input.step(totals.met.len())?, input.histogram()?, input.float()?);
+            let (step, sum, count) = (input.step(totals.seen.len())?, input.histogram()?, input.float()?);
             let total = HistogramTotal::from_parts(sum, count, [input.flag()?, input.flag()?, input.flag()?]);
-            totals.met[step] |= HISTOGRAM;
+            totals.seen[step] |= HISTOGRAM;
             match totals.histograms.entry(step) {
                 Entry::Vacant(vacant) => drop(vacant.insert(total)),
                 Entry::Occupied(mut known) => known.get_mut().join(total)?,
@@ -236,13 +237,13 @@ impl Accumulator {
         Some(())
     }
 
-    /// Replaces the floats of each step with what [`Self::encode`] wrote of the same kind of group.
+    /// Replaces the float state with the output of [`Self::encode`] for the same aggregation operator.
     pub(super) fn decode(&mut self, input: &mut Reader<'_>) -> Option<()> {
         fn fill<T>(steps: &mut [T], mut read: impl FnMut() -> Option<T>) -> Option<()> {
             steps.iter_mut().try_for_each(|step| read().map(|value| *step = value))
         }
         if let Self::Sum(totals, _) | Self::Mean(totals, _) = self {
-            fill(&mut totals.met, || Some(if input.flag()? { FLOAT } else { 0 }))?;
+            fill(&mut totals.seen, || Some(if input.flag()? { FLOAT } else { 0 }))?;
         }
         match self {
             Self::Sum(_, Sums { sums, errors }) => {
@@ -255,25 +256,25 @@ impl Accumulator {
             }),
             Self::Count(counts, _) => fill(counts, || input.number()?.try_into().ok()),
             Self::Extreme(best, _) => fill(best, || Some(input.flag()?.then_some(input.float()?))),
-            Self::Spread(spreads, _) => fill(spreads, || {
+            Self::Variance(variances, _) => fill(variances, || {
                 let (count, mean, squares) = (input.float()?, input.float()?, input.float()?);
-                Some(Spread { count, mean, squares })
+                Some(Variance { count, mean, squares })
             }),
         }
     }
 
-    /// The cells of the group.
+    /// Returns the aggregated cells of the group.
     pub(super) fn finish(self, note: &mut dyn FnMut(Note<'_>)) -> Cells {
         match self {
             Self::Sum(totals, Sums { sums, errors }) => {
                 totals.finish(HistogramTotal::sum, |step| sums[step] + errors[step], note)
             }
             Self::Mean(totals, means) => totals.finish(HistogramTotal::mean, |step| means[step].finish(), note),
-            Self::Count(counts, number) => of_steps(counts, |count| {
+            Self::Count(counts, number) => cells_from_steps(counts, |count| {
                 (count > 0).then(|| if number { f64::from(count) } else { 1.0 })
             }),
-            Self::Extreme(best, _) => of_steps(best, |best| best),
-            Self::Spread(spreads, root) => of_steps(spreads, |Spread { count, squares, .. }| {
+            Self::Extreme(best, _) => cells_from_steps(best, |best| best),
+            Self::Variance(variances, root) => cells_from_steps(variances, |Variance { count, squares, .. }| {
                 let variance = squares / count;
                 (count > 0.0).then(|| if root { variance.sqrt() } else { variance })
             }),
@@ -281,7 +282,7 @@ impl Accumulator {
     }
 }
 
-fn of_steps<T>(steps: Vec<T>, value: impl Fn(T) -> Option<f64>) -> Cells {
+fn cells_from_steps<T>(steps: Vec<T>, value: impl Fn(T) -> Option<f64>) -> Cells {
     let mut cells = Cells::default();
     for (step, item) in steps.into_iter().enumerate() {
         if let Some(value) = value(item) {
@@ -291,7 +292,7 @@ fn of_steps<T>(steps: Vec<T>, value: impl Fn(T) -> Option<f64>) -> Cells {
     cells
 }
 
-/// Keeps the greater or else the lesser of two values; any is better than NaN.
+/// Updates the maximum (if `greatest`) or minimum. Any value replaces NaN.
 fn keep_better(best: &mut Option<f64>, value: f64, greatest: bool) {
     match best {
         Some(best) => {
@@ -304,7 +305,7 @@ fn keep_better(best: &mut Option<f64>, value: f64, greatest: bool) {
     }
 }
 
-impl Spread {
+impl Variance {
     fn add(&mut self, value: f64) {
         self.count += 1.0;
         if self.count == 1.0 {
@@ -317,7 +318,7 @@ impl Spread {
         self.squares += distance * (value - self.mean);
     }
 
-    /// Adds all values of another (Chan's method).
+    /// Merges in another running variance (Chan's method).
     fn join(&mut self, other: &Self) {
         if self.count == 0.0 || other.count == 0.0 {
             if self.count == 0.0 {
@@ -334,22 +335,22 @@ impl Spread {
 }
 
 impl Sums {
-    /// Adds the floats of a series, and marks the steps at which it has some.
+    /// Adds the floats of a series and flags their steps in `seen`.
     #[inline(always)]
-    fn add(&mut self, cells: &Cells, met: &mut [u8]) {
+    fn add(&mut self, cells: &Cells, seen: &mut [u8]) {
         let steps = cells.steps();
         let (sums, errors) = (&mut self.sums[steps.clone()], &mut self.errors[steps.clone()]);
-        let met = &mut met[steps];
+        let seen = &mut seen[steps];
         if let Some(values) = cells.plain_floats() {
-            met.iter_mut().for_each(|met| *met |= FLOAT);
+            seen.iter_mut().for_each(|seen| *seen |= FLOAT);
             for ((sum, error), value) in sums.iter_mut().zip(errors).zip(values) {
                 kahan_add(*value, sum, error);
             }
             return;
         }
-        for (((sum, error), met), value) in sums.iter_mut().zip(errors).zip(met).zip(cells.marked_floats()) {
+        for (((sum, error), seen), value) in sums.iter_mut().zip(errors).zip(seen).zip(cells.optional_floats()) {
             if let Some(value) = value {
-                *met |= FLOAT;
+                *seen |= FLOAT;
                 kahan_add(value, sum, error);
             }
         }
@@ -358,9 +359,9 @@ impl Sums {
     #[inline(always)]
     fn join(&mut self, other: &Self) {
         let columns = self.sums.iter_mut().zip(&mut self.errors);
-        for ((sum, error), (more, lost)) in columns.zip(other.sums.iter().zip(&other.errors)) {
+        for ((sum, error), (more, other_error)) in columns.zip(other.sums.iter().zip(&other.errors)) {
             kahan_add(*more, sum, error);
-            *error += lost;
+            *error += other_error;
         }
     }
 }
@@ -368,17 +369,17 @@ impl Sums {
 impl Totals {
     fn new(steps: usize) -> Self {
         Self {
-            met: vec![0; steps],
+            seen: vec![0; steps],
             histograms: HashMap::default(),
         }
     }
 
-    /// Marks the steps at which another met something.
-    fn meet(&mut self, other: &Self) {
-        self.met
+    /// Merges in the sample types that `other` has seen.
+    fn merge_seen(&mut self, other: &Self) {
+        self.seen
             .iter_mut()
-            .zip(&other.met)
-            .for_each(|(met, other)| *met |= other);
+            .zip(&other.seen)
+            .for_each(|(seen, other)| *seen |= other);
     }
 
     fn add_histograms(
@@ -390,8 +391,8 @@ impl Totals {
     ) {
         for (step, cell) in cells.iter() {
             let Cell::Histogram(histogram) = cell else { continue };
-            self.met[step] |= HISTOGRAM;
-            if self.met[step] & INCOMPATIBLE != 0 {
+            self.seen[step] |= HISTOGRAM;
+            if self.seen[step] & INCOMPATIBLE != 0 {
                 continue;
             }
             match self.histograms.entry(step) {
@@ -400,7 +401,7 @@ impl Totals {
                 }
                 Entry::Occupied(mut total) => {
                     if add(total.get_mut(), histogram).is_err() {
-                        self.met[step] |= INCOMPATIBLE;
+                        self.seen[step] |= INCOMPATIBLE;
                         note(Note::ExponentialAndCustom(metric_name(labels).into()));
                     }
                 }
@@ -415,8 +416,8 @@ impl Totals {
         note: &mut dyn FnMut(Note<'_>),
     ) -> Cells {
         let mut cells = Cells::default();
-        for (step, &met) in self.met.iter().enumerate() {
-            let total = if met & HISTOGRAM == 0 {
+        for (step, &seen) in self.seen.iter().enumerate() {
+            let total = if seen & HISTOGRAM == 0 {
                 None
             } else {
                 self.histograms.remove(&step)
@@ -424,11 +425,11 @@ impl Totals {
             if let Some(total) = &total {
                 total.notes().for_each(&mut *note);
             }
-            if met & FLOAT != 0 && met & HISTOGRAM != 0 {
+            if seen & FLOAT != 0 && seen & HISTOGRAM != 0 {
                 note(Note::FloatsAndHistogramsAggregated);
-            } else if met & FLOAT != 0 {
+            } else if seen & FLOAT != 0 {
                 cells.push_float(step, float(step));
-            } else if met & INCOMPATIBLE == 0
+            } else if seen & INCOMPATIBLE == 0
                 && let Some(total) = total
             {
                 cells.push(step, Point::Histogram(Arc::new(histogram(total))));
@@ -442,7 +443,7 @@ impl Totals {
 mod tests {
     use super::*;
 
-    /// Aggregates the columns one after the other, and in two parts that are joined, whichever way they are parted.
+    /// Checks that the aggregate is the same for every way of splitting the columns into two parts and joining them.
     fn check(op: AggregateOp, columns: &[&[f64]], expected: &[f64], expected_notes: &[&str]) {
         let steps = columns.iter().map(|column| column.len()).max().unwrap_or(0);
         let mut notes = Vec::new();
@@ -476,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn floats() {
+    fn float_aggregates_are_the_same_for_any_split() {
         const NAN: f64 = f64::NAN;
         let columns: [&[f64]; 3] = [&[1.0, 1e100, NAN], &[2.0, 1.0, 2.0], &[6.0, -1e100]];
         check(AggregateOp::Sum, &columns, &[9.0, 1.0, NAN], &[]);
@@ -492,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn floats_and_histograms_do_not_add_up() {
+    fn sum_of_floats_and_histograms_drops_the_step_with_a_warning() {
         let mut notes = Vec::new();
         let mut note = |note: Note<'_>| notes.push(note.to_string());
         let mut accumulator = Accumulator::new(AggregateOp::Sum, 2).unwrap();

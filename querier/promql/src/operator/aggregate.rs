@@ -1,8 +1,8 @@
-//! Aggregations: the series of a group become one.
+//! Aggregations, which reduce each group of series to one.
 //!
-//! Groups are formed once per series. What is aggregated straight from a selector or a range function is never held as a whole: threads
-//! add up a few series each, see [`Part`], and their sums come together in the order of the series. That order decides the last bits, so
-//! it is the same each time.
+//! A series' group is looked up once. The output of a selector or range function is never materialised in full: each
+//! thread aggregates a few series into a [`Part`], and the parts are merged in series order. The fixed order makes
+//! floating-point rounding deterministic.
 
 use crate::{
     annotation::{Annotations, Note},
@@ -15,7 +15,7 @@ use crate::{
         column::{Cell, Cells, Column, Matrix, is_metadata, metadata},
         encoding::{Reader, Writer, malformed},
         grouping::{GroupFinder, groups},
-        instant::{lone_cell, series_cells},
+        instant::{series_cells, single_sample_cell},
         part::{PART_SERIES_MIN, Part, Share},
         partial::State,
         range::is_range_function,
@@ -27,20 +27,20 @@ use crate::{
 use model::{cpu::give_way_at_times, label::Labels, select::Series};
 use std::sync::Arc;
 
-/// Series that are evaluated before they are accumulated. Waking threads for few cells costs more than the cells, and many cells leave
-/// the caches before they are accumulated.
+/// Returns how many series to evaluate per batch. Small batches do not pay for waking threads, and large ones fall out
+/// of the CPU cache before they are accumulated.
 pub(crate) fn batch_series(grid: Grid) -> usize {
     (BATCH_CELLS / grid.count.max(1)).clamp(512, 4096)
 }
 
-/// A part is charged whenever it holds this many samples more.
+/// A part is charged each time it has grown by this many samples.
 const UNCHARGED_SAMPLES_MAX: usize = 1 << 14;
 
-/// Cells of a batch: two megabytes.
+/// Target number of cells per batch, 2 MiB of floats.
 const BATCH_CELLS: usize = 1 << 18;
 
 impl Evaluator<'_> {
-    /// Its parts are not inlined, so that the deepest nesting fits the stack of a worker thread.
+    /// Evaluates an aggregation. The callees are not inlined, so that the deepest nesting fits a worker thread's stack.
     pub(super) fn aggregate(&mut self, aggregate: &Aggregate, span: Span, grid: Grid) -> Result<Matrix, QueryError> {
         use AggregateOp as Op;
         match aggregate.op {
@@ -80,7 +80,7 @@ impl Evaluator<'_> {
                 let (span, selected) = (aggregate.inner.span, &self.shared.selected[instant.selection]);
                 for batch in selected.series.chunks(batch_series(grid)) {
                     let batch = match grid.count {
-                        1 if !instant.smoothed => self.add_lone(batch, instant, grid, groups)?,
+                        1 if !instant.smoothed => self.add_single_samples(batch, instant, grid, groups)?,
                         _ => batch,
                     };
                     self.add_batch(
@@ -124,7 +124,8 @@ impl Evaluator<'_> {
         Ok(())
     }
 
-    /// Evaluates the series of a batch, and adds them to their groups. `labels` also tells whether a series wishes its name to be dropped.
+    /// Evaluates the series of a batch and adds them to their groups. `labels` returns an item's labels and whether it
+    /// is marked for name removal.
     #[inline(never)]
     fn add_batch<T: Sync>(
         &mut self,
@@ -133,17 +134,17 @@ impl Evaluator<'_> {
         labels: impl Fn(&T) -> (&Labels, bool) + Sync,
         cells: impl Fn(&Shared<'_>, &T, &mut Scratch) -> Result<Cells, QueryError> + Sync,
     ) -> Result<(), QueryError> {
-        let mut placed = Vec::with_capacity(batch.len());
+        let mut grouped = Vec::with_capacity(batch.len());
         for item in batch {
             let (labels, drop_name) = labels(item);
-            placed.push((groups.place(labels, drop_name)?, item));
+            grouped.push((groups.group_index(labels, drop_name)?, item));
         }
         let blank = (&groups.blank, groups.grid.count);
-        let parts = self.parts(&placed, PART_SERIES_MIN, |shared, some, scratch| {
+        let parts = self.par_map_chunks(&grouped, PART_SERIES_MIN, |shared, some, scratch| {
             let (mut part, mut uncharged) = (Part::default(), 0);
-            part.charge = shared.budget.nothing();
-            for &(place, item) in some {
-                uncharged += part.add(blank, place, labels(item).0, cells(shared, item, scratch)?);
+            part.charge = shared.budget.empty_charge();
+            for &(group_index, item) in some {
+                uncharged += part.add(blank, group_index, labels(item).0, cells(shared, item, scratch)?);
                 if uncharged >= UNCHARGED_SAMPLES_MAX {
                     part.charge.grow_bytes(std::mem::take(&mut uncharged) * SAMPLE_BYTES)?;
                     shared.cancel.check()?;
@@ -156,10 +157,10 @@ impl Evaluator<'_> {
             .try_for_each(|part| groups.join(part, &mut self.notes))
     }
 
-    /// Adds the first series of a batch as long as each has a single sample that needs no buffer, which is less work than to spread them
-    /// over threads; gives the rest.
+    /// Fast path for the leading series of a batch that have a single sample readable without a buffer: adds them on
+    /// this thread, which is cheaper than parallel evaluation. Returns the remaining series.
     #[inline(never)]
-    fn add_lone<'s>(
+    fn add_single_samples<'s>(
         &mut self,
         batch: &'s [Series],
         instant: &Instant,
@@ -171,7 +172,7 @@ impl Evaluator<'_> {
         let (mut cells, mut samples) = (Cells::with_capacity(1), 0);
         let mut left = batch;
         while let Some((series, rest)) = left.split_first()
-            && lone_cell(series, instant, grid, lookback_ms, &mut cells)
+            && single_sample_cell(series, instant, grid, lookback_ms, &mut cells)
         {
             left = rest;
             samples += u64::from(!cells.is_empty());
@@ -194,7 +195,7 @@ impl Evaluator<'_> {
             self.notes
                 .add(Note::HistogramIgnored(aggregate.op), aggregate.inner.span);
         }
-        let (mut columns, mut working) = (Vec::new(), self.shared.budget.nothing());
+        let (mut columns, mut working) = (Vec::new(), self.shared.budget.empty_charge());
         for group in groups(&matrix.columns, &aggregate.grouping, aggregate.without, &mut working)? {
             self.shared.cancel.check()?;
             let members: Vec<&Column> = group.members.iter().map(|&index| &matrix.columns[index]).collect();
@@ -229,14 +230,15 @@ impl Evaluator<'_> {
     }
 }
 
-/// Whether groups are the same with and without the names of the series, which differ by other labels.
+/// Returns whether dropping metric names can be skipped: the grouping does not use them, and all series belong to one
+/// metric, so none collide.
 fn names_do_not_matter<'l>(aggregate: &Aggregate, labels: impl Iterator<Item = &'l Labels> + Clone) -> bool {
     let by_name = !aggregate.without && aggregate.grouping.iter().any(|name| is_metadata(name));
     let pairs = labels.clone().zip(labels.skip(1)).inspect(|_| give_way_at_times());
     !by_name && pairs.into_iter().all(|(one, other)| metadata(one).eq(metadata(other)))
 }
 
-/// The quantile of the floats of all columns at each step.
+/// Returns the quantile of the columns' floats at each step.
 fn quantiles(columns: &[&Column], phi: &Scalars, grid: Grid) -> Cells {
     let mut cells = Cells::default();
     let mut values = Vec::with_capacity(columns.len());
@@ -253,33 +255,33 @@ fn quantiles(columns: &[&Column], phi: &Scalars, grid: Grid) -> Cells {
     cells
 }
 
-/// All groups so far.
+/// The running state of all groups of an aggregation.
 pub(super) struct Accumulation {
     op: AggregateOp,
-    /// Where the query speaks of what is aggregated.
+    /// Position of the aggregated expression in the query.
     span: Span,
     grid: Grid,
     finder: GroupFinder,
-    /// By their numbers.
+    /// Indexed by the group's index in `finder`.
     groups: Vec<Group>,
-    /// A group without series.
+    /// An empty accumulator, cloned for each new group.
     blank: Accumulator,
-    /// What the groups take of the query's budget.
+    /// The memory charged for the groups.
     charge: Charge,
-    /// How many groups [`Self::charge_groups`] has seen.
+    /// Number of groups already charged by [`Self::charge_groups`].
     charged: usize,
 }
 
-/// What a group takes besides its labels and its steps.
+/// Estimated memory of a group apart from its labels and per-step state.
 const GROUP_BYTES: usize = 256;
 
 #[derive(Default)]
 struct Group {
-    /// Whether any series wishes its name to be dropped.
+    /// Whether any series of the group is marked for name removal.
     drop_name: bool,
-    /// `None` as long as no series has a value.
+    /// `None` until a series contributes a value.
     total: Option<Accumulator>,
-    /// What is charged for the histograms of other processes.
+    /// Bytes charged for histograms received from other processes.
     histogram_bytes: usize,
 }
 
@@ -295,20 +297,20 @@ impl Accumulation {
             finder: GroupFinder::new(&aggregate.grouping, aggregate.without),
             groups: Vec::new(),
             blank: blank.ok_or_else(|| QueryError::Internal(format!("{op} cannot be accumulated")))?,
-            charge: budget.take(0)?,
+            charge: budget.charge_samples(0)?,
             charged: 0,
         })
     }
 
-    /// The number of the group of a series.
-    fn place(&mut self, labels: &Labels, drop_name: bool) -> Result<usize, QueryError> {
-        let place = self.finder.place(labels);
-        if place == self.groups.len() {
+    /// Returns the index of a series' group, creating the group if needed.
+    fn group_index(&mut self, labels: &Labels, drop_name: bool) -> Result<usize, QueryError> {
+        let group_index = self.finder.group_index(labels);
+        if group_index == self.groups.len() {
             self.groups.push(Group::default());
-            self.charge.grow_labels(self.finder.labels()[place].text_len())?;
+            self.charge.grow_labels(self.finder.labels()[group_index].text_len())?;
         }
-        self.groups[place].drop_name |= drop_name;
-        Ok(place)
+        self.groups[group_index].drop_name |= drop_name;
+        Ok(group_index)
     }
 
     /// Adds a series to its group.
@@ -322,10 +324,10 @@ impl Accumulation {
         if cells.is_empty() {
             return Ok(());
         }
-        let place = self.place(labels, drop_name)?;
+        let group_index = self.group_index(labels, drop_name)?;
         let (op, span) = (self.op, self.span);
         let mut note = |note: Note<'_>| notes.add(note, span);
-        self.total(place)?.add(op, cells, labels, &mut note);
+        self.total(group_index)?.add(op, cells, labels, &mut note);
         Ok(())
     }
 
@@ -337,12 +339,12 @@ impl Accumulation {
             .try_for_each(|column| self.add(&column.labels, column.drop_name, &column.cells, notes))
     }
 
-    /// Adds what a thread made of some series.
+    /// Merges in a thread's partial result.
     fn join(&mut self, mut part: Part, notes: &mut Annotations) -> Result<(), QueryError> {
-        for (place, share) in part.take_shares() {
+        for (group_index, share) in part.take_shares() {
             give_way_at_times();
-            match (share, &mut self.groups[place].total) {
-                (Share::Series(cells), _) => self.total(place)?.add_floats(&cells),
+            match (share, &mut self.groups[group_index].total) {
+                (Share::Series(cells), _) => self.total(group_index)?.add_floats(&cells),
                 (Share::Several(several), Some(total)) => total.join(&several),
                 (Share::Several(several), none) => {
                     *none = Some(several);
@@ -351,23 +353,24 @@ impl Accumulation {
             }
         }
         let (op, span) = (self.op, self.span);
-        for (place, labels, cells) in &part.apart {
+        for (group_index, labels, cells) in &part.histogram_series {
             let mut note = |note: Note<'_>| notes.add(note, span);
-            self.total(*place)?.add(op, cells, labels, &mut note);
+            self.total(*group_index)?.add(op, cells, labels, &mut note);
         }
         Ok(())
     }
 
-    /// What is known of a group.
-    fn total(&mut self, place: usize) -> Result<&mut Accumulator, QueryError> {
-        let total = &mut self.groups[place].total;
+    /// Returns a group's accumulator, creating and charging it on first use.
+    fn total(&mut self, group_index: usize) -> Result<&mut Accumulator, QueryError> {
+        let total = &mut self.groups[group_index].total;
         if total.is_none() {
             self.charge.grow(self.grid.count)?;
         }
         Ok(total.get_or_insert_with(|| self.blank.clone()))
     }
 
-    /// Charges new groups, for when the series that they came from are no longer held and charged.
+    /// Charges the groups created since the last call. Needed once their source series are released and no longer
+    /// charged.
     pub(super) fn charge_groups(&mut self) -> Result<(), QueryError> {
         let new = &self.finder.labels()[self.charged..];
         self.charged += new.len();
@@ -375,7 +378,7 @@ impl Accumulation {
         self.charge.grow_bytes(bytes.sum())
     }
 
-    /// Writes the groups that have a value; `None` if the histograms of one did not add up.
+    /// Encodes the groups that have a value. Returns `None` if a group's histograms had incompatible schemas.
     pub(super) fn encode(self, out: &mut Writer) -> Option<()> {
         for (labels, group) in self.finder.into_labels().iter().zip(self.groups) {
             if let Some(total) = group.total {
@@ -387,27 +390,28 @@ impl Accumulation {
         Some(())
     }
 
-    /// Adds the groups that another process wrote.
+    /// Adds the groups encoded by another process.
     pub(super) fn add_encoded(&mut self, input: &mut Reader<'_>) -> Result<(), QueryError> {
         let mut other = self.blank.clone();
         while !input.is_empty() {
             let (labels, drop_name) = input.labels().zip(input.flag()).ok_or_else(malformed)?;
             other.decode(input).ok_or_else(malformed)?;
-            let place = self.place(&labels, drop_name)?;
-            let total = self.total(place)?;
+            let group_index = self.group_index(&labels, drop_name)?;
+            let total = self.total(group_index)?;
             total.join(&other);
             let before = input.0.len();
             total.add_encoded_histograms(input).ok_or_else(malformed)?;
-            // The first histograms of a group stay, with their rounding errors; later ones are mostly added to them.
+            // A group retains its first histograms and their compensation terms. Later ones are mostly added in place,
+            // so charge only the largest input.
             let bytes = 2 * (before - input.0.len());
-            let charged = &mut self.groups[place].histogram_bytes;
+            let charged = &mut self.groups[group_index].histogram_bytes;
             self.charge.grow_bytes(bytes.saturating_sub(*charged))?;
             *charged = bytes.max(*charged);
         }
         self.charge_groups()
     }
 
-    /// The groups as columns, in the order in which they came up.
+    /// Returns the groups as columns, in order of first occurrence.
     #[inline(never)]
     fn finish(self, notes: &mut Annotations) -> Vec<Column> {
         let Self {

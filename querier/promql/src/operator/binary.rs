@@ -1,4 +1,4 @@
-//! Operators between a vector and a scalar, the negation of a vector, and what all binary operators do with two values.
+//! Vector-scalar operators, vector negation, and the per-element logic shared by all binary operators.
 
 use crate::{
     annotation::{HistogramOperation, Kind as SampleKind, Note},
@@ -15,7 +15,7 @@ use crate::{
 use model::histogram::{Histogram, ResetHint, arithmetic::Combined, trim::Keep};
 use std::sync::Arc;
 
-/// Whether the result means something else than the operands, so that names go.
+/// Returns whether `op` is arithmetic, which changes the meaning of the values and so drops the metric name.
 pub(super) fn drops_name(op: BinaryOp) -> bool {
     matches!(
         op,
@@ -23,8 +23,8 @@ pub(super) fn drops_name(op: BinaryOp) -> bool {
     )
 }
 
-/// What an operator makes of two values: a value, and whether a comparison lets it pass. `None` when it cannot take them, which is
-/// noted.
+/// Applies `op` to two values. Returns the result and whether it passes the filter (always true except for
+/// comparisons). Returns `None` if a value is absent or, with a note, if the operands are incompatible.
 #[inline]
 pub(super) fn element(
     op: BinaryOp,
@@ -115,7 +115,7 @@ fn owned(histogram: Histogram) -> Point {
     Point::Histogram(Arc::new(histogram))
 }
 
-/// Keeps the floats for which a comparison with `scalars` holds. There are no histograms.
+/// Keeps the floats for which the comparison with `scalars` holds. `cells` must contain no histograms.
 fn filter(cells: &mut Cells, op: BinaryOp, scalars: &Scalars, swapped: bool) {
     let holds = |value, scalar| compare(op, value, scalar) == Some(true);
     let holds = |value, scalar| {
@@ -128,7 +128,7 @@ fn filter(cells: &mut Cells, op: BinaryOp, scalars: &Scalars, swapped: bool) {
     let Scalars::Constant(scalar) = *scalars else {
         return cells.retain_floats(|step, value| holds(value, scalars.at(step)));
     };
-    // The outcome for each order of the operands, so that the loop has no branches and is vectorised.
+    // Precompute the result for each ordering of the operands, so that the loop is branch-free and vectorises.
     let [less, equal, greater, unordered] = [-1.0, 0.0, 1.0, f64::NAN].map(|value| holds(value, 0.0));
     cells.retain_floats(|_, value| {
         let ordered = (less & (value < scalar)) | (equal & (value == scalar)) | (greater & (value > scalar));
@@ -158,7 +158,7 @@ impl Evaluator<'_> {
         }
     }
 
-    /// Applies an operator to each value of a vector and a scalar, which stands on the left if `swapped`.
+    /// Applies an operator to each value of a vector and a scalar. The scalar is the left operand if `swapped`.
     fn with_scalars(
         &mut self,
         binary: &Binary,
@@ -198,7 +198,7 @@ impl Evaluator<'_> {
                 if binary.return_bool {
                     cells.push_float(step, f64::from(u8::from(holds)));
                 } else if holds {
-                    // A comparison keeps the value of the vector, on whichever side it stands.
+                    // A comparison keeps the vector's value, even if the vector is the right operand.
                     match cell.to_point().filter(|_| op.is_comparison() && swapped) {
                         Some(own) => cells.push(step, own),
                         None => cells.push(step, point),

@@ -1,8 +1,8 @@
-//! What a query may hold at once: samples, and bytes of series and labels. And what it held.
+//! Per-query memory accounting: the limits on samples and on bytes of series and labels, and the peak usage.
 //!
-//! Everything that grows with the data is charged here before or while it is made, so that a query that asks for too much ends with
-//! a clear error instead of taking the memory of the process. Queries may share [`Pool`]s besides: one of a tenant, one of all. What is
-//! charged outlives the evaluation: an answer is [`Held`](crate::query::Held) until it is sent.
+//! Everything that grows with the data is charged here before or while it is allocated, so an oversized query fails
+//! with a clear error instead of exhausting the process's memory. Queries may also share [`Pool`]s, one per tenant and
+//! one global. Charges outlive evaluation: a result stays [`Held`](crate::query::Held) until the response is sent.
 
 use crate::query::{Pool, QueryError, SAMPLE_BYTES};
 use model::{
@@ -18,32 +18,32 @@ use std::sync::{
 /// Working memory for each step of a grid: a column on each of a few threads, or an empty accumulator.
 const STEP_BYTES: usize = 32;
 
-/// More than any process has, and too little for sums to overflow.
+/// Cap on a single charge: more memory than any process has, yet small enough that sums cannot overflow.
 const WORKING_BYTES_MAX: usize = usize::MAX >> 20;
 
-/// Label text up to this length is covered by what each selected series and each column is charged.
+/// Label text up to this length is covered by the fixed charge for each selected series and each column.
 const SHORT_LABELS_BYTES: usize = 256;
 
-/// What a label set of `text_len` bytes must be charged.
+/// Returns the extra bytes to charge for a label set of `text_len` bytes.
 #[inline]
 pub(crate) fn label_bytes(text_len: usize) -> usize {
     text_len.saturating_sub(SHORT_LABELS_BYTES)
 }
 
-/// The bounds of a query, shared by all its operators.
+/// The memory limits and usage of a query, shared by all its operators.
 #[derive(Debug)]
 pub(crate) struct Budget {
     samples: memory::Pool,
     samples_peak: AtomicUsize,
     bytes: memory::Pool,
-    /// Bounds that other queries share.
+    /// Limits shared with other queries.
     pools: Vec<Arc<Pool>>,
-    /// The read that the query is part of.
+    /// The memory lease of the read request that runs this query.
     lease: Option<Arc<Lease>>,
-    /// The longest grid so far. The lease is charged for its working memory.
+    /// Number of steps of the longest grid so far, whose working memory is charged to the lease.
     steps: AtomicUsize,
-    /// Why a source was refused to hold more. It can only pass a text on.
-    refused: OnceLock<QueryError>,
+    /// The pool error behind a source's rejected charge. Saved here because sources pass on only its message.
+    pool_error: OnceLock<QueryError>,
 }
 
 impl Budget {
@@ -55,26 +55,26 @@ impl Budget {
             pools,
             lease: quota::current(),
             steps: AtomicUsize::new(0),
-            refused: OnceLock::new(),
+            pool_error: OnceLock::new(),
         })
     }
 
-    /// Holds `samples` more, until the charge is dropped.
-    pub(crate) fn take(self: &Arc<Self>, samples: usize) -> Result<Charge, QueryError> {
-        let mut charge = self.nothing();
+    /// Charges `samples` until the returned charge is dropped.
+    pub(crate) fn charge_samples(self: &Arc<Self>, samples: usize) -> Result<Charge, QueryError> {
+        let mut charge = self.empty_charge();
         charge.grow(samples)?;
         Ok(charge)
     }
 
-    /// See [`Charge::grow_working`].
-    pub(crate) fn working(self: &Arc<Self>, bytes: usize) -> Result<Charge, QueryError> {
-        let mut charge = self.nothing();
+    /// Charges `bytes` of working memory; see [`Charge::grow_working`].
+    pub(crate) fn charge_working(self: &Arc<Self>, bytes: usize) -> Result<Charge, QueryError> {
+        let mut charge = self.empty_charge();
         charge.grow_working(bytes)?;
         Ok(charge)
     }
 
-    /// A charge that can grow.
-    pub(crate) fn nothing(self: &Arc<Self>) -> Charge {
+    /// Returns an empty charge on this budget.
+    pub(crate) fn empty_charge(self: &Arc<Self>) -> Charge {
         Charge {
             budget: Some(self.clone()),
             samples: 0,
@@ -83,7 +83,7 @@ impl Budget {
         }
     }
 
-    /// Fails when `samples` more, held for a moment, would be too many.
+    /// Fails if `samples` more would exceed the limit. Updates the peak but charges nothing.
     #[inline]
     pub(crate) fn check(&self, samples: usize) -> Result<(), QueryError> {
         let would_hold = self.samples.used().saturating_add(samples);
@@ -97,7 +97,7 @@ impl Budget {
         }
     }
 
-    fn hold_bytes(&self, bytes: usize) -> Result<(), QueryError> {
+    fn charge_bytes(&self, bytes: usize) -> Result<(), QueryError> {
         let held = self.bytes.add(bytes);
         self.pools.iter().for_each(|pool| _ = pool.bytes.add(bytes));
         let leased = self.lease(bytes);
@@ -119,7 +119,7 @@ impl Budget {
         self.lease.iter().for_each(|lease| lease.release(bytes));
     }
 
-    /// Fails if a grid of `steps` cannot have a result, or there is no memory to work on it.
+    /// Fails if a grid of `steps` exceeds the sample limit or its working memory is unavailable.
     pub(crate) fn reserve_steps(&self, steps: usize) -> Result<(), QueryError> {
         if steps > self.max() {
             return Err(QueryError::TooManySamples);
@@ -128,30 +128,30 @@ impl Budget {
         self.lease(steps.saturating_sub(self.steps.fetch_max(steps, Ordering::Relaxed)) * STEP_BYTES)
     }
 
-    /// The error of a source, or what was behind it.
-    pub(crate) fn reason(&self, error: QueryError) -> QueryError {
-        self.refused.get().cloned().unwrap_or(error)
+    /// Returns the pool error that made a source fail, if there was one, and otherwise `error`.
+    pub(crate) fn underlying_error(&self, error: QueryError) -> QueryError {
+        self.pool_error.get().cloned().unwrap_or(error)
     }
 
-    /// Most samples held at once.
+    /// Returns the peak number of samples held at once.
     pub(crate) fn peak(&self) -> usize {
         self.samples_peak.load(Ordering::Relaxed)
     }
 
-    /// Most samples that may be held.
+    /// Returns the sample limit.
     pub(crate) fn max(&self) -> usize {
         self.samples.max()
     }
 }
 
-/// What sources hold for a query counts like what it holds itself.
+/// Memory that sources hold for a query counts against the query's limits.
 impl Account for Budget {
     fn hold(&self, bytes: usize) -> Result<(), SelectError> {
-        self.hold_bytes(bytes).map_err(|error| {
+        self.charge_bytes(bytes).map_err(|error| {
             let text = error.to_string();
             if matches!(error, QueryError::PoolExhausted(_)) {
-                // Whoever set it first has said the same.
-                let _ = self.refused.set(error);
+                // If an error is already saved, it is equivalent.
+                let _ = self.pool_error.set(error);
             }
             SelectError::Limit(text)
         })
@@ -164,7 +164,7 @@ impl Account for Budget {
 }
 
 impl Drop for Budget {
-    /// Sources that fail may not have released what they held, and pools live on.
+    /// Releases what failed sources left charged, because the pools outlive the query.
     fn drop(&mut self) {
         self.release_shared(self.bytes.used());
         let working = self.steps.load(Ordering::Relaxed) * STEP_BYTES;
@@ -172,18 +172,18 @@ impl Drop for Budget {
     }
 }
 
-/// What is held; given back when dropped.
+/// A reservation of samples and bytes in a budget, released on drop.
 #[derive(Debug, Default)]
 pub(crate) struct Charge {
     budget: Option<Arc<Budget>>,
     samples: usize,
     bytes: usize,
-    /// Charged to the lease only.
+    /// Bytes of working memory, charged only to the lease.
     working: usize,
 }
 
 impl Charge {
-    /// Holds `samples` more.
+    /// Charges `samples` more.
     pub(crate) fn grow(&mut self, samples: usize) -> Result<(), QueryError> {
         let Some(budget) = &self.budget else { return Ok(()) };
         let held = budget.samples.add(samples);
@@ -200,14 +200,15 @@ impl Charge {
         leased
     }
 
-    /// Holds `bytes` of series and labels more.
+    /// Charges `bytes` more for series and labels.
     pub(crate) fn grow_bytes(&mut self, bytes: usize) -> Result<(), QueryError> {
         let Some(budget) = &self.budget else { return Ok(()) };
         self.bytes += bytes;
-        budget.hold_bytes(bytes)
+        budget.charge_bytes(bytes)
     }
 
-    /// Holds `bytes` more of an operator's working memory. It counts against the memory quota, and not as samples.
+    /// Charges `bytes` more of an operator's working memory. These count against the memory quota, but not the sample
+    /// limit.
     pub(crate) fn grow_working(&mut self, bytes: usize) -> Result<(), QueryError> {
         let Some(budget) = &self.budget else { return Ok(()) };
         let bytes = bytes.min(WORKING_BYTES_MAX);
@@ -215,7 +216,7 @@ impl Charge {
         budget.lease(bytes)
     }
 
-    /// Holds a new label set, or a key made of one, of `text_len` bytes.
+    /// Charges a new label set, or a key derived from one, of `text_len` bytes.
     #[inline]
     pub(crate) fn grow_labels(&mut self, text_len: usize) -> Result<(), QueryError> {
         match label_bytes(text_len) {
@@ -224,7 +225,7 @@ impl Charge {
         }
     }
 
-    /// Holds what `other` holds as well.
+    /// Takes over the charge of `other`.
     pub(crate) fn join(&mut self, mut other: Charge) {
         if self.budget.is_none() {
             *self = other;
@@ -253,33 +254,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_dropped_can_be_held_again() {
+    fn dropping_a_charge_releases_its_samples() {
         let budget = Budget::new(10, 100, Vec::new());
-        let first = budget.take(6).unwrap();
-        assert_eq!(budget.take(5).unwrap_err(), QueryError::TooManySamples);
+        let first = budget.charge_samples(6).unwrap();
+        assert_eq!(budget.charge_samples(5).unwrap_err(), QueryError::TooManySamples);
         assert_eq!(budget.check(5).unwrap_err(), QueryError::TooManySamples);
-        let mut joined = budget.nothing();
+        let mut joined = budget.empty_charge();
         joined.join(first);
-        assert_eq!(budget.take(5).unwrap_err(), QueryError::TooManySamples);
-        drop((joined, budget.take(4).unwrap()));
+        assert_eq!(budget.charge_samples(5).unwrap_err(), QueryError::TooManySamples);
+        drop((joined, budget.charge_samples(4).unwrap()));
         assert!(budget.check(10).is_ok());
         assert_eq!(budget.peak(), 11);
     }
 
     #[test]
-    fn bytes_have_a_bound_of_their_own() {
+    fn bytes_have_a_separate_limit() {
         let budget = Budget::new(10, 100, Vec::new());
-        let mut charge = budget.nothing();
+        let mut charge = budget.empty_charge();
         charge.grow_bytes(100).unwrap();
         assert_eq!(charge.grow_bytes(1).unwrap_err(), QueryError::TooManyBytes(100));
         drop(charge);
-        assert!(budget.nothing().grow_bytes(100).is_ok());
+        assert!(budget.empty_charge().grow_bytes(100).is_ok());
     }
 
     #[test]
-    fn what_sources_hold_counts_as_well() {
+    fn bytes_held_by_sources_count_against_the_limit() {
         let budget = Budget::new(10, 100, Vec::new());
-        let mut charge = budget.nothing();
+        let mut charge = budget.empty_charge();
         charge.grow_bytes(60).unwrap();
         budget.hold(40).unwrap();
         assert!(matches!(budget.hold(1), Err(SelectError::Limit(text)) if text.contains("100")));
@@ -291,29 +292,29 @@ mod tests {
     fn queries_share_a_pool() {
         let pool = Pool::new("tenant a", 10);
         let budgets = [0, 1].map(|_| Budget::new(8, 100, vec![pool.clone()]));
-        let first = budgets[0].take(8).unwrap();
-        let error = budgets[1].take(3).unwrap_err();
+        let first = budgets[0].charge_samples(8).unwrap();
+        let error = budgets[1].charge_samples(3).unwrap_err();
         assert!(
             matches!(&error, QueryError::PoolExhausted(text) if text.contains("tenant a together would hold more than 10 samples")),
             "{error}"
         );
         drop(first);
-        assert!(budgets[1].take(8).is_ok());
+        assert!(budgets[1].charge_samples(8).is_ok());
         assert_eq!(pool.samples(), 0);
     }
 
     #[test]
-    fn bytes_count_in_pools_as_well() {
+    fn bytes_count_against_shared_pools() {
         let pool = Pool::new("tenant a", 10);
         let [one, other] = [0, 1].map(|_| Budget::new(8, 1000, vec![pool.clone()]));
-        let mut charge = one.nothing();
+        let mut charge = one.empty_charge();
         charge.grow_bytes(100).unwrap();
         assert_eq!(pool.samples(), 7);
-        let refused = other.nothing().grow_bytes(61).unwrap_err();
-        assert!(matches!(refused, QueryError::PoolExhausted(_)), "{refused}");
-        assert!(matches!(other.hold(61), Err(SelectError::Limit(text)) if text == refused.to_string()));
-        assert_eq!(other.reason(QueryError::TooManySamples), refused);
-        // The source of the other query has not released what it was refused.
+        let pool_error = other.empty_charge().grow_bytes(61).unwrap_err();
+        assert!(matches!(pool_error, QueryError::PoolExhausted(_)), "{pool_error}");
+        assert!(matches!(other.hold(61), Err(SelectError::Limit(text)) if text == pool_error.to_string()));
+        assert_eq!(other.underlying_error(QueryError::TooManySamples), pool_error);
+        // The other query's source never released its rejected charge; dropping the budget does.
         drop((charge, other));
         assert_eq!(pool.samples(), 0);
     }

@@ -1,4 +1,4 @@
-//! Calls of functions that give a vector.
+//! Calls of functions that return an instant vector.
 
 use crate::{
     ast::{Function, Span, StringLiteral},
@@ -32,7 +32,7 @@ impl Evaluator<'_> {
                 let matrix = self.vector(vector, grid)?;
                 self.map_cells(matrix, |step, _| Some(Point::Float(grid.at(step) as f64 / 1000.0)))
             }
-            // What is known about when a counter began is lost as soon as anything is computed from it.
+            // Computed expressions have no start timestamps, so the result is empty.
             (F::StartTimestamp, [vector]) => self.vector(vector, grid).map(|_| Matrix::default()),
             (F::Clamp, [vector, low, high]) => {
                 let matrix = self.vector(vector, grid)?;
@@ -54,11 +54,11 @@ impl Evaluator<'_> {
             (F::HistogramSum, [vector]) => self.of_histograms(vector, grid, |histogram| histogram.sum),
             (F::HistogramStddev, [vector]) => self.of_histograms(vector, grid, |histogram| histogram.variance().sqrt()),
             (F::HistogramStdvar, [vector]) => self.of_histograms(vector, grid, Histogram::variance),
-            (function, []) if math::of_one(function).is_some() => self.of_time(function, grid),
-            (function, [vector]) => match math::of_one(function) {
-                Some(of_one) => {
+            (function, []) if math::unary_function(function).is_some() => self.of_time(function, grid),
+            (function, [vector]) => match math::unary_function(function) {
+                Some(unary_function) => {
                     let matrix = self.vector(vector, grid)?;
-                    self.map_floats(matrix, |_, value| of_one(value))
+                    self.map_floats(matrix, |_, value| unary_function(value))
                 }
                 None => self.range_call(call, grid),
             },
@@ -66,14 +66,14 @@ impl Evaluator<'_> {
         }
     }
 
-    /// A function of the evaluation time in whole seconds, cut off towards 1970, for date functions without an argument.
+    /// Evaluates a date function without arguments, on the evaluation time truncated to whole seconds.
     fn of_time(&mut self, function: Function, grid: Grid) -> Result<Matrix, QueryError> {
-        let Some(of_one) = math::of_one(function) else {
+        let Some(unary_function) = math::unary_function(function) else {
             return Err(QueryError::Internal(format!("{function} without an argument")));
         };
         let mut cells = Cells::with_capacity(grid.count);
         for step in 0..grid.count {
-            cells.push_float(step, of_one((grid.at(step) / 1000) as f64));
+            cells.push_float(step, unary_function((grid.at(step) / 1000) as f64));
         }
         self.matrix(vec![Column {
             labels: Labels::empty(),
@@ -93,7 +93,7 @@ impl Evaluator<'_> {
         }])
     }
 
-    /// A function of each float and a scalar.
+    /// Applies `function` to each float and a scalar argument, which defaults to `otherwise`.
     fn with_scalar(
         &mut self,
         vector: &Node,
@@ -104,13 +104,13 @@ impl Evaluator<'_> {
     ) -> Result<Matrix, QueryError> {
         let matrix = self.vector(vector, grid)?;
         let scalars = scalar.map(|scalar| self.scalar(scalar, grid)).transpose()?;
-        // The order of arguments is that of Go's `math.Min` and `math.Max`, which are symmetric, and of `round(value, to)`.
+        // The argument order matters only for `round(value, to)`; minimum and maximum are symmetric.
         self.map_floats(matrix, |step, value| {
             function(value, scalars.as_ref().map_or(otherwise, |scalars| scalars.at(step)))
         })
     }
 
-    /// A number of each histogram.
+    /// Maps each histogram to a float and drops floats.
     fn of_histograms(
         &mut self,
         vector: &Node,
@@ -124,7 +124,7 @@ impl Evaluator<'_> {
         })
     }
 
-    /// Changes floats, forgets histograms, drops names.
+    /// Maps each float, and drops histograms and metric names.
     pub(super) fn map_floats(
         &mut self,
         matrix: Matrix,
@@ -140,7 +140,7 @@ impl Evaluator<'_> {
         self.without_names(columns)
     }
 
-    /// Changes all cells, drops names.
+    /// Maps each cell, and drops metric names.
     pub(super) fn map_cells(
         &mut self,
         matrix: Matrix,
@@ -163,7 +163,7 @@ impl Evaluator<'_> {
     }
 }
 
-/// The text of an argument that is a string.
+/// Returns the value of a string argument.
 pub(super) fn text(node: &Node) -> Result<&str, QueryError> {
     match &node.kind {
         Kind::Text(text) => Ok(&text.value),
@@ -171,7 +171,7 @@ pub(super) fn text(node: &Node) -> Result<&str, QueryError> {
     }
 }
 
-/// The label name that an argument holds; `invalid` makes the error when it is none.
+/// Returns a string argument as a label name. If it is empty or not UTF-8, `invalid` builds the error message.
 pub(super) fn label_name(node: &Node, invalid: impl Fn(&StringLiteral) -> String) -> Result<&str, QueryError> {
     match &node.kind {
         Kind::Text(text) if text.value.is_empty() || text.bytes.is_some() => Err(QueryError::Execution(invalid(text))),

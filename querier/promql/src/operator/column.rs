@@ -1,9 +1,9 @@
-//! What operators hand to each other: series as columns of cells, one cell per step.
+//! The data passed between operators: each series is a column with one cell per step.
 //!
-//! A column covers the steps from its first present cell to its last, so that a short-lived series costs little. Inside,
-//! a cell is a float, a histogram, or absent; which one is told by the bits of the float, so that the common case is a plain
-//! array of numbers. Those bits are never a value: samples are cleaned of signalling NaNs when they are read
-//! ([`quieted`]), and arithmetic does not make any.
+//! A column spans only the steps from its first value to its last, so short-lived series are cheap. A cell is a float,
+//! a histogram or absent. The latter two are marked by reserved signalling-NaN bit patterns, so the common case is a
+//! plain array of floats. A real value never has those patterns: signalling NaNs are made quiet when samples are read
+//! ([`quieted`]), and arithmetic produces none.
 
 use crate::{operator::budget::Charge, query::QueryError, value::Point};
 use hashbrown::{HashMap, hash_map::Entry};
@@ -16,16 +16,16 @@ use model::{
 };
 use std::sync::Arc;
 
-/// Bits of a cell without a value.
+/// Marker for a cell without a value.
 const ABSENT: u64 = STALE_NAN_BITS;
 
-/// Bits of a cell whose value is a histogram.
+/// Marker for a cell that holds a histogram.
 const HISTOGRAM: u64 = STALE_NAN_BITS + 1;
 
-/// The bit that tells a quiet NaN from a signalling one.
+/// The bit that distinguishes a quiet NaN from a signalling one.
 const QUIET: u64 = 1 << 51;
 
-/// `value`, made quiet if it is a signalling NaN.
+/// Returns `value`, with a signalling NaN converted to a quiet one.
 #[inline]
 pub(crate) fn quieted(value: f64) -> f64 {
     if value.is_nan() {
@@ -35,7 +35,7 @@ pub(crate) fn quieted(value: f64) -> f64 {
     }
 }
 
-/// A cell.
+/// The value of a series at one step.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Cell<'a> {
     Absent,
@@ -48,7 +48,7 @@ impl Cell<'_> {
         !matches!(self, Cell::Absent)
     }
 
-    /// The value for keeps.
+    /// Returns the value as an owned `Point`, if present.
     pub(crate) fn to_point(self) -> Option<Point> {
         match self {
             Cell::Absent => None,
@@ -63,14 +63,14 @@ impl Cell<'_> {
 pub(crate) struct Cells {
     /// Step of the first cell.
     first: usize,
-    /// Floats and marks.
+    /// Floats, and the markers `ABSENT` and `HISTOGRAM`.
     values: Vec<f64>,
-    /// One for each of `values`, or empty when there is none at all.
+    /// Parallel to `values`, or empty if there are no histograms.
     histograms: Vec<Option<Arc<Histogram>>>,
 }
 
 impl Cells {
-    /// No cells, with room for `count`.
+    /// Returns empty cells with capacity for `count`.
     pub(crate) fn with_capacity(count: usize) -> Self {
         Self {
             first: 0,
@@ -79,14 +79,14 @@ impl Cells {
         }
     }
 
-    /// Takes all cells away, and keeps the memory.
+    /// Removes all cells and keeps the allocation.
     pub(crate) fn clear(&mut self) {
         self.first = 0;
         self.values.clear();
         self.histograms.clear();
     }
 
-    /// The same float at steps 0 to `count`.
+    /// Returns cells with `value` at steps `0..count`.
     pub(crate) fn constant(value: f64, count: usize) -> Self {
         Self {
             first: 0,
@@ -95,7 +95,7 @@ impl Cells {
         }
     }
 
-    /// Adds a float at `step`, which lies behind all steps so far.
+    /// Appends a float at `step`, which must be after all existing steps.
     #[inline]
     pub(crate) fn push_float(&mut self, step: usize, value: f64) {
         if step != self.first + self.values.len() || !self.histograms.is_empty() {
@@ -107,7 +107,8 @@ impl Cells {
         self.values.push(quieted(value));
     }
 
-    /// Adds floats at `step` and the steps after it, which lie behind all steps so far. None of them may be a signalling NaN.
+    /// Appends floats at consecutive steps from `step`, which must be after all existing steps. None may be a
+    /// signalling NaN.
     #[inline(always)]
     pub(crate) fn extend_floats(&mut self, step: usize, values: impl Iterator<Item = f64>) {
         if step != self.first + self.values.len() {
@@ -119,7 +120,7 @@ impl Cells {
         }
     }
 
-    /// Adds a histogram at `step`, which lies behind all steps so far.
+    /// Appends a histogram at `step`, which must be after all existing steps.
     pub(crate) fn push_histogram(&mut self, step: usize, histogram: Arc<Histogram>) {
         self.pad_to(step);
         self.histograms.resize(self.values.len(), None);
@@ -127,7 +128,7 @@ impl Cells {
         self.histograms.push(Some(histogram));
     }
 
-    /// Adds a value at `step`, which lies behind all steps so far.
+    /// Appends a value at `step`, which must be after all existing steps.
     pub(crate) fn push(&mut self, step: usize, point: Point) {
         match point {
             Point::Float(value) => self.push_float(step, value),
@@ -149,17 +150,17 @@ impl Cells {
         }
     }
 
-    /// Whether no cell has a value.
+    /// Returns whether no cell has a value.
     pub(crate) fn is_empty(&self) -> bool {
         self.values.is_empty()
     }
 
-    /// The steps from the first to the last value.
+    /// Returns the range of steps from the first value to the last.
     pub(crate) fn steps(&self) -> std::ops::Range<usize> {
         self.first..self.first + self.values.len()
     }
 
-    /// The cell at `step`.
+    /// Returns the cell at `step`.
     #[inline]
     pub(crate) fn at(&self, step: usize) -> Cell<'_> {
         match step.checked_sub(self.first) {
@@ -181,7 +182,7 @@ impl Cells {
         }
     }
 
-    /// All present cells with their steps, ascending.
+    /// Iterates over the present cells and their steps, in step order.
     #[inline]
     pub(crate) fn iter(&self) -> impl Iterator<Item = (usize, Cell<'_>)> {
         (0..self.values.len())
@@ -189,22 +190,22 @@ impl Cells {
             .filter(|(_, cell)| cell.is_present())
     }
 
-    /// The floats of [`Self::steps`], if every one of them has a float that is a number.
+    /// Returns the values as a slice if every one of [`Self::steps`] has a float other than NaN.
     #[inline]
     pub(crate) fn plain_floats(&self) -> Option<&[f64]> {
-        // Marks are no numbers. Without a way out of the loop, many are looked at at once.
+        // Markers are NaNs. The fold does not short-circuit, so it vectorises.
         let all = !self.values.iter().fold(false, |any, value| any | value.is_nan());
         all.then_some(&self.values)
     }
 
-    /// What is a float of each of [`Self::steps`].
+    /// Yields, for each of [`Self::steps`], its float, or `None` for a histogram or an absent cell.
     #[inline]
-    pub(crate) fn marked_floats(&self) -> impl Iterator<Item = Option<f64>> {
+    pub(crate) fn optional_floats(&self) -> impl Iterator<Item = Option<f64>> {
         let present = |value: f64| !value.is_nan() || !matches!(value.to_bits(), ABSENT | HISTOGRAM);
         self.values.iter().map(move |&value| present(value).then_some(value))
     }
 
-    /// Adds 1 to the count of each step that has a float. `counts` begins at step 0.
+    /// Adds 1 to the count of each step that has a float. `counts` is indexed from step 0.
     #[inline(always)]
     pub(crate) fn count_into<T: From<bool> + std::ops::AddAssign>(&self, counts: &mut [T]) {
         for (count, value) in counts[self.steps()].iter_mut().zip(&self.values) {
@@ -212,7 +213,7 @@ impl Cells {
         }
     }
 
-    /// The present floats with their steps, ascending.
+    /// Iterates over the floats and their steps, in step order.
     #[inline]
     pub(crate) fn floats(&self) -> impl Iterator<Item = (usize, f64)> {
         let present = |value: f64| !value.is_nan() || !matches!(value.to_bits(), ABSENT | HISTOGRAM);
@@ -223,12 +224,12 @@ impl Cells {
             .map(|(index, &value)| (self.first + index, value))
     }
 
-    /// Whether a cell holds a histogram.
+    /// Returns whether any cell holds a histogram.
     pub(crate) fn has_histograms(&self) -> bool {
         !self.histograms.is_empty()
     }
 
-    /// Changes every float by `change`, keeps what is absent, removes histograms.
+    /// Applies `change` to every float and removes histograms. Absent cells stay absent.
     pub(crate) fn map_floats(&mut self, mut change: impl FnMut(usize, f64) -> f64) {
         if self.has_histograms() {
             let mut floats = Cells::with_capacity(self.values.len());
@@ -245,7 +246,7 @@ impl Cells {
         }
     }
 
-    /// Keeps the floats for which `keep` holds. There are no histograms.
+    /// Keeps the floats for which `keep` returns true. The cells must contain no histograms.
     pub(crate) fn retain_floats(&mut self, keep: impl Fn(usize, f64) -> bool) {
         let absent = f64::from_bits(ABSENT);
         on_this(
@@ -268,7 +269,7 @@ impl Cells {
         }
     }
 
-    /// What `combine` makes of the floats at steps where both have one; neither has histograms.
+    /// Applies `combine` at the steps where both sides have a float. Neither side may contain histograms.
     pub(crate) fn combine_floats(&self, other: &Cells, combine: impl Fn(f64, f64) -> f64) -> Cells {
         let (mine, theirs) = (self.steps(), other.steps());
         let (first, end) = (mine.start.max(theirs.start), mine.end.min(theirs.end));
@@ -287,18 +288,18 @@ impl Cells {
         cells
     }
 
-    /// The memory of the cells, without the histograms that they share.
+    /// Returns the allocated bytes, excluding the shared histograms.
     pub(crate) fn bytes(&self) -> usize {
         (self.values.capacity() + self.histograms.capacity()) * size_of::<f64>()
     }
 
-    /// How many samples the cells count as while they are made: memory that is taken for absent cells counts, too.
+    /// Returns the number of samples to charge while the cells are built, including memory allocated for absent cells.
     pub(crate) fn weight(&self) -> usize {
-        // A sample stands for 16 bytes, a cell takes 8.
+        // A sample is charged as 16 bytes and a cell takes 8.
         self.samples().max(self.values.capacity() / 2)
     }
 
-    /// How many samples the cells count as, see [`histogram_samples`].
+    /// Returns the number of samples that the cells count as; see [`histogram_samples`].
     pub(crate) fn samples(&self) -> usize {
         if self.histograms.is_empty() {
             return on_this(
@@ -310,7 +311,7 @@ impl Cells {
     }
 }
 
-/// How many samples a cell counts as.
+/// Returns the number of samples that a cell counts as.
 pub(crate) fn cell_samples(cell: Cell<'_>) -> usize {
     match cell {
         Cell::Absent => 0,
@@ -319,21 +320,20 @@ pub(crate) fn cell_samples(cell: Cell<'_>) -> usize {
     }
 }
 
-/// How many samples a histogram counts as: its size in 16 bytes, the size of a float with its time.
+/// Returns the number of samples that a histogram counts as: its size in units of 16 bytes, the size of a float sample.
 pub(crate) fn histogram_samples(histogram: &Histogram) -> usize {
     let spans = histogram.positive_spans.len() + histogram.negative_spans.len();
     let numbers = histogram.positive_buckets.len() + histogram.negative_buckets.len() + histogram.custom_values.len();
     (168 + 8 * (spans + numbers) + 8) / 16
 }
 
-/// A series of a vector over all steps.
+/// One series of an instant vector, over all steps.
 #[derive(Debug, Clone)]
 pub(crate) struct Column {
-    /// Its labels.
     pub(crate) labels: Labels,
     /// Whether name, type and unit are to be dropped at the end of the query.
     pub(crate) drop_name: bool,
-    /// Its cells; at least one is present.
+    /// The values; at least one is present.
     pub(crate) cells: Cells,
 }
 
@@ -344,17 +344,17 @@ impl Column {
     }
 }
 
-/// A vector over all steps. Where the order of series matters, it is that of the columns.
+/// An instant vector over all steps. The order of the columns is the order of the result's series.
 #[derive(Debug, Default)]
 pub(crate) struct Matrix {
-    /// Its series. No two with the same labels (and the same wish to drop names) have a value at the same step.
+    /// The series. No two with the same labels and `drop_name` have a value at the same step.
     pub(crate) columns: Vec<Column>,
-    /// What its cells take of the query's budget.
+    /// The memory charged for the columns.
     pub(crate) charge: Charge,
 }
 
 impl Matrix {
-    /// Whether some series has a value at each of `count` steps.
+    /// Returns, for each of `count` steps, whether any series has a value.
     pub(crate) fn presence(&self, count: usize) -> Vec<bool> {
         let mut present = vec![false; count];
         for column in &self.columns {
@@ -366,12 +366,13 @@ impl Matrix {
     }
 }
 
-/// Whether a label describes the metric as a whole, and goes when an operation changes what the values mean.
+/// Returns whether a label is metric metadata (name, type or unit), which is dropped by operations that change the
+/// meaning of the values.
 pub(crate) fn is_metadata(name: &str) -> bool {
     matches!(name, METRIC_NAME | "__type__" | "__unit__")
 }
 
-/// `labels` without name, type and unit.
+/// Returns `labels` without name, type and unit.
 pub(crate) fn without_metadata(labels: &Labels) -> Labels {
     if labels.iter().any(|(name, _)| is_metadata(name)) {
         labels.without(is_metadata)
@@ -380,37 +381,37 @@ pub(crate) fn without_metadata(labels: &Labels) -> Labels {
     }
 }
 
-/// Name, type and unit.
+/// Iterates over the name, type and unit labels.
 pub(crate) fn metadata(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
-    // Labels are in the order of their names, and nearly all come behind these.
-    let in_reach = labels.iter().take_while(|(name, _)| *name <= "__unit__");
-    in_reach.filter(|(name, _)| is_metadata(name))
+    // Labels are sorted by name and nearly all sort after these, so stop early.
+    let candidates = labels.iter().take_while(|(name, _)| *name <= "__unit__");
+    candidates.filter(|(name, _)| is_metadata(name))
 }
 
-/// Whether name, type and unit are the same for all columns.
+/// Returns whether all columns have the same name, type and unit.
 pub(crate) fn same_metadata(columns: &[Column]) -> bool {
     columns
         .windows(2)
         .all(|pair| metadata(&pair[0].labels).eq(metadata(&pair[1].labels)))
 }
 
-/// Joins columns with the same labels into one; fails when two of them have a value at the same step.
+/// Merges columns with identical labels. Fails if two of them have a value at the same step.
 ///
-/// Which name-dropping wish counts: any of them.
+/// A merged column has `drop_name` set if any of its inputs does.
 pub(crate) fn join_same_labels(columns: Vec<Column>) -> Result<Vec<Column>, QueryError> {
-    let mut places: HashMap<Labels, usize, foldhash::fast::RandomState> =
+    let mut indexes: HashMap<Labels, usize, foldhash::fast::RandomState> =
         HashMap::with_capacity_and_hasher(columns.len(), Default::default());
     let mut joined: Vec<Column> = Vec::with_capacity(columns.len());
-    // Short columns that are far apart make a long one.
+    // Merging short columns that are far apart in time allocates the gap between them.
     let mut padding = Hold::current();
     for column in columns {
-        match places.entry(column.labels.clone()) {
+        match indexes.entry(column.labels.clone()) {
             Entry::Vacant(vacant) => {
                 vacant.insert(joined.len());
                 joined.push(column);
             }
-            Entry::Occupied(place) => {
-                let known = &mut joined[*place.get()];
+            Entry::Occupied(entry) => {
+                let known = &mut joined[*entry.get()];
                 known.drop_name |= column.drop_name;
                 let before = known.cells.bytes() + column.cells.bytes();
                 known.cells = joined_cells(&known.cells, &column.cells).ok_or_else(same_labelset)?;
@@ -421,12 +422,12 @@ pub(crate) fn join_same_labels(columns: Vec<Column>) -> Result<Vec<Column>, Quer
     Ok(joined)
 }
 
-/// The error of a vector in which labels stand twice.
+/// Returns the error for a vector with duplicate label sets.
 pub(crate) fn same_labelset() -> QueryError {
     QueryError::Execution("vector cannot contain metrics with the same labelset".into())
 }
 
-/// The cells of both; `None` when both have a value at the same step.
+/// Returns the union of both sides' cells, or `None` if both have a value at the same step.
 pub(crate) fn joined_cells(left: &Cells, right: &Cells) -> Option<Cells> {
     if left.is_empty() || right.is_empty() {
         return Some(if left.is_empty() { right.clone() } else { left.clone() });
@@ -476,7 +477,7 @@ mod tests {
         assert!(matches!(cells.at(5), Cell::Histogram(_)));
         assert!(
             matches!(cells.at(6), Cell::Float(value) if value.is_nan()),
-            "a value is never taken for a mark"
+            "a value is never mistaken for a marker"
         );
         assert!(matches!(cells.at(7), Cell::Absent));
         assert_eq!(cells.floats().count(), 2);
@@ -487,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn floats_are_combined_where_both_are() {
+    fn combine_floats_uses_steps_present_on_both_sides() {
         let cells = |cells: &[(usize, f64)]| column(&[], cells).cells;
         let left = cells(&[(1, 1.0), (2, 2.0), (4, 4.0), (5, 5.0)]);
         let right = cells(&[(0, 10.0), (2, 20.0), (3, 30.0), (5, 50.0), (6, 60.0)]);
@@ -497,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_of_the_same_labels_become_one_unless_they_overlap() {
+    fn columns_with_equal_labels_merge_unless_they_overlap() {
         let columns = vec![
             column(&[("a", "1")], &[(0, 1.0), (3, 4.0)]),
             column(&[("a", "2")], &[(0, 1.0)]),

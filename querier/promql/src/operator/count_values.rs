@@ -1,4 +1,4 @@
-//! `count_values`: how many series have each value.
+//! `count_values`, which counts the series that have each value.
 
 use crate::{
     format::{float_f, quote_bytes},
@@ -30,9 +30,9 @@ impl Evaluator<'_> {
         }
         let matrix = self.vector(&aggregate.inner, grid)?;
         let mut counts: HashMap<Labels, Counts, foldhash::fast::RandomState> = HashMap::default();
-        // A group for each value: label text is what there may be too much of.
-        let mut charge = self.shared.budget.nothing();
-        let mut working = self.shared.budget.nothing();
+        // Every distinct value creates a group, so label text is the main memory cost.
+        let mut charge = self.shared.budget.empty_charge();
+        let mut working = self.shared.budget.empty_charge();
         for column in &matrix.columns {
             let mut entries = 0;
             self.shared.cancel.check()?;
@@ -51,7 +51,7 @@ impl Evaluator<'_> {
                 let count = counts.steps.entry(step).or_default();
                 entries += usize::from(*count == 0.0);
                 *count += 1.0;
-                // Its first count makes a group new.
+                // Charge a group only when it is created.
                 if counts.order == order {
                     charge.grow_bytes(GROUP_BYTES + text)?;
                 }
@@ -83,15 +83,15 @@ impl Evaluator<'_> {
     }
 }
 
-/// What a group takes besides its labels.
+/// Estimated memory of a group apart from its labels.
 const GROUP_BYTES: usize = 256;
 
-/// What the count of one step takes in its tree.
+/// Estimated memory of one step's count in the B-tree.
 const ENTRY_BYTES: usize = 32;
 
-/// How many series of a group had a value, by step.
+/// The number of series in a group at each step.
 struct Counts {
-    /// Position among the groups.
+    /// The group's rank in order of first occurrence.
     order: usize,
     steps: BTreeMap<usize, f64>,
 }

@@ -1,23 +1,24 @@
-//! How many samples a query looked at: those of all windows, and those that were read; in all, and at each step when that is asked for.
+//! Sample statistics of a query: queryable samples (counted per window) and samples read, in total and optionally per
+//! step.
 //!
-//! What one part of a query evaluates for another on a grid of its own (a subquery, what is the same at every step) counts apart
-//! ([`Counts::apart`]), since its steps are not those of the query.
+//! Subqueries and step-invariant expressions run on their own grid, whose steps differ from the query's, so they use
+//! separate counters ([`Counts::for_inner_grid`]).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Samples that selectors looked at.
+/// Counters of the samples that selectors processed.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
-    /// Samples in the windows of all steps; one that is in several windows counts for each.
+    /// Samples in the windows of all steps. A sample in several windows counts once for each.
     queryable: AtomicU64,
-    /// Samples that were read for the windows; one that is in several windows of a selector counts once.
+    /// Samples read from storage. A sample in several windows of one selector counts once.
     read: AtomicU64,
-    /// Both by step, or empty when nobody asked.
+    /// `[queryable, read]` per step; empty unless per-step statistics were requested.
     steps: Box<[[AtomicU64; 2]]>,
 }
 
 impl Counts {
-    /// Nothing yet; by step for as many steps as are given.
+    /// Creates zeroed counters, with per-step counters for `steps` steps.
     pub(crate) fn new(steps: usize) -> Self {
         Self {
             steps: std::iter::repeat_with(Default::default).take(steps).collect(),
@@ -25,23 +26,23 @@ impl Counts {
         }
     }
 
-    /// Nothing yet, for a grid of its own; by step if these are.
-    pub(crate) fn apart(&self, steps: usize) -> Self {
+    /// Creates zeroed counters for an inner grid of `steps` steps, with per-step counters only if `self` has them.
+    pub(crate) fn for_inner_grid(&self, steps: usize) -> Self {
         Self::new(if self.by_step() { steps } else { 0 })
     }
 
-    /// Whether steps are counted, each on its own.
+    /// Returns whether per-step counters are kept.
     pub(crate) fn by_step(&self) -> bool {
         !self.steps.is_empty()
     }
 
-    /// Counts the samples of one series at all steps.
+    /// Adds to the totals.
     pub(crate) fn add(&self, queryable: u64, read: u64) {
         self.queryable.fetch_add(queryable, Ordering::Relaxed);
         self.read.fetch_add(read, Ordering::Relaxed);
     }
 
-    /// Counts the samples of one series at a step for that step alone; [`Self::add`] must be told as well.
+    /// Adds to the counters of one step only. The caller must also call [`Self::add`].
     pub(crate) fn add_at(&self, step: usize, queryable: u64, read: u64) {
         if let Some([at, read_at]) = self.steps.get(step) {
             at.fetch_add(queryable, Ordering::Relaxed);
@@ -49,7 +50,7 @@ impl Counts {
         }
     }
 
-    /// Counts what was evaluated once for each of `steps` steps.
+    /// Adds the counts of a step-invariant expression: queryable samples once per step, and read samples once.
     pub(crate) fn repeat(&self, once: &Counts, steps: usize) {
         let (queryable, read) = (once.queryable(), once.read());
         self.add(queryable.saturating_mul(steps as u64), read);
@@ -58,23 +59,23 @@ impl Counts {
         }
     }
 
-    /// Counts what was read for a subquery; what it looks at is counted by the windows over it.
+    /// Adds the samples read by a subquery. Its queryable samples are counted by the windows over it.
     pub(crate) fn add_read(&self, inner: &Counts) {
         self.add(0, inner.read());
         self.add_at(0, 0, inner.read());
     }
 
-    /// Samples in all windows.
+    /// Returns the total of queryable samples.
     pub(crate) fn queryable(&self) -> u64 {
         self.queryable.load(Ordering::Relaxed)
     }
 
-    /// Samples that were read.
+    /// Returns the total of samples read.
     pub(crate) fn read(&self) -> u64 {
         self.read.load(Ordering::Relaxed)
     }
 
-    /// Both by step.
+    /// Returns `[queryable, read]` for each step.
     pub(crate) fn steps(&self) -> impl Iterator<Item = [u64; 2]> {
         self.steps
             .iter()

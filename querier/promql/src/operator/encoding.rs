@@ -1,4 +1,4 @@
-//! The primitives of a partial result: numbers are 64 bits, little-endian, and a text is its length and its bytes.
+//! The wire primitives of a partial result. Numbers are 64-bit little-endian, and strings are length-prefixed.
 
 use crate::query::QueryError;
 use model::{
@@ -110,7 +110,7 @@ impl<'a> Reader<'a> {
         Labels::new(pairs.collect::<Option<Vec<_>>>()?).ok()
     }
 
-    /// A step of a grid with `count` of them.
+    /// Reads an index, which must be less than `count`.
     pub(super) fn step(&mut self, count: usize) -> Option<usize> {
         usize::try_from(self.number()?).ok().filter(|step| *step < count)
     }

@@ -1,4 +1,4 @@
-//! From columns to the value of the query.
+//! Converts the evaluated columns to the query's result value.
 
 use crate::{
     ast::{Extension, ValueType},
@@ -22,7 +22,8 @@ use std::sync::Arc;
 
 type TimedHistogram = (Timestamp, Arc<Histogram>);
 
-/// Evaluates the plan. `instant` says whether the query is for one moment, so that a vector is a vector and not a matrix.
+/// Evaluates the plan. For an `instant` query, vectors and scalars keep their type; for a range query they become a
+/// matrix.
 pub(crate) fn value(evaluator: &mut Evaluator<'_>, plan: &Plan, instant: bool) -> Result<Value, QueryError> {
     let grid = plan.grid;
     match (plan.value_type, &plan.root.kind) {
@@ -58,10 +59,10 @@ pub(crate) fn value(evaluator: &mut Evaluator<'_>, plan: &Plan, instant: bool) -
     }
 }
 
-/// What an element of a value takes besides its samples and the text of its labels.
+/// Estimated memory of a result series apart from its samples and label text.
 const ELEMENT_BYTES: usize = 160;
 
-/// Charges a value once more, for as long as it is kept: what was charged while it was made is given back.
+/// Charges the result for as long as it is kept. The charges made during evaluation have been released by then.
 pub(crate) fn held(budget: &Arc<Budget>, value: &Value) -> Result<Held, QueryError> {
     let (mut samples, mut bytes) = (0, 0);
     match value {
@@ -86,13 +87,13 @@ pub(crate) fn held(budget: &Arc<Budget>, value: &Value) -> Result<Held, QueryErr
             }
         }
     }
-    let mut charge = budget.take(samples)?;
+    let mut charge = budget.charge_samples(samples)?;
     charge.grow_bytes(bytes)?;
     Ok(Held::by(charge))
 }
 
-/// Drops the names that are to be dropped at the end.
-fn settle_names(columns: &mut [Column]) {
+/// Drops the metric names that were marked for delayed removal.
+fn drop_marked_names(columns: &mut [Column]) {
     for column in columns.iter_mut().filter(|column| column.drop_name) {
         column.labels = without_metadata(&column.labels);
         column.drop_name = false;
@@ -101,7 +102,7 @@ fn settle_names(columns: &mut [Column]) {
 
 fn vector(matrix: Matrix, at: Timestamp) -> Result<Value, QueryError> {
     let mut columns = matrix.columns;
-    settle_names(&mut columns);
+    drop_marked_names(&mut columns);
     let mut seen: HashSet<&Labels, foldhash::fast::RandomState> = HashSet::default();
     if !columns.iter().all(|column| seen.insert(&column.labels)) {
         return Err(same_labelset());
@@ -119,7 +120,7 @@ fn vector(matrix: Matrix, at: Timestamp) -> Result<Value, QueryError> {
 
 fn range(matrix: Matrix, grid: Grid) -> Result<Value, QueryError> {
     let mut columns = matrix.columns;
-    settle_names(&mut columns);
+    drop_marked_names(&mut columns);
     let columns = join_same_labels(columns)?;
     let mut series: Vec<MatrixSeries> = columns
         .into_iter()
@@ -146,11 +147,11 @@ fn range(matrix: Matrix, grid: Grid) -> Result<Value, QueryError> {
     Ok(Value::Matrix(series))
 }
 
-/// The value of an instant query for a range vector: the samples of the windows themselves.
+/// Evaluates an instant query of type range vector, whose result is the samples in each window.
 fn windows(evaluator: &mut Evaluator<'_>, node: &Node, grid: Grid) -> Result<Value, QueryError> {
     let (source, frame) = evaluator.source(node, grid)?;
     let items = source.items();
-    let found = evaluator.each(&items, |shared, item, scratch: &mut Scratch| {
+    let found = evaluator.par_map(&items, |shared, item, scratch: &mut Scratch| {
         item.read(shared, &mut scratch.buffer)?;
         let mut series = MatrixSeries::default();
         let samples = Samples::of(&scratch.buffer);
@@ -173,7 +174,7 @@ fn windows(evaluator: &mut Evaluator<'_>, node: &Node, grid: Grid) -> Result<Val
         })?;
         let histograms = series.histograms.iter();
         let histograms: usize = histograms.map(|(_, histogram)| histogram_samples(histogram)).sum();
-        let charge = shared.budget.take(series.floats.len() + histograms)?;
+        let charge = shared.budget.charge_samples(series.floats.len() + histograms)?;
         let series = Some(series).filter(|series| !series.floats.is_empty() || !series.histograms.is_empty());
         Ok(series.map(|series| (series, charge)))
     })?;
@@ -194,7 +195,8 @@ fn windows(evaluator: &mut Evaluator<'_>, node: &Node, grid: Grid) -> Result<Val
     Ok(Value::Matrix(all))
 }
 
-/// The samples of an extended window, with values at its two edges. `between` gives the value at a time between two samples.
+/// Returns the samples of an `anchored` or `smoothed` window, with a value added at each edge. `between` interpolates
+/// between two samples.
 fn with_edges<T: Clone>(
     all: &[(Timestamp, T)],
     window: &Window<'_>,
@@ -221,7 +223,7 @@ fn with_edges<T: Clone>(
         .collect()
 }
 
-/// The histogram at a time between two; the first one where they cannot be brought together.
+/// Interpolates between two histograms. Returns the first if their schemas are incompatible.
 fn histogram_between(from: &TimedHistogram, to: &TimedHistogram, at: Timestamp) -> Arc<Histogram> {
     let sample = |(at, histogram): &TimedHistogram| HistogramSample {
         at: *at,

@@ -1,4 +1,4 @@
-//! Which series belong together in an aggregation: those that agree on the labels of `by`, or on all but those of `without`.
+//! Assigns series to aggregation groups, by the labels of `by` or by all labels except those of `without`.
 
 use crate::{
     operator::{budget::Charge, column::Column},
@@ -17,13 +17,13 @@ use std::hash::{BuildHasher, Hasher};
 pub(super) struct Group {
     /// Labels of the result.
     pub(super) labels: Labels,
-    /// Whether any of the series wishes its name to be dropped.
+    /// Whether any member is marked for name removal.
     pub(super) drop_name: bool,
-    /// Positions of the series.
+    /// Column indexes of the members.
     pub(super) members: Vec<usize>,
 }
 
-/// The groups in the order of their first series. `charge` holds their labels.
+/// Returns the groups in order of first occurrence, and charges their labels to `charge`.
 pub(super) fn groups(
     columns: &[Column],
     grouping: &[String],
@@ -33,9 +33,9 @@ pub(super) fn groups(
     let mut finder = GroupFinder::new(grouping, without);
     let mut groups: Vec<Group> = Vec::new();
     for (index, column) in columns.iter().enumerate() {
-        let place = finder.place(&column.labels);
-        if place == groups.len() {
-            let labels = finder.groups[place].clone();
+        let group_index = finder.group_index(&column.labels);
+        if group_index == groups.len() {
+            let labels = finder.groups[group_index].clone();
             charge.grow_labels(labels.text_len())?;
             groups.push(Group {
                 labels,
@@ -43,32 +43,32 @@ pub(super) fn groups(
                 members: Vec::new(),
             });
         }
-        groups[place].members.push(index);
-        groups[place].drop_name |= column.drop_name;
+        groups[group_index].members.push(index);
+        groups[group_index].drop_name |= column.drop_name;
     }
     Ok(groups)
 }
 
-/// The labels that name the group of a series.
+/// Returns the labels of the group that a series belongs to.
 pub(super) fn group_labels(labels: &Labels, grouping: &[String], without: bool) -> Labels {
-    labels.filtered(|name| names_group(grouping, without, name))
+    labels.filtered(|name| is_grouping_label(grouping, without, name))
 }
 
-/// Whether series of a group must agree on the label.
-fn names_group(grouping: &[String], without: bool, name: &str) -> bool {
+/// Returns whether the label `name` is part of the grouping key.
+fn is_grouping_label(grouping: &[String], without: bool, name: &str) -> bool {
     let named = grouping.iter().any(|label| label == name);
     if without { !named && name != METRIC_NAME } else { named }
 }
 
-/// Numbers groups as series come. Labels of a group are made once, when its first series comes.
+/// Assigns consecutive indexes to groups as series arrive. Builds a group's labels only once, for its first series.
 pub(super) struct GroupFinder {
     grouping: Vec<String>,
     without: bool,
     /// Labels of the groups.
     groups: Vec<Labels>,
-    /// Groups by the hash of their labels.
-    places: HashMap<u64, SmallVec<[usize; 1]>, RandomState>,
-    /// Seeded, so that nobody can choose labels with one hash.
+    /// Group indexes by the hash of their labels.
+    indexes: HashMap<u64, SmallVec<[usize; 1]>, RandomState>,
+    /// Randomly seeded, so that labels cannot be crafted to collide.
     hashing: RandomState,
 }
 
@@ -78,7 +78,7 @@ impl GroupFinder {
             grouping: grouping.to_vec(),
             without,
             groups: Vec::new(),
-            places: HashMap::default(),
+            indexes: HashMap::default(),
             hashing: RandomState::default(),
         }
     }
@@ -92,8 +92,8 @@ impl GroupFinder {
         }
     }
 
-    /// The number of the group of a series: that of a known one, or else the number of groups so far.
-    pub(super) fn place(&mut self, labels: &Labels) -> usize {
+    /// Returns the index of a series' group. A new group gets the next index.
+    pub(super) fn group_index(&mut self, labels: &Labels) -> usize {
         let (grouping, without) = (&self.grouping[..], self.without);
         if !without && grouping.is_empty() {
             if self.groups.is_empty() {
@@ -102,30 +102,37 @@ impl GroupFinder {
             return 0;
         }
         give_way_at_times();
-        let own = || labels.iter().filter(|(name, _)| names_group(grouping, without, name));
+        let key_labels = || {
+            labels
+                .iter()
+                .filter(|(name, _)| is_grouping_label(grouping, without, name))
+        };
         let mut hasher = self.hashing.build_hasher();
-        for (name, value) in own() {
+        for (name, value) in key_labels() {
             hasher.write(name.as_bytes());
             hasher.write_u8(0xff);
             hasher.write(value.as_bytes());
             hasher.write_u8(0xff);
         }
-        let candidates = self.places.entry(hasher.finish()).or_default();
-        if let Some(&place) = candidates.iter().find(|&&place| own().eq(self.groups[place].iter())) {
-            return place;
+        let candidates = self.indexes.entry(hasher.finish()).or_default();
+        if let Some(&group_index) = candidates
+            .iter()
+            .find(|&&group_index| key_labels().eq(self.groups[group_index].iter()))
+        {
+            return group_index;
         }
-        let place = self.groups.len();
-        candidates.push(place);
+        let group_index = self.groups.len();
+        candidates.push(group_index);
         self.groups.push(group_labels(labels, grouping, without));
-        place
+        group_index
     }
 
-    /// Labels of the groups so far.
+    /// Returns the labels of the groups so far.
     pub(super) fn labels(&self) -> &[Labels] {
         &self.groups
     }
 
-    /// Labels of all groups, in the order of their numbers.
+    /// Returns the labels of all groups, in index order.
     pub(super) fn into_labels(self) -> Vec<Labels> {
         self.groups
     }
@@ -136,28 +143,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_are_numbered_as_they_come() {
+    fn groups_are_indexed_in_order_of_first_occurrence() {
         let series = |pairs: &[(&str, &str)]| Labels::new(pairs.iter().copied()).unwrap();
         let check = |grouping: &[&str], without: bool, expected: &[(usize, &str)]| {
             let grouping: Vec<String> = grouping.iter().map(|name| (*name).to_owned()).collect();
             let mut finder = GroupFinder::new(&grouping, without);
-            let places: Vec<usize> = [
+            let indexes: Vec<usize> = [
                 series(&[("__name__", "a"), ("job", "x"), ("pod", "1")]),
                 series(&[("__name__", "a"), ("job", "y"), ("pod", "1")]),
                 series(&[("__name__", "b"), ("job", "x"), ("pod", "2")]),
                 series(&[("__name__", "b")]),
             ]
             .iter()
-            .map(|labels| finder.place(labels))
+            .map(|labels| finder.group_index(labels))
             .collect();
             let labels = finder.into_labels();
-            let found: Vec<(usize, String)> = places
+            let found: Vec<(usize, String)> = indexes
                 .into_iter()
-                .map(|place| (place, labels[place].to_string()))
+                .map(|group_index| (group_index, labels[group_index].to_string()))
                 .collect();
             let expected: Vec<(usize, String)> = expected
                 .iter()
-                .map(|(place, text)| (*place, (*text).to_owned()))
+                .map(|(group_index, text)| (*group_index, (*text).to_owned()))
                 .collect();
             assert_eq!(found, expected, "{grouping:?} {without}");
         };

@@ -1,6 +1,6 @@
-//! `histogram_quantile`, `histogram_quantiles` and `histogram_fraction`, of native and of classic histograms alike.
+//! `histogram_quantile`, `histogram_quantiles` and `histogram_fraction`, for native and classic histograms.
 //!
-//! A classic histogram is a set of series that differ in the label `le` alone. Which series belong together is settled once.
+//! A classic histogram is a set of series that differ only in the `le` label. Series are grouped once, not per step.
 
 use crate::{
     annotation::{Note, Repair},
@@ -28,11 +28,11 @@ use model::{
 /// The label with the upper bound of a classic bucket.
 pub(crate) const BUCKET_LABEL: &str = "le";
 
-/// What is asked of each histogram.
-enum Question {
-    /// A quantile, and the label that tells which, if there may be several.
+/// The statistic to compute from each histogram.
+enum Statistic {
+    /// A quantile. For `histogram_quantiles`, also the name of the label that receives φ.
     Quantile(Scalars, Option<String>),
-    /// The share of observations between two values.
+    /// The fraction of observations between two bounds.
     Fraction(Scalars, Scalars),
 }
 
@@ -52,29 +52,29 @@ impl Classic<'_> {
     }
 }
 
-impl Subject<'_> {
+impl Input<'_> {
     fn labels(&self) -> &Labels {
         match self {
-            Subject::Native(column, _) => &column.labels,
-            Subject::Classic(classic, _) => &classic.labels,
+            Input::Native(column, _) => &column.labels,
+            Input::Classic(classic, _) => &classic.labels,
         }
     }
 }
 
-/// A histogram to ask.
-enum Subject<'a> {
-    /// A series of native histograms, and the classic one with the same labels.
+/// An input histogram.
+enum Input<'a> {
+    /// A native histogram series, and any conflicting classic histogram with the same labels.
     Native(&'a Column, Option<&'a Classic<'a>>),
-    /// A classic histogram, and the series of native ones with the same labels.
+    /// A classic histogram, and any conflicting native histogram series with the same labels.
     Classic(&'a Classic<'a>, Option<&'a Column>),
 }
 
 impl Evaluator<'_> {
     pub(super) fn bucket_function(&mut self, call: &Call, grid: Grid) -> Result<Matrix, QueryError> {
-        let (questions, vector) = self.questions(call, grid)?;
+        let (statistics, vector) = self.statistics(call, grid)?;
         let matrix = self.vector(vector, grid)?;
         let span = vector.span;
-        let mut working = self.shared.budget.nothing();
+        let mut working = self.shared.budget.empty_charge();
         let classics = self.classics(&matrix, span, &mut working)?;
         let natives: HashMap<&Labels, &Column, foldhash::fast::RandomState> = matrix
             .columns
@@ -84,56 +84,58 @@ impl Evaluator<'_> {
             .collect();
         let by_labels: HashMap<&Labels, &Classic<'_>, foldhash::fast::RandomState> =
             classics.iter().map(|classic| (&classic.labels, classic)).collect();
-        let native_subjects = matrix
+        let native_inputs = matrix
             .columns
             .iter()
             .filter(|column| column.cells.has_histograms())
-            .map(|column| Subject::Native(column, by_labels.get(&column.labels).copied()));
-        let classic_subjects = classics
+            .map(|column| Input::Native(column, by_labels.get(&column.labels).copied()));
+        let classic_inputs = classics
             .iter()
-            .map(|classic| Subject::Classic(classic, natives.get(&classic.labels).copied()));
-        let subjects: Vec<Subject<'_>> = native_subjects.chain(classic_subjects).collect();
+            .map(|classic| Input::Classic(classic, natives.get(&classic.labels).copied()));
+        let inputs: Vec<Input<'_>> = native_inputs.chain(classic_inputs).collect();
         let mut columns = Vec::new();
-        for question in &questions {
-            self.ask(question, &subjects, span, grid, (&mut columns, &mut working))?;
+        for statistic in &statistics {
+            self.compute_statistic(statistic, &inputs, span, grid, (&mut columns, &mut working))?;
         }
-        drop(subjects);
+        drop(inputs);
         drop((natives, by_labels));
         drop(classics);
         drop((matrix, working));
         self.matrix(join_same_labels(columns)?)
     }
 
-    /// Adds the answers of all histograms to a question.
-    fn ask(
+    /// Computes `statistic` for all histograms and appends the results to `columns`.
+    fn compute_statistic(
         &mut self,
-        question: &Question,
-        subjects: &[Subject<'_>],
+        statistic: &Statistic,
+        inputs: &[Input<'_>],
         span: Span,
         grid: Grid,
         (columns, working): (&mut Vec<Column>, &mut Charge),
     ) -> Result<(), QueryError> {
-        let answers = self.each(subjects, |shared, subject, scratch: &mut Scratch| {
-            // Where names are dropped at once, notes do not know them any more.
+        let results = self.par_map(inputs, |shared, input, scratch: &mut Scratch| {
+            // As in Prometheus, notes include the metric name only with delayed name removal.
             let delayed = shared.settings.delayed_name_removal;
-            let metric = if delayed { metric_name(subject.labels()) } else { "" };
+            let metric = if delayed { metric_name(input.labels()) } else { "" };
             let mut notes = Notes {
                 all: &mut scratch.notes,
                 metric,
                 span,
             };
-            let answers = match subject {
-                Subject::Native(column, rival) => native_answers(question, column, *rival, &mut notes),
-                Subject::Classic(classic, rival) => classic_answers(question, classic, *rival, grid, &mut notes),
+            let results = match input {
+                Input::Native(column, conflicting) => native_results(statistic, column, *conflicting, &mut notes),
+                Input::Classic(classic, conflicting) => {
+                    classic_results(statistic, classic, *conflicting, grid, &mut notes)
+                }
             };
-            let charge = shared.budget.working(size_of_val(&*answers.steps))?;
-            Ok((answers, charge))
+            let charge = shared.budget.charge_working(size_of_val(&*results.steps))?;
+            Ok((results, charge))
         })?;
-        for (subject, (answers, _charge)) in subjects.iter().zip(answers) {
-            for (value, cells) in answers.into_columns(question) {
-                let labels = match (question, value) {
-                    (Question::Quantile(_, Some(name)), Some(value)) => subject.labels().with(name, &value),
-                    _ => subject.labels().clone(),
+        for (input, (results, _charge)) in inputs.iter().zip(results) {
+            for (value, cells) in results.into_columns(statistic) {
+                let labels = match (statistic, value) {
+                    (Statistic::Quantile(_, Some(name)), Some(value)) => input.labels().with(name, &value),
+                    _ => input.labels().clone(),
                 };
                 let mut column = Column {
                     labels,
@@ -148,24 +150,25 @@ impl Evaluator<'_> {
         Ok(())
     }
 
-    /// What is asked, and of which vector. Impossible quantiles are noted, whether there is a histogram or not.
-    fn questions<'n>(&mut self, call: &'n Call, grid: Grid) -> Result<(Vec<Question>, &'n Node), QueryError> {
+    /// Returns the statistics that `call` requests and its vector argument. Warns about invalid quantiles even if there
+    /// is no histogram.
+    fn statistics<'n>(&mut self, call: &'n Call, grid: Grid) -> Result<(Vec<Statistic>, &'n Node), QueryError> {
         match (call.function, call.args.as_slice()) {
             (Function::HistogramQuantile, [phi, vector]) => {
                 let quantiles = self.quantiles(phi, grid)?;
-                Ok((vec![Question::Quantile(quantiles, None)], vector))
+                Ok((vec![Statistic::Quantile(quantiles, None)], vector))
             }
             (Function::HistogramFraction, [lower, upper, vector]) => {
                 let (lower, upper) = (self.scalar(lower, grid)?, self.scalar(upper, grid)?);
-                Ok((vec![Question::Fraction(lower, upper)], vector))
+                Ok((vec![Statistic::Fraction(lower, upper)], vector))
             }
             (Function::HistogramQuantiles, [vector, name, phis @ ..]) => {
                 let name = label_name(name, |name| format!("invalid label name {}", quote(&name.value)))?;
-                let questions = phis
+                let statistics = phis
                     .iter()
-                    .map(|phi| Ok(Question::Quantile(self.quantiles(phi, grid)?, Some(name.to_owned()))))
+                    .map(|phi| Ok(Statistic::Quantile(self.quantiles(phi, grid)?, Some(name.to_owned()))))
                     .collect::<Result<_, QueryError>>()?;
-                Ok((questions, vector))
+                Ok((statistics, vector))
             }
             (function, _) => Err(QueryError::Internal(format!("{function} with unexpected arguments"))),
         }
@@ -181,7 +184,8 @@ impl Evaluator<'_> {
         Ok(quantiles)
     }
 
-    /// The classic histograms, in the order of their first series. Series of floats without a usable bound are noted.
+    /// Groups bucket series into classic histograms, in order of first occurrence. Warns about float series without a
+    /// valid `le` label.
     fn classics<'m>(
         &mut self,
         matrix: &'m Matrix,
@@ -189,7 +193,7 @@ impl Evaluator<'_> {
         working: &mut Charge,
     ) -> Result<Vec<Classic<'m>>, QueryError> {
         let mut classics: Vec<Classic<'m>> = Vec::new();
-        let mut places: HashMap<Labels, usize, foldhash::fast::RandomState> = HashMap::default();
+        let mut indexes: HashMap<Labels, usize, foldhash::fast::RandomState> = HashMap::default();
         for column in matrix
             .columns
             .iter()
@@ -209,17 +213,17 @@ impl Evaluator<'_> {
                 continue;
             };
             let labels = column.labels.without(|name| name == BUCKET_LABEL);
-            let place = *places.entry(labels).or_insert_with_key(|labels| {
+            let index = *indexes.entry(labels).or_insert_with_key(|labels| {
                 classics.push(Classic {
                     labels: labels.clone(),
                     buckets: Vec::new(),
                 });
                 classics.len() - 1
             });
-            if classics[place].buckets.is_empty() {
-                working.grow_labels(classics[place].labels.text_len())?;
+            if classics[index].buckets.is_empty() {
+                working.grow_labels(classics[index].labels.text_len())?;
             }
-            classics[place].buckets.push((upper, column));
+            classics[index].buckets.push((upper, column));
         }
         for classic in &mut classics {
             classic.buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
@@ -228,15 +232,16 @@ impl Evaluator<'_> {
     }
 }
 
-/// Answers by step. With several quantiles that change from step to step, each is a series of its own.
+/// The results for one histogram, as `(step, value)` pairs.
 #[derive(Default)]
-struct Answers {
+struct StepValues {
     steps: Vec<(usize, f64)>,
 }
 
-impl Answers {
-    /// The columns to make of the answers, with the quantile that they are for where that is told.
-    fn into_columns(self, question: &Question) -> Vec<(Option<String>, Cells)> {
+impl StepValues {
+    /// Converts the results to columns. For `histogram_quantiles`, returns one column per distinct φ, with its label
+    /// value.
+    fn into_columns(self, statistic: &Statistic) -> Vec<(Option<String>, Cells)> {
         let all = |steps: &mut dyn Iterator<Item = (usize, f64)>| {
             let mut cells = Cells::default();
             steps.for_each(|(step, value)| cells.push_float(step, value));
@@ -245,11 +250,11 @@ impl Answers {
         if self.steps.is_empty() {
             return Vec::new();
         }
-        match question {
-            Question::Quantile(Scalars::Constant(phi), Some(_)) => {
+        match statistic {
+            Statistic::Quantile(Scalars::Constant(phi), Some(_)) => {
                 vec![(Some(quantile_text(*phi)), all(&mut self.steps.into_iter()))]
             }
-            Question::Quantile(phi, Some(_)) => {
+            Statistic::Quantile(phi, Some(_)) => {
                 let mut parts: Vec<(String, Vec<(usize, f64)>)> = Vec::new();
                 for (step, value) in self.steps {
                     let text = quantile_text(phi.at(step));
@@ -263,12 +268,12 @@ impl Answers {
                     .map(|(text, steps)| (Some(text), all(&mut steps.into_iter())))
                     .collect()
             }
-            Question::Quantile(_, None) | Question::Fraction(..) => vec![(None, all(&mut self.steps.into_iter()))],
+            Statistic::Quantile(_, None) | Statistic::Fraction(..) => vec![(None, all(&mut self.steps.into_iter()))],
         }
     }
 }
 
-/// A quantile as a label value: as OpenMetrics writes floats, always with a point or an exponent.
+/// Formats a quantile as a label value in OpenMetrics style, always with a decimal point or an exponent.
 fn quantile_text(phi: f64) -> String {
     let text = float_g(if phi == 0.0 { 0.0 } else { phi });
     if phi.is_finite() && !text.contains(['.', 'e']) {
@@ -278,24 +283,29 @@ fn quantile_text(phi: f64) -> String {
     }
 }
 
-fn native_answers(question: &Question, column: &Column, rival: Option<&Classic<'_>>, notes: &mut Notes<'_>) -> Answers {
-    let mut answers = Answers::default();
+fn native_results(
+    statistic: &Statistic,
+    column: &Column,
+    conflicting: Option<&Classic<'_>>,
+    notes: &mut Notes<'_>,
+) -> StepValues {
+    let mut results = StepValues::default();
     for (step, cell) in column.cells.iter() {
         let Cell::Histogram(histogram) = cell else { continue };
-        if rival.is_some_and(|rival| rival.has_bucket(step)) {
+        if conflicting.is_some_and(|conflicting| conflicting.has_bucket(step)) {
             notes.add(Note::ClassicAndNative(notes.metric.into()));
             continue;
         }
-        answers
+        results
             .steps
-            .push((step, native_answer(question, histogram, step, notes)));
+            .push((step, native_result(statistic, histogram, step, notes)));
     }
-    answers
+    results
 }
 
-fn native_answer(question: &Question, histogram: &Histogram, step: usize, notes: &mut Notes<'_>) -> f64 {
-    match question {
-        Question::Quantile(phi, _) => {
+fn native_result(statistic: &Statistic, histogram: &Histogram, step: usize, notes: &mut Notes<'_>) -> f64 {
+    match statistic {
+        Statistic::Quantile(phi, _) => {
             let (value, effect) = histogram.quantile(phi.at(step));
             match effect {
                 NanEffect::None => {}
@@ -304,7 +314,7 @@ fn native_answer(question: &Question, histogram: &Histogram, step: usize, notes:
             }
             value
         }
-        Question::Fraction(lower, upper) => {
+        Statistic::Fraction(lower, upper) => {
             let (value, has_nan) = histogram.fraction(lower.at(step), upper.at(step));
             if has_nan {
                 notes.add(Note::NanInFraction(notes.metric.into()));
@@ -314,14 +324,14 @@ fn native_answer(question: &Question, histogram: &Histogram, step: usize, notes:
     }
 }
 
-fn classic_answers(
-    question: &Question,
+fn classic_results(
+    statistic: &Statistic,
     classic: &Classic<'_>,
-    rival: Option<&Column>,
+    conflicting: Option<&Column>,
     grid: Grid,
     notes: &mut Notes<'_>,
-) -> Answers {
-    let mut answers = Answers::default();
+) -> StepValues {
+    let mut results = StepValues::default();
     let first = classic
         .buckets
         .iter()
@@ -347,11 +357,13 @@ fn classic_answers(
                     Cell::Absent | Cell::Histogram(_) => None,
                 }),
         );
-        if buckets.is_empty() || rival.is_some_and(|rival| matches!(rival.cells.at(step), Cell::Histogram(_))) {
+        if buckets.is_empty()
+            || conflicting.is_some_and(|conflicting| matches!(conflicting.cells.at(step), Cell::Histogram(_)))
+        {
             continue;
         }
-        let value = match question {
-            Question::Quantile(phi, _) => {
+        let value = match statistic {
+            Statistic::Quantile(phi, _) => {
                 let (value, forced) = bucket::quantile(phi.at(step), &mut buckets);
                 if let Some(forced) = forced {
                     let at = grid.at(step);
@@ -368,12 +380,12 @@ fn classic_answers(
                 }
                 value
             }
-            Question::Fraction(lower, upper) => bucket::fraction(lower.at(step), upper.at(step), &mut buckets),
+            Statistic::Fraction(lower, upper) => bucket::fraction(lower.at(step), upper.at(step), &mut buckets),
         };
-        answers.steps.push((step, value));
+        results.steps.push((step, value));
     }
     repairs.into_iter().for_each(|repair| notes.add_repair(repair));
-    answers
+    results
 }
 
 #[cfg(test)]
@@ -381,7 +393,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_told_with_a_point() {
+    fn quantile_label_has_a_decimal_point_or_exponent() {
         for (phi, text) in [
             (0.5, "0.5"),
             (1.0, "1.0"),

@@ -1,4 +1,4 @@
-//! `info()`: series enriched with labels of info series that share their `instance` and `job`.
+//! `info()`, which adds to each series the labels of the info series with the same `instance` and `job`.
 
 use crate::{
     operator::{
@@ -21,19 +21,19 @@ use model::{
 };
 use std::collections::BTreeMap;
 
-/// The labels by which a series finds its info series.
+/// The labels that match a series to its info series.
 const IDENTIFYING: [&str; 2] = ["instance", "job"];
 
-/// An info series: its labels, and for each step the time of the sample that is valid then.
+/// An info series: its labels and, for each step, the timestamp of its current sample.
 struct InfoSeries {
     labels: Labels,
     times: Vec<Option<Timestamp>>,
-    /// Covers `times`, and the series in [`Current`].
+    /// The charge for `times` and for this series' entries in [`Current`].
     _charge: Charge,
 }
 
-/// Info series by their name and identifying labels.
-type Register<'a> = BTreeMap<Labels, BTreeMap<&'a str, Vec<&'a InfoSeries>>>;
+/// Info series by identifying labels, then by metric name.
+type InfoIndex<'a> = BTreeMap<Labels, BTreeMap<&'a str, Vec<&'a InfoSeries>>>;
 
 impl Evaluator<'_> {
     pub(super) fn info(&mut self, info: &Info, grid: Grid) -> Result<Matrix, QueryError> {
@@ -44,14 +44,14 @@ impl Evaluator<'_> {
         }
         let is_info = |labels: &Labels| info.names.iter().all(|matcher| matcher.matches(metric_name(labels)));
         let infos = self.info_series(info, &base, is_info, grid)?;
-        let mut register: Register<'_> = BTreeMap::new();
+        let mut info_index: InfoIndex<'_> = BTreeMap::new();
         for series in &infos {
-            let named = register.entry(identity(&series.labels)).or_default();
+            let named = info_index.entry(identity(&series.labels)).or_default();
             named.entry(metric_name(&series.labels)).or_default().push(series);
         }
-        let current = Current::new(&register, grid)?;
+        let current = Current::new(&info_index, grid)?;
         let mut columns = Vec::with_capacity(base.columns.len());
-        let mut working = self.shared.budget.nothing();
+        let mut working = self.shared.budget.empty_charge();
         for column in &base.columns {
             self.shared.cancel.check()?;
             if is_info(&column.labels) {
@@ -59,14 +59,14 @@ impl Evaluator<'_> {
                 continue;
             }
             let before = columns.len();
-            enrich(column, info, &current, &mut columns, self.shared.budget.nothing())?;
+            enrich(column, info, &current, &mut columns, self.shared.budget.empty_charge())?;
             working.grow_working(columns[before..].iter().map(Column::bytes).sum())?;
         }
         drop((base, working));
         self.matrix(join_same_labels(columns)?)
     }
 
-    /// The info series that some base series may want.
+    /// Reads the info series whose identifying labels may match a base series.
     fn info_series(
         &mut self,
         info: &Info,
@@ -93,14 +93,14 @@ impl Evaluator<'_> {
         };
         let selected = &self.shared.selected[info.selection];
         let shifts = &info.shifts;
-        let found = self.each(&selected.series, |shared, series, scratch: &mut Scratch| {
+        let found = self.par_map(&selected.series, |shared, series, scratch: &mut Scratch| {
             if !is_wanted(&series.labels) {
                 return Ok(None);
             }
             let lookback_ms = shared.settings.lookback_ms;
             let charge = shared
                 .budget
-                .working(grid.count * (size_of::<Option<Timestamp>>() + size_of::<usize>()))?;
+                .charge_working(grid.count * (size_of::<Option<Timestamp>>() + size_of::<usize>()))?;
             let mut times = vec![None; grid.count];
             let mut evaluate = |first: usize, grid: Grid, scratch: &mut Scratch| {
                 times[first..][..grid.count].copy_from_slice(&valid_times(&scratch.buffer, shifts, grid, lookback_ms)?);
@@ -129,7 +129,7 @@ impl Evaluator<'_> {
     }
 }
 
-/// For each step, the time of the last sample of an info series, unless it is too old or stale.
+/// Returns, for each step, the timestamp of an info series' latest sample, unless it is stale or outside the lookback.
 fn valid_times(
     buffer: &model::sample::SampleBuffer,
     shifts: &[Shift],
@@ -157,21 +157,21 @@ fn valid_times(
     Ok(times)
 }
 
-/// The identifying labels of a series.
+/// Returns the identifying labels of a series.
 fn identity(labels: &Labels) -> Labels {
     labels.filtered(|name| IDENTIFYING.contains(&name))
 }
 
-/// For each identity, and info metric in the order of names, the info series that is valid at each step.
+/// The current info series at each step, for each set of identifying labels and each info metric in name order.
 struct Current<'a> {
     by_identity: HashMap<Labels, Vec<Vec<Option<&'a InfoSeries>>>, foldhash::fast::RandomState>,
 }
 
 impl<'a> Current<'a> {
-    /// Of several valid series the one with the newest sample counts; two newest ones contradict each other.
-    fn new(register: &Register<'a>, grid: Grid) -> Result<Self, QueryError> {
+    /// Picks the series with the newest sample at each step. A tie is an error.
+    fn new(info_index: &InfoIndex<'a>, grid: Grid) -> Result<Self, QueryError> {
         let mut by_identity: HashMap<Labels, Vec<_>, foldhash::fast::RandomState> = HashMap::default();
-        for (identity, metrics) in register {
+        for (identity, metrics) in info_index {
             let valid = |series: &Vec<&'a InfoSeries>| (0..grid.count).map(|step| newest(series, step)).collect();
             let metrics = metrics.values().map(valid).collect::<Result<Vec<_>, QueryError>>()?;
             by_identity.insert(identity.clone(), metrics);
@@ -199,14 +199,14 @@ fn newest<'a>(series: &[&'a InfoSeries], step: usize) -> Result<Option<&'a InfoS
     Ok(newest.map(|(series, _)| series))
 }
 
-/// Adds the column under the labels that its info series give it, in parts when they change. `making` holds
-/// the labels meanwhile.
+/// Appends `column` to `columns` with its info labels added, split into several columns if those change over time.
+/// `label_charge` is charged for the labels while they are built.
 fn enrich(
     column: &Column,
     info: &Info,
     current: &Current<'_>,
     columns: &mut Vec<Column>,
-    mut making: Charge,
+    mut label_charge: Charge,
 ) -> Result<(), QueryError> {
     let metrics = current
         .by_identity
@@ -220,14 +220,14 @@ fn enrich(
         let key: Vec<*const InfoSeries> = valid.iter().map(|&series| std::ptr::from_ref(series)).collect();
         if parts.get(last).is_none_or(|(known, ..)| *known != key) {
             last = match parts.iter().position(|(known, ..)| *known == key) {
-                Some(place) => place,
+                Some(index) => index,
                 None => {
                     let labels = if valid.is_empty() && needs_match {
                         None
                     } else {
                         Some(enriched(&column.labels, &valid, &info.data)?)
                     };
-                    making.grow_labels(labels.as_ref().map_or(0, Labels::text_len))?;
+                    label_charge.grow_labels(labels.as_ref().map_or(0, Labels::text_len))?;
                     parts.push((key, labels, Cells::default()));
                     parts.len() - 1
                 }
@@ -247,12 +247,12 @@ fn enrich(
     Ok(())
 }
 
-/// `base` with the labels that info series add to it, none of its own changed.
+/// Returns `base` plus the labels of the info series. Existing labels are never overwritten.
 fn enriched(base: &Labels, infos: &[&InfoSeries], data: &[Matcher]) -> Result<Labels, QueryError> {
     let mut added: Vec<(&str, &str)> = Vec::new();
     for (name, value) in infos.iter().flat_map(|series| series.labels.iter()) {
-        let asked_for = data.is_empty() || data.iter().any(|matcher| &*matcher.name == name);
-        if name == METRIC_NAME || !asked_for || base.get(name).is_some() {
+        let requested = data.is_empty() || data.iter().any(|matcher| &*matcher.name == name);
+        if name == METRIC_NAME || !requested || base.get(name).is_some() {
             continue;
         }
         match added.iter().find(|(known, _)| *known == name) {

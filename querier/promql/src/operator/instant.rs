@@ -1,4 +1,4 @@
-//! Instant selectors: at each step the last sample that is not too old.
+//! Instant selectors, which return the latest sample within the lookback at each step.
 
 use crate::{
     annotation::Note,
@@ -7,8 +7,8 @@ use crate::{
     operator::{
         Evaluator, Scratch, Selected, Shared,
         column::{Cells, Column, Matrix, cell_samples},
-        forget_stale, metric_name,
-        sweep::{self, Ask, Sweep},
+        metric_name, remove_stale,
+        sweep::{self, Sweep, SweepSpec},
         uncharged,
         windowed::{Reach, append_run},
     },
@@ -29,7 +29,7 @@ impl Evaluator<'_> {
             return Ok(Matrix::default());
         }
         let selected = &self.shared.selected[instant.selection];
-        let columns = self.each(&selected.series, |shared, series, scratch: &mut Scratch| {
+        let columns = self.par_map(&selected.series, |shared, series, scratch: &mut Scratch| {
             let cells = series_cells(shared, selected, series, instant, span, grid, scratch)?;
             let column = (!cells.is_empty()).then(|| Column {
                 labels: series.labels.clone(),
@@ -45,7 +45,7 @@ impl Evaluator<'_> {
         }
     }
 
-    /// What was evaluated at the first step, at every step.
+    /// Repeats the result of a step-invariant expression at every step.
     pub(super) fn repeated(&self, once: Matrix, grid: Grid) -> Result<Matrix, QueryError> {
         let mut columns = once.columns;
         drop(once.charge);
@@ -53,7 +53,7 @@ impl Evaluator<'_> {
         let charge = self
             .shared
             .budget
-            .take(samples.saturating_mul(grid.count).min(u32::MAX as usize))?;
+            .charge_samples(samples.saturating_mul(grid.count).min(u32::MAX as usize))?;
         for column in &mut columns {
             let Some(point) = column.cells.at(0).to_point() else {
                 continue;
@@ -72,7 +72,7 @@ impl Evaluator<'_> {
     }
 }
 
-/// The cells of a selected series.
+/// Evaluates an instant selector for one series.
 pub(super) fn series_cells(
     shared: &Shared<'_>,
     selected: &Selected,
@@ -120,7 +120,8 @@ pub(super) fn series_cells(
     Ok(cells)
 }
 
-/// The cells of the samples in the scratch buffer. `only_floats` promises that it has no histogram or stale marker.
+/// Evaluates the selector over the samples in the scratch buffer. If `only_floats` is set, the buffer must contain no
+/// histograms or stale markers.
 fn buffered_cells(
     shared: &Shared<'_>,
     series: &Series,
@@ -132,7 +133,7 @@ fn buffered_cells(
 ) -> Cells {
     let lookback_ms = shared.settings.lookback_ms;
     if instant.smoothed {
-        forget_stale(&mut scratch.buffer);
+        remove_stale(&mut scratch.buffer);
         let Scratch { buffer, notes, .. } = scratch;
         let mut note = |mix| {
             let metric = metric_name(&series.labels).into();
@@ -144,26 +145,34 @@ fn buffered_cells(
         };
         smoothed_cells(buffer, instant, grid, lookback_ms, &mut note)
     } else if instant.yields == Yield::Value && grid.count > 1 && only_floats {
-        let Scratch { buffer, pace, .. } = scratch;
+        let Scratch {
+            buffer, window_cache, ..
+        } = scratch;
         let series = sweep::Series {
             times: &buffer.timestamps,
             values: &buffer.values,
         };
-        let ask = Ask {
+        let spec = SweepSpec {
             sweep: Sweep::Last,
             range_ms: lookback_ms,
             grid,
             shift: instant.shift,
         };
-        pace.sweep(series, ask).0
+        window_cache.sweep(series, spec).0
     } else {
         plain_cells(&scratch.buffer, instant, grid, lookback_ms)
     }
 }
 
-/// Puts what [`series_cells`] gives for a single step into `cells`, for a series with a sample that needs no buffer; `false`, and nothing
-/// done, for others.
-pub(super) fn lone_cell(series: &Series, instant: &Instant, grid: Grid, lookback_ms: i64, cells: &mut Cells) -> bool {
+/// Single-step fast path of [`series_cells`] for a series whose only sample can be read without a buffer. For any other
+/// series, returns `false` and leaves `cells` unchanged.
+pub(super) fn single_sample_cell(
+    series: &Series,
+    instant: &Instant,
+    grid: Grid,
+    lookback_ms: i64,
+    cells: &mut Cells,
+) -> bool {
     let Some((time, value)) = series.samples.lone_float() else {
         return false;
     };
@@ -175,7 +184,7 @@ pub(super) fn lone_cell(series: &Series, instant: &Instant, grid: Grid, lookback
     true
 }
 
-/// How many steps can see a sample: few of a long range for a series that lived shortly.
+/// Estimates how many steps have a sample within their lookback, so that short-lived series allocate little.
 fn steps_reached(buffer: &SampleBuffer, grid: Grid, lookback_ms: i64) -> usize {
     let (floats, histograms) = (&buffer.timestamps, &buffer.histograms);
     let ends = |floats: Option<&i64>, histogram: Option<i64>| floats.copied().into_iter().chain(histogram);
@@ -187,10 +196,10 @@ fn steps_reached(buffer: &SampleBuffer, grid: Grid, lookback_ms: i64) -> usize {
     }
 }
 
-/// The cells of a series for a plain selector.
+/// Evaluates a selector without the `smoothed` modifier.
 fn plain_cells(buffer: &SampleBuffer, instant: &Instant, grid: Grid, lookback_ms: i64) -> Cells {
     let mut cells = Cells::with_capacity(steps_reached(buffer, grid, lookback_ms));
-    // Numbers of floats and of histograms that are not in the future of the step.
+    // Number of floats and of histograms at or before the current step.
     let (mut floats, mut histograms) = (0, 0);
     for step in 0..grid.count {
         let at = instant.shift.apply(grid.at(step));
@@ -229,7 +238,7 @@ fn plain_cells(buffer: &SampleBuffer, instant: &Instant, grid: Grid, lookback_ms
     cells
 }
 
-/// Samples between which there is nothing.
+/// A mix of samples that cannot be interpolated.
 enum Mix {
     /// Floats and histograms.
     Kinds,
@@ -237,8 +246,8 @@ enum Mix {
     Schemas,
 }
 
-/// The cells of a series for a `smoothed` selector: between the sample before and the one behind, or that before alone; none where
-/// floats and histograms are within reach.
+/// Evaluates a `smoothed` selector: interpolates between the samples around each step, or uses the earlier one if there
+/// is no later one. Steps with both floats and histograms within the lookback get no value.
 fn smoothed_cells(
     buffer: &SampleBuffer,
     instant: &Instant,

@@ -1,4 +1,4 @@
-//! `label_replace` and `label_join`: series under other labels.
+//! `label_replace` and `label_join`.
 
 use crate::{
     ast::{Span, StringLiteral},
@@ -25,7 +25,7 @@ impl Evaluator<'_> {
             return Err(QueryError::Internal("label_replace() takes five arguments".into()));
         };
         let (replacement, source, pattern) = (text(replacement)?, text(source)?, text(pattern)?);
-        // First, so that nested calls hold one regular expression at a time.
+        // Evaluate the operand first, so that nested calls hold only one compiled regex at a time.
         let matrix = self.vector(vector, grid)?;
         let regex = Capturing::new(pattern).map_err(|error| match error {
             RegexError::Exhausted(_) => QueryError::PoolExhausted(error.to_string()),
@@ -38,7 +38,7 @@ impl Evaluator<'_> {
         let names = group_names(regex.regex());
         self.with_label(matrix, (target, vector.span), |column, charge| {
             let captures = regex.captures(column.labels.get(source).unwrap_or(""))?;
-            let value = captures.map(|captures| joined(expand(replacement, &names, &captures), charge));
+            let value = captures.map(|captures| concat_charged(expand(replacement, &names, &captures), charge));
             value.transpose()
         })
     }
@@ -62,11 +62,12 @@ impl Evaluator<'_> {
                 let before = if index == 0 { "" } else { separator };
                 [before, column.labels.get(source).unwrap_or("")]
             });
-            joined(pieces, charge).map(Some)
+            concat_charged(pieces, charge).map(Some)
         })
     }
 
-    /// Sets a label of the series for which `value` gives one, charged. A name set this way is not dropped in the end.
+    /// Sets the label `target` on each series for which `value` returns one, and charges the new labels. Setting the
+    /// metric name cancels its delayed removal.
     fn with_label(
         &mut self,
         matrix: Matrix,
@@ -77,12 +78,12 @@ impl Evaluator<'_> {
             mut columns,
             charge: before,
         } = matrix;
-        // Values are made of values and of the text of the query, so they may grow out of all proportion.
-        let mut charge = self.shared.budget.nothing();
+        // New values combine existing values and query text, so nested calls can grow them exponentially.
+        let mut charge = self.shared.budget.empty_charge();
         for column in &mut columns {
             self.shared.cancel.check()?;
-            let mut making = self.shared.budget.nothing();
-            let Some(value) = value(column, &mut making)? else {
+            let mut value_charge = self.shared.budget.empty_charge();
+            let Some(value) = value(column, &mut value_charge)? else {
                 continue;
             };
             charge.grow_bytes(column.labels.text_len() + target.len() + value.len())?;
@@ -103,8 +104,11 @@ impl Evaluator<'_> {
     }
 }
 
-/// The pieces as one text, charged before it is made, and once more for the copy while labels are built of it.
-fn joined<'a>(pieces: impl Iterator<Item = &'a str> + Clone, charge: &mut Charge) -> Result<String, QueryError> {
+/// Concatenates `pieces`. Charges the result before allocating it, twice, to cover its copy in the new label set.
+fn concat_charged<'a>(
+    pieces: impl Iterator<Item = &'a str> + Clone,
+    charge: &mut Charge,
+) -> Result<String, QueryError> {
     let len = pieces.clone().map(str::len).sum();
     charge.grow_bytes(2 * len)?;
     let mut text = String::with_capacity(len);
@@ -122,15 +126,15 @@ mod tests {
     use crate::operator::budget::Budget;
 
     #[test]
-    fn a_text_that_is_too_long_is_refused_before_it_is_made() {
+    fn oversized_label_value_is_rejected_before_allocation() {
         let budget = Budget::new(10, 5 << 20, Vec::new());
-        let mut charge = budget.nothing();
+        let mut charge = budget.empty_charge();
         let long = "x".repeat(1 << 20);
-        // A tebibyte.
-        let refused = joined(std::iter::repeat_n(&*long, 1 << 20), &mut charge);
-        assert_eq!(refused.unwrap_err(), QueryError::TooManyBytes(5 << 20));
+        // 1 TiB in total.
+        let rejected = concat_charged(std::iter::repeat_n(&*long, 1 << 20), &mut charge);
+        assert_eq!(rejected.unwrap_err(), QueryError::TooManyBytes(5 << 20));
         drop(charge);
-        let made = joined([&*long, "-", &*long].into_iter(), &mut budget.nothing());
+        let made = concat_charged([&*long, "-", &*long].into_iter(), &mut budget.empty_charge());
         assert_eq!(made.unwrap().len(), (2 << 20) + 1);
     }
 }

@@ -1,7 +1,7 @@
-//! Operators between two vectors: series are paired by their matching labels, step by step.
+//! Binary operators between two vectors, which pair series by their matching labels at each step.
 //!
-//! Which series can meet is settled once per series; whether a pairing is unambiguous is a question of each step, and the answer no
-//! at any step fails the query.
+//! Match groups are computed once per series. Uniqueness is checked per step, and an ambiguous match at any step fails
+//! the query.
 
 use crate::{
     annotation::Note,
@@ -20,15 +20,15 @@ use crate::{
 use hashbrown::HashMap;
 use model::label::{Labels, METRIC_NAME};
 
-/// For the series of two sides, which of them can meet: those with the same number.
+/// The match group id of each column on both sides. Columns with the same id can match.
 pub(super) struct Signatures {
     pub(super) left: Vec<u32>,
     pub(super) right: Vec<u32>,
-    /// How many numbers there are.
+    /// Number of distinct ids.
     pub(super) count: usize,
 }
 
-/// Numbers the distinct values of the matching labels. `keys` holds them meanwhile.
+/// Assigns an id to each distinct combination of matching label values. `keys` is charged for the temporary keys.
 pub(super) fn signatures(
     matching: &Matching,
     left: &Matrix,
@@ -68,7 +68,7 @@ pub(super) fn signatures(
     })
 }
 
-/// Whether series must agree on the label to meet.
+/// Returns whether the label `name` takes part in matching.
 fn is_matched(matching: &Matching, name: &str) -> bool {
     let named = matching.labels.iter().any(|label| label == name);
     if matching.on {
@@ -78,15 +78,15 @@ fn is_matched(matching: &Matching, name: &str) -> bool {
     }
 }
 
-/// The labels on which series agree that meet.
+/// Returns the subset of `labels` that takes part in matching.
 fn matched_labels(matching: &Matching, labels: &Labels) -> Labels {
     labels.filtered(|name| is_matched(matching, name))
 }
 
-/// Labels of the result of a pair.
+/// Returns the result labels for a matched pair of series.
 fn result_labels(sides: &Sides<'_>, many: &Labels, one: &Labels) -> Labels {
     let matching = &sides.binary.matching;
-    let mut labels = if sides.names_go || drops_name(sides.binary.op) {
+    let mut labels = if sides.drops_names_now || drops_name(sides.binary.op) {
         without_metadata(many)
     } else {
         many.clone()
@@ -105,34 +105,34 @@ fn result_labels(sides: &Sides<'_>, many: &Labels, one: &Labels) -> Labels {
     labels
 }
 
-/// Series that can meet, by position in their side.
+/// A match group: the column indexes, on each side, that share their matching labels.
 #[derive(Default)]
 struct Group {
     many: Vec<usize>,
     one: Vec<usize>,
 }
 
-/// The two sides of an operator. The side "one" is the right one except for `group_right`.
+/// The two operands of a vector match. The "one" side is the right operand, except with `group_right`.
 struct Sides<'a> {
     binary: &'a Binary,
-    /// Whether results of a comparison lose their names at once, so that they must not be the only difference.
-    names_go: bool,
+    /// Whether a `bool` comparison drops metric names immediately, so that results must differ in other labels.
+    drops_names_now: bool,
     many: &'a [Column],
     one: &'a [Column],
     groups: Vec<Group>,
-    /// Group of each column of the side "many".
+    /// Match group of each column on the "many" side.
     many_groups: Vec<u32>,
-    /// Group of each column of the side "one".
+    /// Match group of each column on the "one" side.
     one_groups: Vec<u32>,
-    /// Value for a missing series of the side "many".
+    /// Fill value for a missing series on the "many" side.
     fill_many: Option<f64>,
-    /// Value for a missing series of the side "one".
+    /// Fill value for a missing series on the "one" side.
     fill_one: Option<f64>,
-    /// Steps at which there is anything to match.
+    /// For each step, whether both sides have a value (with fill values, either side).
     active: Vec<bool>,
 }
 
-/// An error, and at which step it comes up. Of several, the one at the first step is the answer.
+/// A matching error and the step at which it occurs. The query reports the earliest one.
 struct Ambiguity {
     step: usize,
     text: String,
@@ -142,9 +142,9 @@ impl Evaluator<'_> {
     pub(super) fn match_vectors(&mut self, binary: &Binary, span: Span, grid: Grid) -> Result<Matrix, QueryError> {
         let left = self.vector(&binary.left, grid)?;
         let right = self.vector(&binary.right, grid)?;
-        let signatures = signatures(&binary.matching, &left, &right, self.shared.budget.nothing())?;
+        let signatures = signatures(&binary.matching, &left, &right, self.shared.budget.empty_charge())?;
         let mut sides = Sides::new(binary, &left, &right, signatures, grid);
-        sides.names_go = binary.return_bool && !self.shared.settings.delayed_name_removal;
+        sides.drops_names_now = binary.return_bool && !self.shared.settings.delayed_name_removal;
         if let Some(ambiguity) = sides.duplicates_on_side_one() {
             let earlier = sides
                 .ambiguous_matches(&self.shared)?
@@ -154,12 +154,12 @@ impl Evaluator<'_> {
         if let Some(ambiguity) = sides.ambiguous_matches(&self.shared)? {
             return Err(QueryError::Execution(ambiguity.text));
         }
-        let (notes, mut working) = (&mut self.notes, self.shared.budget.nothing());
+        let (notes, mut working) = (&mut self.notes, self.shared.budget.empty_charge());
         let columns = sides.results((self.shared.cancel, &mut working), &mut |note| notes.add(note, span))?;
         let columns: Vec<Column> = columns
             .into_iter()
             .map(|mut column| {
-                column.drop_name |= binary.return_bool && !sides.names_go;
+                column.drop_name |= binary.return_bool && !sides.drops_names_now;
                 column
             })
             .collect();
@@ -206,7 +206,7 @@ impl<'a> Sides<'a> {
         let (many, one) = (&*many.columns, &*one.columns);
         Self {
             binary,
-            names_go: false,
+            drops_names_now: false,
             many,
             one,
             groups,
@@ -218,13 +218,13 @@ impl<'a> Sides<'a> {
         }
     }
 
-    /// Two series of the side "one" with the same matching labels at the same step.
+    /// Finds the first step at which two series on the "one" side have the same matching labels.
     fn duplicates_on_side_one(&self) -> Option<Ambiguity> {
         let groups = self.groups.iter().filter(|group| group.one.len() > 1);
         let overlaps = groups.filter_map(|group| first_overlap(self.one, &group.one, |_, step| self.active[step]));
         let (step, first, second) = overlaps.min_by_key(|(step, ..)| *step)?;
         let matching = &self.binary.matching;
-        // Whatever order they come in, the message is the same.
+        // Sort, so that the message does not depend on the order of the series.
         let mut pair = [&self.one[first].labels, &self.one[second].labels];
         pair.sort();
         let side = if matching.cardinality == Cardinality::OneToMany {
@@ -241,17 +241,18 @@ impl<'a> Sides<'a> {
         Some(Ambiguity { step, text })
     }
 
-    /// Series of the side "many" that must not meet the same series of the side "one" at the same step.
+    /// Finds the first step at which several series on the "many" side match the same series on the "one" side although
+    /// that is not allowed.
     ///
-    /// Pairs that a comparison filters out count as well; pairs that the operator cannot combine do not.
+    /// Pairs that a comparison filters out count; pairs with incompatible operands do not.
     fn ambiguous_matches(&self, shared: &Shared<'_>) -> Result<Option<Ambiguity>, QueryError> {
         let explicit = self.binary.matching.cardinality != Cardinality::OneToOne;
         let mut first: Option<usize> = None;
         for group in self.groups.iter().filter(|group| group.many.len() > 1) {
             let matched = self.matched_steps(group);
-            let is_matched = |many: usize, step: usize| matched[step] && self.gives_value(group, many, step);
+            let is_matched = |many: usize, step: usize| matched[step] && self.has_result(group, many, step);
             let step = if explicit {
-                self.same_results(group, shared)?
+                self.duplicate_results(group, shared)?
                     .filter_map(|same| first_overlap(self.many, &same, is_matched))
                     .map(|(step, ..)| step)
                     .min()
@@ -271,7 +272,7 @@ impl<'a> Sides<'a> {
         }))
     }
 
-    /// Steps at which series of the side "many" find a partner in the group.
+    /// Returns, for each step, whether the group's "one" side has a value or a fill value.
     fn matched_steps(&self, group: &Group) -> Vec<bool> {
         if self.fill_one.is_some() {
             return self.active.clone();
@@ -283,8 +284,8 @@ impl<'a> Sides<'a> {
         matched
     }
 
-    /// Whether a series of the side "many" has a result at a step, before a comparison filters it.
-    fn gives_value(&self, group: &Group, many: usize, step: usize) -> bool {
+    /// Returns whether a series on the "many" side has a result at `step`, before any comparison filters it.
+    fn has_result(&self, group: &Group, many: usize, step: usize) -> bool {
         let partners = group.one.iter().map(|&index| self.one[index].cells.at(step));
         let filled = self.fill_one.map(Cell::Float);
         let Some(one) = partners.into_iter().find(|cell| cell.is_present()).or(filled) else {
@@ -294,19 +295,23 @@ impl<'a> Sides<'a> {
         element(self.binary.op, left, right, &mut |_| {}).is_some()
     }
 
-    /// Cells of the sides "many" and "one" as left and right operand.
+    /// Returns the "many" and "one" cells as left and right operand.
     fn in_order<'c>(&self, many: Cell<'c>, one: Cell<'c>) -> (Cell<'c>, Cell<'c>) {
         if self.is_swapped() { (one, many) } else { (many, one) }
     }
 
-    /// Sets of series of the side "many" that have the same result labels as one another.
-    fn same_results(&self, group: &Group, shared: &Shared<'_>) -> Result<impl Iterator<Item = Vec<usize>>, QueryError> {
+    /// Returns the sets of series on the "many" side that would get identical result labels.
+    fn duplicate_results(
+        &self,
+        group: &Group,
+        shared: &Shared<'_>,
+    ) -> Result<impl Iterator<Item = Vec<usize>>, QueryError> {
         let one = group
             .one
             .first()
             .map_or_else(Labels::empty, |&index| self.one[index].labels.clone());
         let mut sets: HashMap<Labels, Vec<usize>, foldhash::fast::RandomState> = HashMap::default();
-        let mut keys = shared.budget.nothing();
+        let mut keys = shared.budget.empty_charge();
         for &index in &group.many {
             let labels = result_labels(self, &self.many[index].labels, &one);
             keys.grow_labels(labels.text_len())?;
@@ -316,7 +321,7 @@ impl<'a> Sides<'a> {
         Ok(same.into_iter())
     }
 
-    /// The results of all pairs, in the order of the side "many"; those with a filled side "many" last.
+    /// Computes the results of all pairs in the order of the "many" side. Those that use `fill_many` come last.
     fn results(
         &self,
         (cancel, working): (&Cancel, &mut Charge),
@@ -355,11 +360,11 @@ impl<'a> Sides<'a> {
                 ));
             }
             if let Some(fill) = self.fill_one {
-                let lonely = many
+                let unmatched = many
                     .cells
                     .iter()
                     .filter(|(step, _)| !self.is_present(self.one, partners, *step));
-                let pairs = lonely.map(|(step, cell)| (step, cell, Cell::Float(fill)));
+                let pairs = unmatched.map(|(step, cell)| (step, cell, Cell::Float(fill)));
                 let one = || matched_labels(&self.binary.matching, &many.labels);
                 columns.extend(self.column(
                     pairs,
@@ -373,21 +378,21 @@ impl<'a> Sides<'a> {
         for (one, &group) in self.one.iter().zip(&self.one_groups) {
             check(&columns)?;
             let partners = &self.groups[group as usize].many;
-            // A partner that the operator cannot combine it with counts as missing.
+            // A partner with an incompatible type counts as missing.
             let is_paired = |step| {
                 partners
                     .iter()
-                    .any(|&many| self.gives_value(&self.groups[group as usize], many, step))
+                    .any(|&many| self.has_result(&self.groups[group as usize], many, step))
             };
-            let lonely = one.cells.iter().filter(|(step, _)| !is_paired(*step));
-            let pairs = lonely.map(|(step, cell)| (step, Cell::Float(fill), cell));
+            let unmatched = one.cells.iter().filter(|(step, _)| !is_paired(*step));
+            let pairs = unmatched.map(|(step, cell)| (step, Cell::Float(fill), cell));
             let many = || matched_labels(&self.binary.matching, &one.labels);
             columns.extend(self.column(pairs, || result_labels(self, &many(), &one.labels), one.drop_name, note));
         }
         Ok(columns)
     }
 
-    /// The results of an arithmetic operator on a pair of series without histograms; `None` for others.
+    /// Fast path for an arithmetic operator on two series without histograms. Returns `None` in other cases.
     fn floats(&self, many: &Cells, one: &Cells) -> Option<Cells> {
         let op = self.binary.op;
         if !drops_name(op) || many.has_histograms() || one.has_histograms() {
@@ -397,13 +402,14 @@ impl<'a> Sides<'a> {
         Some(left.combine_floats(right, |left, right| arithmetic(op, left, right)))
     }
 
-    /// Whether the result of a pair wishes its name to be dropped, as the series does that the name is of.
+    /// Returns whether a pair's result is marked for name removal, which it inherits from the series that supplies its
+    /// name.
     fn drops_name(&self, many: &Column, one: &Column) -> bool {
         let is_of_one = self.binary.matching.include.iter().any(|name| name == METRIC_NAME);
         if is_of_one { one.drop_name } else { many.drop_name }
     }
 
-    /// Whether the side "many" stands on the right.
+    /// Returns whether the "many" side is the right operand.
     fn is_swapped(&self) -> bool {
         self.binary.matching.cardinality == Cardinality::OneToMany
     }
@@ -412,7 +418,7 @@ impl<'a> Sides<'a> {
         partners.iter().any(|&index| side[index].cells.at(step).is_present())
     }
 
-    /// The results of pairs of cells (of the sides "many" and "one") of a pair of series.
+    /// Builds the result column for a pair of series from their `(step, many, one)` cells.
     fn column<'c>(
         &self,
         pairs: impl Iterator<Item = (usize, Cell<'c>, Cell<'c>)>,
@@ -440,7 +446,8 @@ impl<'a> Sides<'a> {
     }
 }
 
-/// The first step at which two of the columns have a value, among the columns and steps that count, and which two.
+/// Returns the first step at which two of the columns have a value, and their indexes. Considers only the `(column,
+/// step)` pairs that `counts` accepts.
 fn first_overlap(
     columns: &[Column],
     indexes: &[usize],

@@ -1,42 +1,44 @@
-//! What one thread makes of a few series of an aggregation.
+//! The partial result that one thread computes from a few series of an aggregation.
 //!
-//! The cells of a series are added up where they were made, while they are in the cache of that core, and what is handed on is a column for
-//! each group. Parts are as long whatever the number of threads, and come together in the order of the series, so that results
-//! do not depend on chance.
+//! Each series is accumulated on the thread that evaluated it, while it is still in that core's cache, and only one
+//! column per group is passed on. Part boundaries do not depend on the number of threads, and parts are merged in
+//! series order, so results are deterministic.
 
 use crate::operator::{accumulate::Accumulator, budget::Charge, column::Cells};
 use model::label::Labels;
 
-/// Series of a part, at least: enough for groups to have several of them.
+/// Minimum number of series per part, large enough that a group usually gets several.
 pub(super) const PART_SERIES_MIN: usize = 64;
 
-/// The groups of a few series.
+/// The per-group partial aggregates of a few series.
 #[derive(Default)]
 pub(super) struct Part {
-    /// Numbers of the groups, which are few.
-    places: Vec<usize>,
-    /// One for each of `places`.
+    /// Indexes of the groups in this part; few enough for a linear search.
+    indexes: Vec<usize>,
+    /// One for each of `indexes`.
     shares: Vec<Share>,
-    /// Series with histograms and the numbers of their groups: what there is to say of them is said in the order of the series.
-    pub(super) apart: Vec<(usize, Labels, Cells)>,
-    /// Covers the columns until the part is dropped.
+    /// Series with histograms, and their group indexes. These are added during the merge, so that their notes are
+    /// raised in series order.
+    pub(super) histogram_series: Vec<(usize, Labels, Cells)>,
+    /// The charge for the columns, released when the part is dropped.
     pub(super) charge: Charge,
 }
 
-/// What a part adds to a group.
+/// A part's contribution to one group.
 pub(super) enum Share {
     /// The floats of a single series.
     Series(Cells),
-    /// The floats of several.
+    /// The accumulated floats of several series.
     Several(Accumulator),
 }
 
 impl Part {
-    /// Adds a series to the group `place`, which is `blank` at first. Returns how many samples more the part holds.
+    /// Adds a series to the group `group_index`; `blank` is an empty accumulator. Returns the number of additional
+    /// samples that the part holds.
     pub(super) fn add(
         &mut self,
         (blank, steps): (&Accumulator, usize),
-        place: usize,
+        group_index: usize,
         labels: &Labels,
         cells: Cells,
     ) -> usize {
@@ -45,11 +47,11 @@ impl Part {
         }
         if cells.has_histograms() {
             let weight = cells.weight();
-            self.apart.push((place, labels.clone(), cells));
+            self.histogram_series.push((group_index, labels.clone(), cells));
             return weight;
         }
-        let Some(known) = self.places.iter().position(|&known| known == place) else {
-            self.places.push(place);
+        let Some(known) = self.indexes.iter().position(|&known| known == group_index) else {
+            self.indexes.push(group_index);
             let weight = cells.weight();
             self.shares.push(Share::Series(cells));
             return weight;
@@ -67,9 +69,9 @@ impl Part {
         weight
     }
 
-    /// What there is for each group, by the numbers of the groups.
+    /// Removes and returns each group's index and contribution.
     pub(super) fn take_shares(&mut self) -> impl Iterator<Item = (usize, Share)> {
-        std::mem::take(&mut self.places)
+        std::mem::take(&mut self.indexes)
             .into_iter()
             .zip(std::mem::take(&mut self.shares))
     }

@@ -1,8 +1,8 @@
-//! An aggregation that has seen some of its series, and the format in which another process contributes to it.
+//! The state of a partly computed aggregation, and the format in which another process contributes to it.
 //!
-//! A partial result is: the series and sample counts, the metadata labels, the hashes of relabeled series, the notes, and
-//! then each group's labels, name flag and totals by step, or else each candidate of a ranking with its values. Totals of
-//! floats keep their rounding errors, so that sums of sums are as exact as one sum.
+//! A partial result holds the series and sample counts, the metadata labels, the hashes of relabeled series and the
+//! notes. Then follow each group's labels, `drop_name` flag and per-step totals or, for a ranking, each candidate with
+//! its values. Float totals include their Kahan compensation terms, so merging them is as exact as a single sum.
 
 use crate::{
     annotation::{Annotations, RenderedNote, Repair},
@@ -26,16 +26,16 @@ use std::sync::Arc;
 /// A partial result of at most this size is always cheap enough to send.
 const SMALL_BYTES: usize = 64 << 10;
 
-/// The most that one step of a group takes in a partial result.
+/// Maximum encoded size of one step of a group.
 const STEP_BYTES: usize = 32;
 
-/// What the hash of a relabeled series takes in a set.
+/// Estimated memory of one entry in the set of relabeled series' hashes.
 const HASH_BYTES: usize = 20;
 
-/// What an aggregation keeps of the series that it has seen.
+/// The state that an aggregation keeps for the series processed so far.
 pub(super) enum State {
     Totals(Box<Accumulation>),
-    /// For `topk` and `bottomk`, the best of each batch.
+    /// For `topk` and `bottomk`, the best series of each batch.
     Candidates(Matrix),
 }
 
@@ -45,24 +45,25 @@ pub(crate) struct Partial {
     grid: Grid,
     notes: Annotations,
     counts: Counts,
-    /// Whether series came in an order that differs from query to query, so that groups must be sorted.
+    /// Whether the series arrived in a nondeterministic order, so that the groups must be sorted.
     pub(crate) is_unordered: bool,
-    /// Series so far.
+    /// Number of series processed so far.
     pub(crate) series: usize,
-    /// Whether all series must be of one metric.
+    /// Whether all series must belong to one metric.
     needs_one_metric: bool,
     /// Name, type and unit of the first series.
     metric: Option<Labels>,
-    /// A hash of each series that a label function has returned.
+    /// The hash of each series that a label function has returned.
     relabeled: HashSet<u64, foldhash::fast::RandomState>,
-    /// Covers `relabeled`.
+    /// The charge for `relabeled`.
     charge: Charge,
-    /// Whether series of different batches may have become the same, which only one evaluation of all can handle.
+    /// Whether series of different batches may have collided, which requires evaluating them all together.
     may_collide: bool,
 }
 
 impl Evaluator<'_> {
-    /// Takes what an aggregation made of the series that were loaded early, and whether they came in no fixed order.
+    /// Takes the state that `aggregate` accumulated during loading, if any, and whether its series arrived in a
+    /// nondeterministic order.
     pub(super) fn resume(&mut self, aggregate: &Aggregate, grid: Grid) -> Result<Option<(State, bool)>, QueryError> {
         let selection = aggregate.operand().map(|operand| operand.selection);
         let Some(partial) = selection.and_then(|selection| self.partials.get_mut(selection)?.take()) else {
@@ -83,7 +84,7 @@ impl Partial {
         let state = match reduction.aggregate.ranked() {
             Some(_) => State::Candidates(Matrix {
                 columns: Vec::new(),
-                charge: budget.take(0)?,
+                charge: budget.charge_samples(0)?,
             }),
             None => State::Totals(Box::new(Accumulation::new(
                 budget,
@@ -101,12 +102,12 @@ impl Partial {
             needs_one_metric: reduction.operand.drops_name,
             metric: None,
             relabeled: HashSet::default(),
-            charge: budget.nothing(),
+            charge: budget.empty_charge(),
             may_collide: false,
         })
     }
 
-    /// Notes the metrics of some series, and returns whether the aggregation can still be computed in parts.
+    /// Records the metrics of these series, and returns whether the aggregation can still be computed in batches.
     pub(crate) fn admits<'l>(&mut self, labels: impl Iterator<Item = &'l Labels>) -> bool {
         for labels in labels.filter(|_| self.needs_one_metric) {
             let metric = self.metric.get_or_insert_with(|| labels.filtered(is_metadata));
@@ -115,7 +116,8 @@ impl Partial {
         !self.may_collide
     }
 
-    /// Whether the partial result of series with these labels is smaller than their `chunk_bytes`.
+    /// Returns whether the partial result for series with these labels is smaller than their `chunk_bytes` or
+    /// `SMALL_BYTES`.
     pub(crate) fn pays_off<'l>(
         reduction: &Reduction<'_>,
         mut labels: impl Iterator<Item = &'l Labels>,
@@ -124,7 +126,7 @@ impl Partial {
         let per_group = reduction.aggregate.ranked().unwrap_or(1).saturating_mul(STEP_BYTES);
         let groups_max = chunk_bytes.max(SMALL_BYTES) / reduction.grid.count.saturating_mul(per_group);
         let mut finder = GroupFinder::new(&reduction.aggregate.grouping, reduction.aggregate.without);
-        labels.all(|labels| finder.place(labels) < groups_max)
+        labels.all(|labels| finder.group_index(labels) < groups_max)
     }
 
     /// Evaluates series that were [admitted](Self::admits), and adds them to their groups.
@@ -178,7 +180,8 @@ impl Partial {
         Ok(())
     }
 
-    /// The partial result; `None` if it has histograms that did not add up, or notes that count occurrences.
+    /// Encodes the partial result. Returns `None` if series may collide, histograms had incompatible schemas, or a note
+    /// counts occurrences.
     pub(crate) fn encode(self) -> Option<Vec<u8>> {
         let mut out = Writer::default();
         for number in [self.series as u64, self.counts.queryable(), self.counts.read()] {
@@ -199,7 +202,7 @@ impl Partial {
         Some(out.0)
     }
 
-    /// Adds what another process [encoded](Self::encode).
+    /// Merges in a partial result that another process [encoded](Self::encode).
     pub(crate) fn add_encoded(&mut self, bytes: &[u8]) -> Result<(), QueryError> {
         let mut input = Reader(bytes);
         let relabeled = self.add_header(&mut input).ok_or_else(malformed)?;
@@ -218,7 +221,7 @@ impl Partial {
         }
     }
 
-    /// Returns the hashes of relabeled series.
+    /// Merges in the counts, metadata labels and notes of a partial result. Returns its hashes of relabeled series.
     fn add_header(&mut self, input: &mut Reader<'_>) -> Option<Vec<u64>> {
         self.series = self.series.saturating_add(input.number()?.try_into().ok()?);
         self.counts.add(input.number()?, input.number()?);
@@ -278,7 +281,7 @@ fn read_note(input: &mut Reader<'_>) -> Option<(RenderedNote, Option<Repair>)> {
     Some((note, Some(repair)))
 }
 
-/// A ranking chooses no histograms.
+/// Encodes a candidate of a ranking, which never contains histograms.
 fn write_column(out: &mut Writer, column: &Column) {
     out.labels(&column.labels);
     out.flag(column.drop_name);

@@ -1,4 +1,4 @@
-//! Range functions: each step looks at a window of samples, selected or evaluated by a subquery.
+//! Range functions, which at each step reduce a window of samples from a selector or subquery.
 
 use crate::{
     annotation::{Annotations, Note},
@@ -10,9 +10,9 @@ use crate::{
     operator::{
         Evaluator, Scratch, Selected, Shared,
         column::{Cell, Cells, Column, Matrix, histogram_samples, same_labelset},
-        forget_stale, metric_name,
+        metric_name, remove_stale,
         scalar::Scalars,
-        sweep::{self, Ask, Fold, Sweep},
+        sweep::{self, Fold, Sweep, SweepSpec},
         uncharged,
         windowed::{Reach, append_run, usage_of},
     },
@@ -29,32 +29,32 @@ use model::{
 };
 use std::sync::Arc;
 
-/// Samples that windows of one series may look at before it is asked again whether anybody still waits.
+/// Maximum number of samples processed for one series between cancellation checks.
 const UNCHECKED_SAMPLES_MAX: usize = 1 << 20;
 
-/// What a function makes of a window.
+/// The implementation of a range function for one window.
 type Kernel = fn(&Window<'_>, &mut Notes<'_>) -> Option<Point>;
 
-/// Where windows come from.
+/// The source of a range vector's samples.
 pub(super) enum Source<'a> {
     /// A selector.
     Selected(&'a Selected),
-    /// A subquery, with the steps at which it was evaluated.
+    /// A subquery's result and the grid on which it was evaluated.
     Evaluated(Matrix, Grid),
 }
 
-/// How windows lie.
+/// The position and width of a range vector's windows relative to each step.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Frame {
     pub(super) shift: Shift,
     pub(super) range_ms: i64,
     pub(super) extension: Option<Extension>,
-    /// Where the query speaks of the windows.
+    /// The part of the query that notes about these windows refer to.
     pub(super) span: Span,
 }
 
 impl Frame {
-    /// How far an extended window reaches before its start and after its end.
+    /// Returns how far an extended window reaches before its start and after its end.
     fn margins(&self, lookback_ms: i64) -> (i64, i64) {
         match self.extension {
             None => (0, 0),
@@ -64,7 +64,7 @@ impl Frame {
     }
 }
 
-/// A series of a source.
+/// One series of a [`Source`].
 pub(super) enum Item<'a> {
     Selected(&'a Selected, &'a Series),
     Evaluated(&'a Column, Grid),
@@ -113,12 +113,12 @@ impl Item<'_> {
         evaluate(0, grid, scratch)
     }
 
-    /// Fills the buffer with the samples, without stale markers.
+    /// Fills `buffer` with the series' samples, without stale markers.
     pub(super) fn read(&self, shared: &Shared<'_>, buffer: &mut SampleBuffer) -> Result<(), QueryError> {
         match self {
             Item::Selected(selected, series) => {
                 if shared.read(selected, series, buffer)? {
-                    forget_stale(buffer);
+                    remove_stale(buffer);
                 }
             }
             Item::Evaluated(column, grid) => {
@@ -127,7 +127,7 @@ impl Item<'_> {
                     match cell {
                         Cell::Float(value) => buffer.push_float(grid.at(step), value),
                         Cell::Histogram(histogram) => {
-                            let histogram = without_reset_knowledge(histogram);
+                            let histogram = without_reset_hint(histogram);
                             buffer.histograms.push(HistogramSample {
                                 at: grid.at(step),
                                 start: 0,
@@ -143,8 +143,9 @@ impl Item<'_> {
     }
 }
 
-/// What is known about resets between stored samples says nothing about the samples that a subquery happens to take.
-fn without_reset_knowledge(histogram: &Arc<Histogram>) -> Arc<Histogram> {
+/// Clears a counter histogram's reset hint. Hints refer to the previous stored sample, which a subquery may skip or
+/// repeat.
+fn without_reset_hint(histogram: &Arc<Histogram>) -> Arc<Histogram> {
     match histogram.reset_hint {
         ResetHint::Reset | ResetHint::NotReset => Arc::new(Histogram {
             reset_hint: ResetHint::Unknown,
@@ -171,7 +172,7 @@ impl Source<'_> {
     }
 }
 
-/// Visits the windows of a series at all steps, those without samples included.
+/// Calls `visit` with the window of each step, including empty windows.
 pub(super) fn for_each_window(
     samples: Samples<'_>,
     frame: Frame,
@@ -210,22 +211,22 @@ pub(super) fn for_each_window(
             end,
             range_ms: frame.range_ms,
             params: [0.0; 2],
-            trust_starts: false,
+            use_start_timestamps: false,
         };
         visit(step, window)?;
     }
     Ok(())
 }
 
-/// Counts the samples of a series that windows look at.
-pub(super) struct Look {
-    /// The newest sample so far: what lies behind is read anew.
+/// Counts the queryable and read samples in the windows of one series.
+pub(super) struct SampleCounter {
+    /// Timestamp of the newest sample counted so far. Only later samples count as read.
     seen: Timestamp,
     queryable: u64,
     read: u64,
 }
 
-impl Default for Look {
+impl Default for SampleCounter {
     fn default() -> Self {
         Self {
             seen: Timestamp::MIN,
@@ -235,26 +236,26 @@ impl Default for Look {
     }
 }
 
-impl Look {
-    /// Counts those of the window at `step`; gives how many they are.
-    pub(super) fn at(&mut self, step: usize, samples: &Samples<'_>, shared: &Shared<'_>) -> Result<usize, QueryError> {
+impl SampleCounter {
+    /// Counts the samples of the window at `step` and returns their number.
+    pub(super) fn add(&mut self, step: usize, samples: &Samples<'_>, shared: &Shared<'_>) -> Result<usize, QueryError> {
         let count = weight(samples);
         shared.budget.check(count)?;
-        let fresh = weight(&samples.behind(self.seen)) as u64;
+        let newly_read = weight(&samples.after(self.seen)) as u64;
         self.seen = samples.newest().unwrap_or(self.seen);
         self.queryable += count as u64;
-        self.read += fresh;
-        shared.counts.add_at(step, count as u64, fresh);
+        self.read += newly_read;
+        shared.counts.add_at(step, count as u64, newly_read);
         Ok(count)
     }
 
-    /// Tells what was counted, behind the last window.
-    pub(super) fn end(self, scratch: &mut Scratch) {
+    /// Adds the totals to `scratch`. Call this after the last window.
+    pub(super) fn finish(self, scratch: &mut Scratch) {
         scratch.count(self.queryable, self.read);
     }
 }
 
-/// How many samples the samples of a window count as.
+/// Returns the number of samples that a window counts as, with histograms weighted by size.
 fn weight(samples: &Samples<'_>) -> usize {
     let histograms = samples.histograms.iter();
     let histograms: usize = histograms.map(|sample| histogram_samples(&sample.histogram)).sum();
@@ -262,7 +263,7 @@ fn weight(samples: &Samples<'_>) -> usize {
 }
 
 impl<'a> Evaluator<'a> {
-    /// Where the windows of a range vector come from, and how they lie.
+    /// Returns the source and frame of a range vector, evaluating it first if it is a subquery.
     pub(super) fn source(&mut self, node: &Node, grid: Grid) -> Result<(Source<'a>, Frame), QueryError> {
         match &node.kind {
             Kind::Window(window) => {
@@ -287,7 +288,7 @@ impl<'a> Evaluator<'a> {
                     shift: subquery.shift,
                     range_ms: subquery.range_ms,
                     extension: None,
-                    // Where Prometheus says that notes about windows of a subquery belong: at the beginning of the query.
+                    // Prometheus reports notes about a subquery's windows at the start of the query.
                     span: Span::default(),
                 };
                 Ok((Source::Evaluated(matrix, inner), frame))
@@ -303,7 +304,7 @@ impl<'a> Evaluator<'a> {
             subquery.range_ms,
             subquery.step_ms,
         );
-        let counts = self.shared.counts.apart(0);
+        let counts = self.shared.counts.for_inner_grid(0);
         let all = std::mem::replace(&mut self.shared.counts, counts);
         let matrix = self.vector(&subquery.inner, inner);
         let inside = std::mem::replace(&mut self.shared.counts, all);
@@ -311,13 +312,13 @@ impl<'a> Evaluator<'a> {
         Ok((matrix?, inner))
     }
 
-    /// Calls a range function.
+    /// Evaluates a call of a range function.
     pub(super) fn range_call(&mut self, call: &Call, grid: Grid) -> Result<Matrix, QueryError> {
         let prepared = self.prepare_range_call(call, grid)?;
         self.range_columns(&prepared, grid)
     }
 
-    /// Evaluates all that a range function needs besides the samples of each series.
+    /// Evaluates a range function's scalar arguments and subquery, and selects its kernel.
     pub(super) fn prepare_range_call(&mut self, call: &Call, grid: Grid) -> Result<RangeCall<'a>, QueryError> {
         let function = call.function;
         let mut range = None;
@@ -345,10 +346,10 @@ impl<'a> Evaluator<'a> {
         })
     }
 
-    /// The results of a range function as columns.
+    /// Applies a prepared range function to every series.
     pub(super) fn range_columns(&mut self, call: &RangeCall<'_>, grid: Grid) -> Result<Matrix, QueryError> {
         let items = call.source.items();
-        let columns = self.each(&items, |shared, item, scratch: &mut Scratch| {
+        let columns = self.par_map(&items, |shared, item, scratch: &mut Scratch| {
             let cells = call.cells(shared, item, grid, scratch)?;
             let drop_name = item.drop_name();
             let column = (!cells.is_empty()).then(|| Column {
@@ -372,7 +373,7 @@ impl<'a> Evaluator<'a> {
     }
 }
 
-/// A range function with all it needs besides the samples of each series.
+/// A range function call that is ready to be applied to each series.
 pub(super) struct RangeCall<'a> {
     function: Function,
     kernel: Kernel,
@@ -382,12 +383,12 @@ pub(super) struct RangeCall<'a> {
 }
 
 impl RangeCall<'_> {
-    /// Whether the result still is about the same metric.
+    /// Returns whether the function keeps the metric name.
     pub(super) fn keeps_name(&self) -> bool {
         matches!(self.function, Function::LastOverTime | Function::FirstOverTime)
     }
 
-    /// The cells that the function makes of the windows of a series.
+    /// Applies the function to all windows of one series.
     pub(super) fn cells(
         &self,
         shared: &Shared<'_>,
@@ -404,7 +405,7 @@ impl RangeCall<'_> {
         let mut cells = Cells::default();
         let windows = (&self.frame, usage_of(self.function));
         item.for_each_run(shared, windows, grid, scratch, |first, grid, scratch| {
-            let run = match self.swept(shared, grid, &scratch.buffer) {
+            let run = match self.sweep_kind(shared, grid, &scratch.buffer) {
                 Some(sweep) => self.sweep(shared, grid, sweep, scratch)?,
                 None => self.window_by_window(shared, first, grid, metric_name(item.labels()), scratch)?,
             };
@@ -413,7 +414,7 @@ impl RangeCall<'_> {
         })?;
         let expects_counter = matches!(self.function, Function::Rate | Function::Increase);
         if expects_counter && cells.floats().next().is_some() {
-            note_doubtful_counter(shared, &mut scratch.notes, item.labels(), self.frame.span);
+            note_possible_non_counter(shared, &mut scratch.notes, item.labels(), self.frame.span);
         }
         Ok(cells)
     }
@@ -460,8 +461,8 @@ impl RangeCall<'_> {
         Ok(averages)
     }
 
-    /// What to sweep for, if the function and the samples of the series allow to go over all windows at once.
-    fn swept(&self, shared: &Shared<'_>, grid: Grid, buffer: &SampleBuffer) -> Option<Sweep> {
+    /// Returns the single-pass implementation of the function, if it has one that supports these samples.
+    fn sweep_kind(&self, shared: &Shared<'_>, grid: Grid, buffer: &SampleBuffer) -> Option<Sweep> {
         if shared.counts.by_step() {
             return None;
         }
@@ -486,32 +487,32 @@ impl RangeCall<'_> {
         }
     }
 
-    /// Whether the windows look at few enough samples for doing all of them before anybody is asked whether they still wait.
+    /// Returns whether all windows together hold few enough samples to process without a cancellation check.
     fn is_short(&self, buffer: &SampleBuffer, grid: Grid) -> bool {
         let windows = self.frame.range_ms / grid.step_ms.max(1) + 1;
         let windows = usize::try_from(windows).unwrap_or(usize::MAX).min(grid.count);
         buffer.timestamps.len().saturating_mul(windows) <= UNCHECKED_SAMPLES_MAX
     }
 
-    /// The cells of a series of floats.
+    /// Evaluates all windows of a float series in one pass.
     fn sweep(&self, shared: &Shared<'_>, grid: Grid, sweep: Sweep, scratch: &mut Scratch) -> Result<Cells, QueryError> {
         let series = sweep::Series {
             times: &scratch.buffer.timestamps,
             values: &scratch.buffer.values,
         };
-        let ask = Ask {
+        let spec = SweepSpec {
             sweep,
             range_ms: self.frame.range_ms,
             grid,
             shift: self.frame.shift,
         };
-        let (cells, looked) = scratch.pace.sweep(series, ask);
-        shared.budget.check(looked.most)?;
-        scratch.count(looked.samples, looked.read);
+        let (cells, stats) = scratch.window_cache.sweep(series, spec);
+        shared.budget.check(stats.most)?;
+        scratch.count(stats.samples, stats.read);
         Ok(cells)
     }
 
-    /// The cells of any series, for a `grid` that starts at step `first` of the query.
+    /// Evaluates any series one window at a time, over a `grid` that starts at step `first` of the query.
     fn window_by_window(
         &self,
         shared: &Shared<'_>,
@@ -522,13 +523,13 @@ impl RangeCall<'_> {
     ) -> Result<Cells, QueryError> {
         let Scratch { buffer, notes, .. } = scratch;
         let mut cells = Cells::default();
-        let (mut look, mut unchecked) = (Look::default(), 0);
+        let (mut counter, mut unchecked) = (SampleCounter::default(), 0);
         let mut notes = Notes {
             all: notes,
             metric,
             span: self.frame.span,
         };
-        let trust_starts = shared.settings.use_start_timestamps;
+        let use_start_timestamps = shared.settings.use_start_timestamps;
         let samples = Samples::of(buffer);
         for_each_window(
             samples,
@@ -539,12 +540,12 @@ impl RangeCall<'_> {
                 if window.samples.is_empty() {
                     return Ok(());
                 }
-                unchecked += look.at(first + step, &window.samples, shared)?;
+                unchecked += counter.add(first + step, &window.samples, shared)?;
                 if unchecked > UNCHECKED_SAMPLES_MAX {
                     unchecked = 0;
                     shared.cancel.check()?;
                 }
-                window.trust_starts = trust_starts;
+                window.use_start_timestamps = use_start_timestamps;
                 for (param, scalars) in window.params.iter_mut().zip(&self.params) {
                     *param = scalars.at(first + step);
                 }
@@ -558,13 +559,13 @@ impl RangeCall<'_> {
                 Ok(())
             },
         )?;
-        look.end(scratch);
+        counter.finish(scratch);
         Ok(cells)
     }
 }
 
-/// Says so when what is treated as a counter does not look like one.
-fn note_doubtful_counter(shared: &Shared<'_>, notes: &mut Annotations, labels: &Labels, span: Span) {
+/// Adds an info if a series used as a counter does not look like one, by its type label or name.
+fn note_possible_non_counter(shared: &Shared<'_>, notes: &mut Annotations, labels: &Labels, span: Span) {
     let metric = metric_name(labels);
     if metric.is_empty() {
         return;
@@ -588,7 +589,7 @@ fn note_doubtful_counter(shared: &Shared<'_>, notes: &mut Annotations, labels: &
     }
 }
 
-/// Functions that can do something with the edges of an anchored window.
+/// Functions that support the `anchored` modifier.
 const ANCHORED_FUNCTIONS: &[Function] = &[
     Function::Changes,
     Function::Delta,
@@ -597,10 +598,10 @@ const ANCHORED_FUNCTIONS: &[Function] = &[
     Function::Resets,
 ];
 
-/// Functions that can do something with the edges of a smoothed window.
+/// Functions that support the `smoothed` modifier.
 const SMOOTHED_FUNCTIONS: &[Function] = &[Function::Delta, Function::Increase, Function::Rate];
 
-/// Refuses functions to which an extended window means nothing.
+/// Rejects a function that does not support `extension`.
 pub(super) fn check_extension(function: Function, extension: Extension) -> Result<(), QueryError> {
     let allowed = match extension {
         Extension::Anchored => ANCHORED_FUNCTIONS,
@@ -661,7 +662,7 @@ fn kernel(function: Function, extension: Option<Extension>) -> Result<Kernel, Qu
     })
 }
 
-/// Whether the function makes a value of each window, series by series.
+/// Returns whether `function` maps each window of each series to a value.
 pub(super) fn is_range_function(function: Function) -> bool {
     function != Function::AbsentOverTime && function.signature().args.contains(&ValueType::Matrix)
 }

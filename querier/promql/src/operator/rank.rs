@@ -1,4 +1,4 @@
-//! Aggregations that choose among series: `topk`, `bottomk`, `limitk`, `limit_ratio`. What they choose keeps its labels.
+//! Aggregations that select series and keep their labels: `topk`, `bottomk`, `limitk` and `limit_ratio`.
 
 use crate::{
     annotation::Note,
@@ -19,7 +19,7 @@ use model::label::Labels;
 use std::cmp::Ordering;
 use xxhash_rust::xxh64::xxh64;
 
-/// Working memory for each chosen cell, and for the list of the best at each step.
+/// Working memory per selected cell and, in `STEP_BYTES`, for each step's list of best candidates.
 const CHOICE_BYTES: usize = 16;
 const STEP_BYTES: usize = 64;
 
@@ -29,13 +29,13 @@ impl Evaluator<'_> {
             return Err(QueryError::Internal(format!("{} without a parameter", aggregate.op)));
         };
         let params = self.scalar(param, grid)?;
-        // Evaluated even if nothing is chosen: what there is to say about it is said.
+        // Evaluate the operand even if nothing will be selected, so that its annotations are raised.
         let mut matrix = self.vector(&aggregate.inner, grid)?;
         self.add_candidates(aggregate, grid, &mut matrix)?;
         if !self.check_param(aggregate.op, &params, param.span)? {
             return Ok(Matrix::default());
         }
-        let mut labels = self.shared.budget.nothing();
+        let mut labels = self.shared.budget.empty_charge();
         let groups = groups(&matrix.columns, &aggregate.grouping, aggregate.without, &mut labels)?;
         let cells: usize = matrix.columns.iter().map(|column| column.cells.steps().len()).sum();
         let chosen_max = match aggregate.op {
@@ -48,7 +48,7 @@ impl Evaluator<'_> {
         let _working = self
             .shared
             .budget
-            .working(chosen_max * CHOICE_BYTES + grid.count * STEP_BYTES)?;
+            .charge_working(chosen_max * CHOICE_BYTES + grid.count * STEP_BYTES)?;
         let chosen = match aggregate.op {
             AggregateOp::LimitRatio => by_ratio(&matrix, &params),
             AggregateOp::LimitK => first_of_groups(&matrix, &groups, &params, grid),
@@ -72,7 +72,7 @@ impl Evaluator<'_> {
         let mut columns: Vec<Option<Column>> = all.into_iter().zip(chosen).map(keep).collect();
         drop(matrix);
         let columns = match grid.count {
-            // An instant query shows group after group, and values in order.
+            // An instant query lists the results group by group, sorted by value for `topk` and `bottomk`.
             1 => in_groups(&mut columns, &groups, aggregate.op),
             _ => columns.into_iter().flatten().collect(),
         };
@@ -93,16 +93,16 @@ impl Evaluator<'_> {
         Ok(())
     }
 
-    /// Refuses parameters that make no sense. `false` when nothing can be chosen by them.
+    /// Rejects invalid parameters. Returns `false` if they select nothing at any step.
     fn check_param(&mut self, op: AggregateOp, params: &Scalars, span: Span) -> Result<bool, QueryError> {
         let values = params.values();
-        let refuse = |text: String| Err(QueryError::Execution(text));
+        let reject = |text: String| Err(QueryError::Execution(text));
         let has_nan = values.iter().any(|value| value.is_nan());
         let most = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
         let least = values.iter().copied().fold(f64::INFINITY, f64::min);
         if op == AggregateOp::LimitRatio {
             if has_nan {
-                return refuse("Ratio value is NaN".into());
+                return reject("Ratio value is NaN".into());
             }
             for (got, capped) in [(most, 1i8), (least, -1)] {
                 if (capped > 0 && got > 1.0) || (capped < 0 && got < -1.0) {
@@ -118,32 +118,32 @@ impl Evaluator<'_> {
             return Ok(most != 0.0 || least != 0.0);
         }
         if has_nan {
-            return refuse("Parameter value is NaN".into());
+            return reject("Parameter value is NaN".into());
         }
         if most < 1.0 {
             return Ok(false);
         }
         if least <= i64::MIN as f64 {
-            return refuse(format!("Scalar value {} underflows int64", float_g(least)));
+            return reject(format!("Scalar value {} underflows int64", float_g(least)));
         }
         if most >= i64::MAX as f64 {
-            return refuse(format!("Scalar value {} overflows int64", float_g(most)));
+            return reject(format!("Scalar value {} overflows int64", float_g(most)));
         }
         Ok(true)
     }
 }
 
-/// Steps at which each column is chosen: whether its place, which depends on its labels alone, lies in the share of the ratio.
+/// Returns the steps at which `limit_ratio` selects each column: those where its label hash falls within the ratio.
 ///
-/// A ratio r below zero chooses what 1 + r does not.
+/// A negative ratio r selects the complement of what 1 + r selects.
 fn by_ratio(matrix: &Matrix, ratios: &Scalars) -> Vec<Vec<usize>> {
     let chosen = |column: &Column| {
-        let place = place(&column.labels);
+        let position = hash_fraction(&column.labels);
         let within = |ratio: f64| {
             if ratio >= 0.0 {
-                place < ratio
+                position < ratio
             } else {
-                place >= 1.0 + ratio
+                position >= 1.0 + ratio
             }
         };
         column
@@ -156,8 +156,8 @@ fn by_ratio(matrix: &Matrix, ratios: &Scalars) -> Vec<Vec<usize>> {
     matrix.columns.iter().map(chosen).collect()
 }
 
-/// A number in [0, 1) for a label set: its hash as Prometheus computes it over labels laid out as strings with their lengths.
-fn place(labels: &Labels) -> f64 {
+/// Maps a label set to a number between 0 and 1, using Prometheus's hash of the length-prefixed names and values.
+fn hash_fraction(labels: &Labels) -> f64 {
     let mut bytes = Vec::with_capacity(labels.text_len() + 2 * labels.len());
     for text in labels.iter().flat_map(|(name, value)| [name, value]) {
         let length = text.len() as u32;
@@ -172,7 +172,7 @@ fn place(labels: &Labels) -> f64 {
     xxh64(&bytes, 0) as f64 / u64::MAX as f64
 }
 
-/// The first k series of each group at each step.
+/// Selects the first k series of each group at each step.
 fn first_of_groups(matrix: &Matrix, groups: &[Group], counts: &Scalars, grid: Grid) -> Vec<Vec<usize>> {
     let mut chosen = vec![Vec::new(); matrix.columns.len()];
     for group in groups {
@@ -189,11 +189,12 @@ fn first_of_groups(matrix: &Matrix, groups: &[Group], counts: &Scalars, grid: Gr
     chosen
 }
 
-/// Up to this k, the best so far are kept in order at each step; beyond, each step looks at all series at once.
+/// Up to this k, a sorted list of the best candidates is kept per step. Above it, each step runs a selection over all
+/// series.
 const ORDERED_MAX: usize = 128;
 
-/// The k series with the greatest or else the least values of each group at each step. Ties go by labels, so that
-/// the choice depends neither on the order of the sources nor on the range of the query.
+/// Selects the k series with the largest (if `greatest`) or smallest values in each group at each step. Ties are broken
+/// by labels, so the result depends neither on the order of the sources nor on the query's range.
 fn best_of_groups(matrix: &Matrix, groups: &[Group], counts: &Scalars, grid: Grid, greatest: bool) -> Vec<Vec<usize>> {
     let mut chosen = vec![Vec::new(); matrix.columns.len()];
     let most = counts.values().iter().copied().fold(0.0, f64::max) as usize;
@@ -204,7 +205,7 @@ fn best_of_groups(matrix: &Matrix, groups: &[Group], counts: &Scalars, grid: Gri
             best_by_step(matrix, group, counts, grid, greatest, &mut chosen);
         }
     }
-    // Members came by series or by step; a column wants its steps ascending.
+    // Each column's steps must be in ascending order, however they were collected.
     chosen.iter_mut().for_each(|steps| steps.sort_unstable());
     chosen
 }
@@ -215,7 +216,7 @@ fn rank(matrix: &Matrix, a: (f64, usize), b: (f64, usize), greatest: bool) -> Or
     by_number(a.0, b.0, greatest).then_with(|| matrix.columns[a.1].labels.cmp(&matrix.columns[b.1].labels))
 }
 
-/// Goes through the group series by series.
+/// Selects series by series, keeping a sorted list of the best candidates for each step.
 fn best_in_order(
     matrix: &Matrix,
     group: &Group,
@@ -225,11 +226,12 @@ fn best_in_order(
     chosen: &mut [Vec<usize>],
 ) {
     let mut best: Vec<Vec<(f64, usize)>> = vec![Vec::new(); grid.count];
-    // By step, the value of the worst candidate once there are enough. Most series fail that comparison.
-    let mut bars = vec![f64::NAN; grid.count];
+    // For each step with a full list, the value of its worst candidate. Most series are rejected by this comparison
+    // alone.
+    let mut thresholds = vec![f64::NAN; grid.count];
     for &member in &group.members {
         for (step, value) in matrix.columns[member].cells.floats() {
-            if (greatest && value < bars[step]) || (!greatest && value > bars[step]) {
+            if (greatest && value < thresholds[step]) || (!greatest && value > thresholds[step]) {
                 continue;
             }
             let (best, count) = (&mut best[step], counts.at(step));
@@ -244,10 +246,10 @@ fn best_in_order(
             if is_full {
                 best.pop();
             }
-            let place = best.partition_point(|&known| !is_better(known));
-            best.insert(place, (value, member));
+            let index = best.partition_point(|&known| !is_better(known));
+            best.insert(index, (value, member));
             if best.len() as f64 >= count.floor() {
-                bars[step] = best[best.len() - 1].0;
+                thresholds[step] = best[best.len() - 1].0;
             }
         }
     }
@@ -256,7 +258,7 @@ fn best_in_order(
     }
 }
 
-/// Goes through the group step by step.
+/// Selects step by step, partitioning all of the group's values at each.
 fn best_by_step(
     matrix: &Matrix,
     group: &Group,
@@ -315,26 +317,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_stable_and_spread() {
-        let places: Vec<f64> = (0..1000)
-            .map(|index| place(&Labels::new([("__name__", "m"), ("i", &*index.to_string())]).unwrap()))
+    fn label_hash_is_uniform_and_matches_prometheus() {
+        let fractions: Vec<f64> = (0..1000)
+            .map(|index| hash_fraction(&Labels::new([("__name__", "m"), ("i", &*index.to_string())]).unwrap()))
             .collect();
-        assert!(places.iter().all(|place| (0.0..=1.0).contains(place)));
-        let low = places.iter().filter(|&&place| place < 0.5).count();
+        assert!(fractions.iter().all(|value| (0.0..=1.0).contains(value)));
+        let low = fractions.iter().filter(|&&value| value < 0.5).count();
         assert!((400..600).contains(&low), "{low} of 1000 lie in the lower half");
-        // xxhash64 of no bytes at all is a published constant.
+        // The xxHash64 of empty input is a published constant.
         assert_eq!(
-            place(&Labels::empty()),
+            hash_fraction(&Labels::empty()),
             0xef46_db37_51d8_e999_u64 as f64 / u64::MAX as f64
         );
         let long = Labels::new([("l", "x".repeat(300))]).unwrap();
         let mut bytes = b"\x01l\xff\x2c\x01\x00".to_vec();
         bytes.extend([b'x'; 300]);
-        assert_eq!(place(&long), xxh64(&bytes, 0) as f64 / u64::MAX as f64);
+        assert_eq!(hash_fraction(&long), xxh64(&bytes, 0) as f64 / u64::MAX as f64);
     }
 
     #[test]
-    fn both_ways_choose_the_same() {
+    fn sorted_list_and_partition_select_the_same_series() {
         let mut seed = 7u64;
         let mut next = || {
             seed ^= seed << 13;

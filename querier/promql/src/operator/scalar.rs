@@ -1,4 +1,4 @@
-//! Scalars: one number per step, and what operators make of two numbers.
+//! Scalars, which have one number per step, and binary operators on floats.
 
 use crate::{
     ast::{BinaryOp, Function},
@@ -18,7 +18,7 @@ pub(crate) enum Scalars {
 }
 
 impl Scalars {
-    /// The number at `step`.
+    /// Returns the value at `step`.
     #[inline]
     pub(crate) fn at(&self, step: usize) -> f64 {
         match self {
@@ -34,7 +34,7 @@ impl Scalars {
         }
     }
 
-    /// The distinct numbers that matter: each one once per run.
+    /// Returns the stored values: one for a constant, otherwise one per step.
     pub(crate) fn values(&self) -> &[f64] {
         match self {
             Scalars::Constant(value) => std::slice::from_ref(value),
@@ -48,7 +48,9 @@ impl Evaluator<'_> {
         let left = self.scalar(&binary.left, grid)?;
         let right = self.scalar(&binary.right, grid)?;
         let op = binary.op;
-        Ok(both(&left, &right, grid, |left, right| scalar_result(op, left, right)))
+        Ok(zip_with(&left, &right, grid, |left, right| {
+            scalar_result(op, left, right)
+        }))
     }
 
     pub(super) fn scalar_call(&mut self, call: &Call, grid: Grid) -> Result<Scalars, QueryError> {
@@ -59,11 +61,11 @@ impl Evaluator<'_> {
             (Function::Pi, []) => Ok(Scalars::Constant(std::f64::consts::PI)),
             (Function::MinOf, [left, right]) => {
                 let (left, right) = (self.scalar(left, grid)?, self.scalar(right, grid)?);
-                Ok(both(&left, &right, grid, least))
+                Ok(zip_with(&left, &right, grid, least))
             }
             (Function::MaxOf, [left, right]) => {
                 let (left, right) = (self.scalar(left, grid)?, self.scalar(right, grid)?);
-                Ok(both(&left, &right, grid, greatest))
+                Ok(zip_with(&left, &right, grid, greatest))
             }
             (Function::Scalar, [vector]) => {
                 let matrix = self.vector(vector, grid)?;
@@ -80,7 +82,7 @@ impl Evaluator<'_> {
 }
 
 /// Combines two scalars step by step.
-fn both(left: &Scalars, right: &Scalars, grid: Grid, combine: impl Fn(f64, f64) -> f64) -> Scalars {
+fn zip_with(left: &Scalars, right: &Scalars, grid: Grid, combine: impl Fn(f64, f64) -> f64) -> Scalars {
     if let (Scalars::Constant(left), Scalars::Constant(right)) = (left, right) {
         return Scalars::Constant(combine(*left, *right));
     }
@@ -98,7 +100,7 @@ fn scalar_result(op: BinaryOp, left: f64, right: f64) -> f64 {
     }
 }
 
-/// The result of an arithmetic operator.
+/// Applies an arithmetic operator. Returns NaN for other operators.
 #[inline]
 pub(super) fn arithmetic(op: BinaryOp, left: f64, right: f64) -> f64 {
     match op {
@@ -123,7 +125,7 @@ pub(super) fn arithmetic(op: BinaryOp, left: f64, right: f64) -> f64 {
     }
 }
 
-/// Whether a comparison holds; `None` for other operators.
+/// Applies a comparison. Returns `None` for other operators.
 #[inline]
 pub(super) fn compare(op: BinaryOp, left: f64, right: f64) -> Option<bool> {
     match op {

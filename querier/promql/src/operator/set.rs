@@ -1,4 +1,4 @@
-//! Set operators: `and`, `or`, `unless`. Series meet by their matching labels, step by step.
+//! The set operators `and`, `or` and `unless`, which match series by their matching labels at each step.
 
 use crate::{
     ast::BinaryOp,
@@ -15,7 +15,7 @@ impl Evaluator<'_> {
     pub(super) fn set_operator(&mut self, binary: &Binary, grid: Grid) -> Result<Matrix, QueryError> {
         let left = self.vector(&binary.left, grid)?;
         let right = self.vector(&binary.right, grid)?;
-        let signatures = signatures(&binary.matching, &left, &right, self.shared.budget.nothing())?;
+        let signatures = signatures(&binary.matching, &left, &right, self.shared.budget.empty_charge())?;
         let (marked, sides): (_, &[&Matrix]) = match binary.op {
             BinaryOp::Or => (left.columns.len(), &[&left, &right]),
             _ => (right.columns.len(), &[&left]),
@@ -26,7 +26,7 @@ impl Evaluator<'_> {
             .map(|column| column.cells.bytes())
             .sum();
         let marks = marked.min(signatures.count).saturating_mul(grid.count / 8);
-        let working = self.shared.budget.working(marks.saturating_add(copies))?;
+        let working = self.shared.budget.charge_working(marks.saturating_add(copies))?;
         let columns = match binary.op {
             BinaryOp::Or => {
                 let taken = Marks::of(&left.columns, &signatures.left, signatures.count, grid.count);
@@ -34,12 +34,12 @@ impl Evaluator<'_> {
                 left.columns.iter().cloned().chain(rest).collect()
             }
             _ => {
-                let met = Marks::of(&right.columns, &signatures.right, signatures.count, grid.count);
-                filtered(&left.columns, &signatures.left, &met, binary.op == BinaryOp::And).collect()
+                let present = Marks::of(&right.columns, &signatures.right, signatures.count, grid.count);
+                filtered(&left.columns, &signatures.left, &present, binary.op == BinaryOp::And).collect()
             }
         };
         drop((left, right, working));
-        // Both sides of `or` may hold parts of the same series, at different steps.
+        // The two sides of `or` may contribute different steps of the same series.
         self.matrix(if binary.op == BinaryOp::Or {
             join_same_labels(columns)?
         } else {
@@ -48,7 +48,8 @@ impl Evaluator<'_> {
     }
 }
 
-/// For each signature, the steps at which some column with it has a value: a bit per step, nothing when there is no such column.
+/// For each signature, a bitmap of the steps at which a column with that signature has a value. Empty if there is no
+/// such column.
 struct Marks {
     rows: Vec<Vec<u64>>,
 }
@@ -73,22 +74,26 @@ impl Marks {
     }
 }
 
-/// The columns with only the cells whose signature is (`met`) or is not (else) marked at their step.
+/// Filters the columns to the cells whose signature is marked at their step or, if `keep_marked` is false, is not.
 fn filtered<'a>(
     columns: &'a [Column],
     signatures: &'a [u32],
     marks: &'a Marks,
-    met: bool,
+    keep_marked: bool,
 ) -> impl Iterator<Item = Column> + 'a {
     columns.iter().zip(signatures).filter_map(move |(column, &signature)| {
-        if column.cells.steps().all(|step| marks.has(signature, step) == met) {
+        if column
+            .cells
+            .steps()
+            .all(|step| marks.has(signature, step) == keep_marked)
+        {
             return Some(column.clone());
         }
         let mut cells = Cells::default();
         for (step, cell) in column
             .cells
             .iter()
-            .filter(|(step, _)| marks.has(signature, *step) == met)
+            .filter(|(step, _)| marks.has(signature, *step) == keep_marked)
         {
             if let Some(point) = cell.to_point() {
                 cells.push(step, point);

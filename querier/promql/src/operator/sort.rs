@@ -1,4 +1,4 @@
-//! `sort` and its kin. Only instant queries keep an order of series; others are told so.
+//! The `sort*` functions. Only instant queries preserve the order of series; range queries get a warning.
 
 use crate::{
     annotation::Note,
@@ -27,7 +27,7 @@ impl Evaluator<'_> {
         let by_value = matches!(call.function, Function::Sort | Function::SortDesc);
         let descending = matches!(call.function, Function::SortDesc | Function::SortByLabelDesc);
         if by_value {
-            // Histograms have no place in an order of values.
+            // Histograms cannot be ordered by value, so drop them.
             matrix
                 .columns
                 .iter_mut()
@@ -61,7 +61,7 @@ fn number(column: &Column) -> f64 {
     }
 }
 
-/// The order of two values; NaN comes last in either direction.
+/// Compares two values. NaN sorts last in both directions.
 pub(super) fn by_number(left: f64, right: f64, descending: bool) -> Ordering {
     left.is_nan().cmp(&right.is_nan()).then_with(|| {
         let order = left.partial_cmp(&right).unwrap_or(Ordering::Equal);

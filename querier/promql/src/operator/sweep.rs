@@ -1,84 +1,84 @@
-//! Functions of a series of floats over all windows at once: `rate`, `increase` and `delta`, sums, means and extremes, and those that
-//! look at one sample or none.
+//! Single-pass evaluation of all windows of a float series: `rate`, `increase`, `delta`, sums, means, minima and
+//! maxima, and the functions that need at most one sample value.
 //!
-//! Where windows lie among samples, and by what to extrapolate, depends on nothing but the times of the samples, and the series of a
-//! target are all taken at the same times. So that is found out once ([`Pace`]) and kept as long as the times that come are those
-//! that came before; what is left for each series is arithmetic on columns. The results are those of [`crate::function::rate`], bit for bit.
+//! Window bounds and extrapolation factors depend only on the sample timestamps, which all series of a scrape target
+//! share. They are computed once and cached in a [`WindowCache`] while consecutive series have the same timestamps,
+//! leaving only array arithmetic for each series. Results are bit-identical to those of [`crate::function::rate`].
 
 mod fold;
 
 pub(crate) use fold::Fold;
 
 use crate::{
-    function::extent::{Extent, Flavour},
+    function::extent::{Extent, RateKind},
     operator::column::Cells,
     plan::{Grid, Shift},
 };
 use model::{cpu::on_this, time::Timestamp};
 use std::ops::Range;
 
-/// The most sample times that are kept for comparison with the next series.
+/// Maximum number of timestamps cached for comparison with the next series.
 const KEPT_TIMES_MAX: usize = 1 << 16;
 
-/// Runs that are shorter on average cost more than a lookup for each window.
+/// If runs average fewer windows than this, a lookup per window is cheaper.
 const RUN_WINDOWS_MIN: usize = 16;
 
-/// The size of the cache of factors, each of which takes several divisions.
-const KNOWN_LAYOUTS: usize = 512;
+/// Size of the cache of extrapolation factors, each of which takes several divisions to compute.
+const CACHED_LAYOUTS: usize = 512;
 
-/// A series of floats, ascending by time.
+/// A series of floats in time order.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Series<'a> {
     pub(crate) times: &'a [Timestamp],
     pub(crate) values: &'a [f64],
 }
 
-/// What was looked at.
+/// Sample counts of a sweep, for statistics and limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Looked {
-    /// Samples in all windows together.
+pub(crate) struct SweepStats {
+    /// Sum of the sample counts of all windows.
     pub(crate) samples: u64,
-    /// Samples in any window.
+    /// Distinct samples that fall into at least one window.
     pub(crate) read: u64,
-    /// Most samples in one window.
+    /// Sample count of the largest window.
     pub(crate) most: usize,
 }
 
-/// What can be done for all windows at once.
+/// A function that can be computed for all windows in one pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sweep {
-    /// `rate` and its relatives.
-    Extrapolated(Flavour),
+    /// `rate`, `increase` or `delta`.
+    Extrapolated(RateKind),
     /// The last sample.
     Last,
     /// The first sample.
     First,
     /// The number of samples.
     Count,
-    /// 1 where there are samples.
+    /// 1 for each non-empty window.
     Present,
-    /// What is made of all samples.
+    /// An aggregate of all samples in the window.
     Folded(Fold),
 }
 
-/// What is asked for: a function, and where the windows are.
+/// The parameters of a sweep: the function and its windows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ask {
+pub(crate) struct SweepSpec {
     pub(crate) sweep: Sweep,
     /// Width of the windows.
     pub(crate) range_ms: i64,
-    /// The steps.
+    /// The evaluation steps.
     pub(crate) grid: Grid,
-    /// From a step to the end of its window.
+    /// Maps a step's time to the end of its window.
     pub(crate) shift: Shift,
 }
 
-impl Ask {
+impl SweepSpec {
     fn end(&self, step: usize) -> Timestamp {
         self.shift.apply(self.grid.at(step))
     }
 
-    /// With fewer samples a window has no result.
+    /// Returns the minimum number of samples that a window needs for a result.
     fn samples_min(&self) -> usize {
         match self.sweep {
             Sweep::Extrapolated(_) => 2,
@@ -87,56 +87,57 @@ impl Ask {
     }
 }
 
-/// Where the windows of a question lie among samples at certain times.
+/// The window bounds and extrapolation factors for one [`SweepSpec`] and one set of sample timestamps.
 #[derive(Debug, Default)]
-pub(crate) struct Pace {
-    ask: Option<Ask>,
+pub(crate) struct WindowCache {
+    spec: Option<SweepSpec>,
     times: Vec<Timestamp>,
-    /// For each step, the first sample of its window and the one after the last.
+    /// For each step, the start and exclusive end index of its window's samples.
     bounds: Vec<(usize, usize)>,
-    /// Windows with a result, ascending by step.
+    /// The windows that have a result, in step order.
     runs: Vec<Run>,
-    /// Replaces `runs` if they would be short: the steps with a result. Scrapes that are late at times move across the
-    /// edges of windows.
+    /// The steps with a result, used instead of `runs` if those would be short. That happens when scrape jitter moves
+    /// samples across window edges.
     scattered: Range<usize>,
-    /// [`Run::far`] of all `scattered` windows.
-    is_far: bool,
-    /// Factors that were computed for `ask`, by [`Layout::slot`].
+    /// Whether [`Run::short_lead`] holds for all `scattered` windows.
+    all_short_lead: bool,
+    /// Cached extrapolation factors for `spec`, indexed by [`Layout::slot`].
     known: Vec<(Layout, f64)>,
-    /// By what to multiply increases, one for each window with a result; empty when nothing is extrapolated.
+    /// The extrapolation factor of each window with a result; empty if the function does not extrapolate.
     factors: Vec<f64>,
-    looked: Looked,
+    stats: SweepStats,
 }
 
-/// Windows of consecutive steps, each of which begins and ends as many samples behind the one before.
+/// Windows of consecutive steps that have the same sample count and advance by a constant number of samples.
 #[derive(Debug, Clone, Copy)]
 struct Run {
     /// Step of the first window.
     step: usize,
     /// Number of windows.
     count: usize,
-    /// First sample of the first window, and the one behind its last.
+    /// Start and exclusive end index of the first window's samples.
     from: usize,
     to: usize,
-    /// Samples from one window to the next.
+    /// Number of samples from the start of one window to the start of the next.
     stride: usize,
-    /// Whether a counter with samples far enough above zero is extrapolated by `factors`. It is not where the way from the edge to the
-    /// first sample is longer than that between the samples: nothing is too far above zero then.
-    far: bool,
+    /// Whether the gap from the left edge to the first sample is at most the time between the first and last sample. If
+    /// so, a counter whose first value is at least its increase cannot be extrapolated below zero, and the cached
+    /// factor applies.
+    short_lead: bool,
 }
 
 impl Run {
-    /// Whether the window at the next step goes on with this run.
-    fn goes_on(&self, next: &Run) -> bool {
+    /// Returns whether the window `next` extends this run.
+    fn is_continued_by(&self, next: &Run) -> bool {
         let last = self.from + (self.count - 1) * self.stride;
         let moved = next.from - last;
         let fits = self.count == 1 || moved == self.stride;
         fits && next.step == self.step + self.count
             && next.to - next.from == self.to - self.from
-            && next.far == self.far
+            && next.short_lead == self.short_lead
     }
 
-    /// The windows: step, first sample, and the one behind the last.
+    /// Iterates over the windows as `(step, start index, exclusive end index)`.
     fn windows(&self) -> impl Iterator<Item = (usize, usize, usize)> + use<> {
         let Self {
             step, from, to, stride, ..
@@ -146,14 +147,14 @@ impl Run {
     }
 }
 
-impl Pace {
-    /// The results for a series, and what was looked at.
-    pub(crate) fn sweep(&mut self, series: Series<'_>, ask: Ask) -> (Cells, Looked) {
-        if self.ask != Some(ask) || self.times != series.times {
-            self.begin(series.times, ask);
+impl WindowCache {
+    /// Returns the results for a series and its sample counts.
+    pub(crate) fn sweep(&mut self, series: Series<'_>, spec: SweepSpec) -> (Cells, SweepStats) {
+        if self.spec != Some(spec) || self.times != series.times {
+            self.rebuild(series.times, spec);
         }
         if !self.scattered.is_empty() {
-            return (self.gather(series, ask), self.looked);
+            return (self.gather(series, spec), self.stats);
         }
         let Series { values, .. } = series;
         let windows = match (self.runs.first(), self.runs.last()) {
@@ -161,10 +162,10 @@ impl Pace {
             _ => 0,
         };
         let mut cells = Cells::with_capacity(windows);
-        match ask.sweep {
-            Sweep::Extrapolated(flavour) => on_this(
+        match spec.sweep {
+            Sweep::Extrapolated(rate_kind) => on_this(
                 #[inline(always)]
-                || self.extrapolate(series, flavour, ask, &mut cells),
+                || self.extrapolate(series, rate_kind, spec, &mut cells),
             ),
             Sweep::Last => self.pick(|run| run.to - 1, values, &mut cells),
             Sweep::First => self.pick(|run| run.from, values, &mut cells),
@@ -175,40 +176,40 @@ impl Pace {
                 .iter()
                 .for_each(|run| fold::fold(*run, values, fold, &mut cells)),
         }
-        (cells, self.looked)
+        (cells, self.stats)
     }
 
-    /// Finds the windows among samples at `times`.
-    fn begin(&mut self, times: &[Timestamp], ask: Ask) {
-        if self.ask != Some(ask) {
+    /// Recomputes the windows for samples at `times`.
+    fn rebuild(&mut self, times: &[Timestamp], spec: SweepSpec) {
+        if self.spec != Some(spec) {
             self.known.clear();
         }
-        // Finding the windows of a very long series again costs less than copying and comparing its times.
-        self.ask = (times.len() <= KEPT_TIMES_MAX).then_some(ask);
+        // For a very long series, recomputing the windows is cheaper than copying and comparing its timestamps.
+        self.spec = (times.len() <= KEPT_TIMES_MAX).then_some(spec);
         self.times.clear();
-        self.times.extend_from_slice(self.ask.map_or(&[], |_| times));
+        self.times.extend_from_slice(self.spec.map_or(&[], |_| times));
         self.runs.clear();
         self.factors.clear();
         self.scattered = 0..0;
-        let breaks = self.find_bounds(times, ask);
-        if breaks > 4 && breaks * RUN_WINDOWS_MIN > ask.grid.count && self.scatter(times, ask) {
+        let breaks = self.find_bounds(times, spec);
+        if breaks > 4 && breaks * RUN_WINDOWS_MIN > spec.grid.count && self.scatter(times, spec) {
             return;
         }
         let mut known: Option<(Layout, f64)> = None;
-        for step in 0..ask.grid.count {
-            let ((from, to), end) = (self.bounds[step], ask.end(step));
-            let (start, count) = (end.saturating_sub(ask.range_ms), to - from);
-            if count < ask.samples_min() {
+        for step in 0..spec.grid.count {
+            let ((from, to), end) = (self.bounds[step], spec.end(step));
+            let (start, count) = (end.saturating_sub(spec.range_ms), to - from);
+            if count < spec.samples_min() {
                 continue;
             }
-            let mut far = true;
-            if let Sweep::Extrapolated(flavour) = ask.sweep {
+            let mut short_lead = true;
+            if let Sweep::Extrapolated(rate_kind) = spec.sweep {
                 let layout = Layout::new(&times[from..to], start, end);
-                far = layout.before <= layout.between;
-                // As long as samples and steps are evenly spaced, one factor serves window after window.
+                short_lead = layout.before <= layout.between;
+                // While samples and steps are evenly spaced, consecutive windows share one factor.
                 let factor = match known {
                     Some((same, factor)) if same == layout => factor,
-                    _ => extent(&times[from..to], None).factor((start, end), ask.range_ms as f64 / 1000.0, flavour),
+                    _ => extent(&times[from..to], None).factor((start, end), spec.range_ms as f64 / 1000.0, rate_kind),
                 };
                 known = Some((layout, factor));
                 self.factors.push(factor);
@@ -219,57 +220,59 @@ impl Pace {
                 from,
                 to,
                 stride: 0,
-                far,
+                short_lead,
             });
         }
     }
 
-    /// Fills `bounds` and `looked`. Returns how many windows moved by another distance than the one before.
-    fn find_bounds(&mut self, times: &[Timestamp], ask: Ask) -> usize {
+    /// Fills `bounds` and `stats`. Returns how many windows advanced by a different number of samples than their
+    /// predecessor.
+    fn find_bounds(&mut self, times: &[Timestamp], spec: SweepSpec) -> usize {
         let (mut from, mut to, mut moved, mut breaks) = (0, 0, (0, 0), 0);
-        let mut looked = Looked::default();
+        let mut stats = SweepStats::default();
         self.bounds.clear();
-        self.bounds.extend((0..ask.grid.count).map(|step| {
-            let (end, seen) = (ask.end(step), to);
+        self.bounds.extend((0..spec.grid.count).map(|step| {
+            let (end, seen) = (spec.end(step), to);
             // Windows move forward only.
             let added = count_until(&times[to..], end, moved.1);
-            let left = count_until(&times[from..], end.saturating_sub(ask.range_ms).min(end), added);
+            let left = count_until(&times[from..], end.saturating_sub(spec.range_ms).min(end), added);
             breaks += usize::from((left != moved.0) | (added != moved.1));
             (from, to, moved) = (from + left, to + added, (left, added));
-            looked.read += (to - seen.max(from)) as u64;
-            looked.samples += (to - from) as u64;
-            looked.most = looked.most.max(to - from);
+            stats.read += (to - seen.max(from)) as u64;
+            stats.samples += (to - from) as u64;
+            stats.most = stats.most.max(to - from);
             (from, to)
         }));
-        self.looked = looked;
+        self.stats = stats;
         breaks
     }
 
-    /// Prepares [`Self::gather`], if it supports the function and no window between two results is without one.
-    fn scatter(&mut self, times: &[Timestamp], ask: Ask) -> bool {
-        let has_result = |(from, to): &(usize, usize)| to - from >= ask.samples_min();
+    /// Prepares [`Self::gather`]. Returns `false` if it does not support the function, or if the steps with a result
+    /// are not contiguous.
+    fn scatter(&mut self, times: &[Timestamp], spec: SweepSpec) -> bool {
+        let has_result = |(from, to): &(usize, usize)| to - from >= spec.samples_min();
         let first = self.bounds.iter().position(has_result).unwrap_or(0);
         let steps = first..self.bounds.iter().rposition(has_result).map_or(0, |last| last + 1);
         if !self.bounds[steps.clone()].iter().all(has_result) {
             return false;
         }
-        self.is_far = true;
-        match ask.sweep {
+        self.all_short_lead = true;
+        match spec.sweep {
             Sweep::Last | Sweep::First => {}
             Sweep::Count | Sweep::Present | Sweep::Folded(_) => return false,
-            Sweep::Extrapolated(flavour) => {
-                self.known.resize(KNOWN_LAYOUTS, (Layout::default(), 0.0));
+            Sweep::Extrapolated(rate_kind) => {
+                self.known.resize(CACHED_LAYOUTS, (Layout::default(), 0.0));
                 for step in steps.clone() {
-                    let ((from, to), end) = (self.bounds[step], ask.end(step));
-                    let (times, start) = (&times[from..to], end.saturating_sub(ask.range_ms));
+                    let ((from, to), end) = (self.bounds[step], spec.end(step));
+                    let (times, start) = (&times[from..to], end.saturating_sub(spec.range_ms));
                     let layout = Layout::new(times, start, end);
                     let known = &mut self.known[layout.slot()];
                     if known.0 != layout {
-                        let factor = extent(times, None).factor((start, end), ask.range_ms as f64 / 1000.0, flavour);
+                        let factor = extent(times, None).factor((start, end), spec.range_ms as f64 / 1000.0, rate_kind);
                         *known = (layout, factor);
                     }
                     self.factors.push(known.1);
-                    self.is_far &= layout.before <= layout.between;
+                    self.all_short_lead &= layout.before <= layout.between;
                 }
             }
         }
@@ -277,24 +280,24 @@ impl Pace {
         true
     }
 
-    /// The results of the `scattered` steps.
-    fn gather(&self, series: Series<'_>, ask: Ask) -> Cells {
+    /// Computes the results of the `scattered` steps.
+    fn gather(&self, series: Series<'_>, spec: SweepSpec) -> Cells {
         let (values, first_step) = (series.values, self.scattered.start);
         let bounds = &self.bounds[self.scattered.clone()];
         let mut cells = Cells::with_capacity(bounds.len());
-        let Sweep::Extrapolated(flavour) = ask.sweep else {
-            let pick = |&(from, to): &(usize, usize)| values[if ask.sweep == Sweep::First { from } else { to - 1 }];
+        let Sweep::Extrapolated(rate_kind) = spec.sweep else {
+            let pick = |&(from, to): &(usize, usize)| values[if spec.sweep == Sweep::First { from } else { to - 1 }];
             cells.extend_floats(first_step, bounds.iter().map(pick));
             return cells;
         };
-        let resets = match flavour.counter {
+        let resets = match rate_kind.counter {
             true => on_this(
                 #[inline(always)]
                 || resets(values),
             ),
             false => Vec::new(),
         };
-        if !flavour.counter || self.is_far && resets.is_empty() {
+        if !rate_kind.counter || self.all_short_lead && resets.is_empty() {
             let mut is_above_zero = true;
             let result = |(&(from, to), factor): (&(usize, usize), &f64)| {
                 let increase = values[to - 1] - values[from];
@@ -302,21 +305,21 @@ impl Pace {
                 increase * factor
             };
             cells.extend_floats(first_step, bounds.iter().zip(&self.factors).map(result));
-            if !flavour.counter || is_above_zero {
+            if !rate_kind.counter || is_above_zero {
                 return cells;
             }
             cells.clear();
         }
         let windows = (first_step..).zip(bounds).map(|(step, &(from, to))| (step, from, to));
-        let windows = (windows, self.is_far);
-        Self::extrapolate_each(windows, series, &self.factors, &resets, flavour, ask, &mut cells);
+        let windows = (windows, self.all_short_lead);
+        Self::extrapolate_each(windows, series, &self.factors, &resets, rate_kind, spec, &mut cells);
         cells
     }
 
-    /// Adds a window, to the last run if it goes on with it.
+    /// Appends a window, extending the last run if possible.
     fn add(&mut self, next: Run) {
         match self.runs.last_mut() {
-            Some(run) if run.goes_on(&next) => {
+            Some(run) if run.is_continued_by(&next) => {
                 if run.count == 1 {
                     run.stride = next.from - run.from;
                 }
@@ -326,7 +329,7 @@ impl Pace {
         }
     }
 
-    /// One sample of each window; `first` says which of the first one.
+    /// Takes one sample from each window. `first` returns its index for the first window of a run.
     fn pick(&self, first: impl Fn(&Run) -> usize, values: &[f64], cells: &mut Cells) {
         for run in &self.runs {
             let values = &values[first(run)..];
@@ -338,65 +341,73 @@ impl Pace {
         }
     }
 
-    /// The same for all windows of a run.
+    /// Emits the same value for all windows of each run.
     fn fill(&self, value: impl Fn(&Run) -> f64, cells: &mut Cells) {
         for run in &self.runs {
             cells.extend_floats(run.step, std::iter::repeat_n(value(run), run.count));
         }
     }
 
-    /// The increases between first and last samples, times the factors.
+    /// Computes each window's increase from first to last sample, multiplied by its extrapolation factor.
     #[inline(always)]
-    fn extrapolate(&self, series: Series<'_>, flavour: Flavour, ask: Ask, cells: &mut Cells) {
+    fn extrapolate(&self, series: Series<'_>, rate_kind: RateKind, spec: SweepSpec, cells: &mut Cells) {
         let values = series.values;
-        let resets = if flavour.counter { resets(values) } else { Vec::new() };
+        let resets = if rate_kind.counter { resets(values) } else { Vec::new() };
         let mut factors = self.factors.as_slice();
         for run in &self.runs {
             let (mine, rest) = factors.split_at(run.count);
             factors = rest;
-            let plain = !flavour.counter || run.far && resets.is_empty();
-            if !plain || !extrapolate_run(run, values, mine, flavour, cells) {
-                Self::extrapolate_each((run.windows(), run.far), series, mine, &resets, flavour, ask, cells);
+            let plain = !rate_kind.counter || run.short_lead && resets.is_empty();
+            if !plain || !extrapolate_run(run, values, mine, rate_kind, cells) {
+                Self::extrapolate_each(
+                    (run.windows(), run.short_lead),
+                    series,
+                    mine,
+                    &resets,
+                    rate_kind,
+                    spec,
+                    cells,
+                );
             }
         }
     }
 
-    /// The same window by window, for counters that were reset or are near zero.
+    /// Like [`Self::extrapolate`], but window by window, for counters that were reset or are close to zero.
     fn extrapolate_each(
-        (windows, is_far): (impl Iterator<Item = (usize, usize, usize)>, bool),
+        (windows, all_short_lead): (impl Iterator<Item = (usize, usize, usize)>, bool),
         Series { times, values }: Series<'_>,
         factors: &[f64],
         resets: &[usize],
-        flavour: Flavour,
-        ask: Ask,
+        rate_kind: RateKind,
+        spec: SweepSpec,
         cells: &mut Cells,
     ) {
         let mut resets = resets;
         for ((step, from, to), &factor) in windows.zip(factors) {
             let (first, last) = (values[from], values[to - 1]);
-            let behind = resets.iter().take_while(|&&index| index <= from).count();
-            resets = &resets[behind..];
-            let lost = resets.iter().take_while(|&&index| index < to);
-            let increase = lost.fold(last - first, |increase, &index| increase + values[index - 1]);
-            // A counter that is far above zero is not drawn down to it.
-            if !flavour.counter || is_far && first >= increase {
+            let passed = resets.iter().take_while(|&&index| index <= from).count();
+            resets = &resets[passed..];
+            let in_window = resets.iter().take_while(|&&index| index < to);
+            let increase = in_window.fold(last - first, |increase, &index| increase + values[index - 1]);
+            // The counter is too far above zero for extrapolation to reach it, so the cached factor applies.
+            if !rate_kind.counter || all_short_lead && first >= increase {
                 cells.push_float(step, increase * factor);
                 continue;
             }
-            let end = ask.end(step);
-            let edges = (end.saturating_sub(ask.range_ms), end);
+            let end = spec.end(step);
+            let edges = (end.saturating_sub(spec.range_ms), end);
             let from_zero = (first >= 0.0).then_some((first, increase));
             let extent = extent(&times[from..to], from_zero);
-            let factor = extent.factor(edges, ask.range_ms as f64 / 1000.0, flavour);
+            let factor = extent.factor(edges, spec.range_ms as f64 / 1000.0, rate_kind);
             cells.push_float(step, increase * factor);
         }
     }
 }
 
-/// How many of `times` are at most `bound`. With evenly spaced samples that is `guess`, and no scan is needed.
+/// Returns how many of `times` are at most `bound`. With evenly spaced samples that is `guess`, and no scan is needed.
 #[inline(always)]
 fn count_until(times: &[Timestamp], bound: Timestamp, guess: usize) -> usize {
-    // Without a branch on the count, which is unpredictable if samples lie near the edges.
+    // Avoid branching on the count, which is unpredictable when samples lie near the window edges.
     if let Some(&[a, b, c, _]) = times.first_chunk().filter(|[_, _, _, d]| *d > bound) {
         return usize::from(a <= bound) + usize::from(b <= bound) + usize::from(c <= bound);
     }
@@ -406,15 +417,16 @@ fn count_until(times: &[Timestamp], bound: Timestamp, guess: usize) -> usize {
     }
 }
 
-/// The results of a run for a series without resets; `false`, and nothing done, when it is a counter that comes near zero.
+/// Computes the results of a run for a series without resets. Returns `false` and appends nothing for a counter that
+/// comes close to zero.
 #[inline(always)]
-fn extrapolate_run(run: &Run, values: &[f64], factors: &[f64], flavour: Flavour, cells: &mut Cells) -> bool {
+fn extrapolate_run(run: &Run, values: &[f64], factors: &[f64], rate_kind: RateKind, cells: &mut Cells) -> bool {
     let (firsts, lasts) = (&values[run.from..], &values[run.to - 1..]);
     if run.stride == 1 {
         let ends = || firsts[..run.count].iter().zip(&lasts[..run.count]);
-        // Without a way out of the loop, many are compared at once.
-        let far = ends().fold(true, |far, (first, last)| far & (*first >= last - first));
-        if flavour.counter && !far {
+        // The fold does not short-circuit, so it vectorises.
+        let above_zero = ends().fold(true, |all, (first, last)| all & (*first >= last - first));
+        if rate_kind.counter && !above_zero {
             return false;
         }
         cells.extend_floats(
@@ -426,7 +438,7 @@ fn extrapolate_run(run: &Run, values: &[f64], factors: &[f64], flavour: Flavour,
         return true;
     }
     let ends = || (0..run.count).map(|index| (firsts[index * run.stride], lasts[index * run.stride]));
-    if flavour.counter && !ends().all(|(first, last)| first >= last - first) {
+    if rate_kind.counter && !ends().all(|(first, last)| first >= last - first) {
         return false;
     }
     cells.extend_floats(
@@ -438,7 +450,7 @@ fn extrapolate_run(run: &Run, values: &[f64], factors: &[f64], flavour: Flavour,
     true
 }
 
-/// How samples lie in a window.
+/// The position of the samples within a window, which determines the extrapolation factor.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Layout {
     before: i64,
@@ -450,7 +462,7 @@ struct Layout {
 impl Layout {
     fn slot(&self) -> usize {
         let mixed = ((self.before as u64) << 32 ^ self.after as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        (mixed >> (64 - KNOWN_LAYOUTS.ilog2())) as usize
+        (mixed >> (64 - CACHED_LAYOUTS.ilog2())) as usize
     }
 
     fn new(times: &[Timestamp], start: Timestamp, end: Timestamp) -> Self {
@@ -474,7 +486,7 @@ fn extent(times: &[Timestamp], from_zero: Option<(f64, f64)>) -> Extent {
     }
 }
 
-/// Indexes of the values that are less than the one before.
+/// Returns the indexes of the values that are less than their predecessor.
 #[inline(always)]
 fn resets(values: &[f64]) -> Vec<usize> {
     /// Values per vectorised test. Only a block with a reset is searched.
@@ -510,7 +522,7 @@ mod tests {
 
     type Kernel = fn(&Window<'_>, &mut Notes<'_>) -> Option<Point>;
 
-    /// What a function makes of each window for itself.
+    /// Reference implementation: applies `function` to each window separately.
     fn of_windows(buffer: &SampleBuffer, ends: &[i64], range_ms: i64, function: Kernel) -> Vec<(usize, f64)> {
         let mut results = Vec::new();
         for (step, &end) in ends.iter().enumerate() {
@@ -529,7 +541,7 @@ mod tests {
                 end,
                 range_ms,
                 params: [0.0; 2],
-                trust_starts: false,
+                use_start_timestamps: false,
             };
             let mut all = Annotations::default();
             let mut notes = Notes {
@@ -544,8 +556,8 @@ mod tests {
         results
     }
 
-    fn one_by_one(buffer: &SampleBuffer, ends: &[i64], range_ms: i64, flavour: Flavour) -> Vec<(usize, u64)> {
-        let function = match flavour {
+    fn one_by_one(buffer: &SampleBuffer, ends: &[i64], range_ms: i64, rate_kind: RateKind) -> Vec<(usize, u64)> {
+        let function = match rate_kind {
             RATE => rate::rate,
             INCREASE => rate::increase,
             _ => rate::delta,
@@ -559,7 +571,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_at_once_is_the_same_as_one_by_one(
+        fn sweep_equals_window_by_window_evaluation(
             gaps in prop::collection::vec(prop_oneof![Just(15_000i64), 14_998i64..15_003, 1i64..60_000], 0..60),
             steps in prop::collection::vec(-5i64..50, 60),
             begin in 0.0f64..1e4,
@@ -567,7 +579,7 @@ mod tests {
         ) {
             // Half of the series have no resets.
             let steps: Vec<i64> = steps.iter().map(|step| if gaps.len() % 2 == 0 { step.abs() } else { *step }).collect();
-            let mut pace = Pace::default();
+            let mut window_cache = WindowCache::default();
             let mut buffer = SampleBuffer::default();
             let (mut at, mut value) = (1_000_000, begin);
             for (gap, step) in gaps.iter().zip(&steps) {
@@ -577,16 +589,16 @@ mod tests {
             }
             let ends: Vec<i64> = (0..100).map(|step| 1_000_000 + step * step_ms).collect();
             let grid = Grid { start: ends[0], step_ms, count: ends.len() };
-            let ask = |sweep| Ask { sweep, range_ms, grid, shift: Shift::default() };
+            let spec = |sweep| SweepSpec { sweep, range_ms, grid, shift: Shift::default() };
             let series = Series { times: &buffer.timestamps, values: &buffer.values };
-            for flavour in [RATE, INCREASE, DELTA] {
-                let (cells, _) = pace.sweep(series, ask(Sweep::Extrapolated(flavour)));
+            for rate_kind in [RATE, INCREASE, DELTA] {
+                let (cells, _) = window_cache.sweep(series, spec(Sweep::Extrapolated(rate_kind)));
                 let results: Vec<_> = cells.floats().map(|(step, value)| (step, value.to_bits())).collect();
-                prop_assert_eq!(&results, &one_by_one(&buffer, &ends, range_ms, flavour));
+                prop_assert_eq!(&results, &one_by_one(&buffer, &ends, range_ms, rate_kind));
             }
             let inside = |end: i64| buffer.timestamps.iter().zip(&buffer.values).filter(move |(at, _)| **at > end - range_ms && **at <= end);
             for sweep in [Sweep::Last, Sweep::First, Sweep::Count, Sweep::Present] {
-                let (cells, looked) = pace.sweep(series, ask(sweep));
+                let (cells, stats) = window_cache.sweep(series, spec(sweep));
                 let expected = ends.iter().enumerate().filter_map(|(step, &end)| {
                     let (first, last) = (inside(end).next()?, inside(end).next_back()?);
                     Some((step, match sweep {
@@ -598,20 +610,20 @@ mod tests {
                 });
                 prop_assert_eq!(cells.floats().collect::<Vec<_>>(), expected.collect::<Vec<_>>());
                 let counts = || ends.iter().map(|&end| inside(end).count());
-                prop_assert_eq!(looked.samples, counts().sum::<usize>() as u64);
-                prop_assert_eq!(looked.most, counts().max().unwrap_or(0));
+                prop_assert_eq!(stats.samples, counts().sum::<usize>() as u64);
+                prop_assert_eq!(stats.most, counts().max().unwrap_or(0));
                 let read = buffer.timestamps.iter().filter(|at| ends.iter().any(|end| **at > end - range_ms && **at <= *end));
-                prop_assert_eq!(looked.read, read.count() as u64);
+                prop_assert_eq!(stats.read, read.count() as u64);
             }
-            // Some are infinite, or none.
-            let odd = [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, f64::MAX, -0.0, 0.1, f64::MIN, 1e300];
-            let values = steps.iter().zip(&buffer.values).map(|(step, value)| if *step < 0 { odd[value.to_bits() as usize % 8] } else { *value });
+            // Replace some values with infinities, NaN and extremes.
+            let special = [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, f64::MAX, -0.0, 0.1, f64::MIN, 1e300];
+            let values = steps.iter().zip(&buffer.values).map(|(step, value)| if *step < 0 { special[value.to_bits() as usize % 8] } else { *value });
             let values: Vec<f64> = values.chain(buffer.values.iter().skip(steps.len()).copied()).collect();
-            let odd = SampleBuffer { values: values.clone(), ..buffer.clone() };
+            let special = SampleBuffer { values: values.clone(), ..buffer.clone() };
             for (fold, function) in [(Fold::Sum, over_time::sum as Kernel), (Fold::Mean, over_time::average), (Fold::Greatest, over_time::max), (Fold::Least, over_time::min)] {
-                for (buffer, values) in [(&buffer, &buffer.values), (&odd, &values)] {
+                for (buffer, values) in [(&buffer, &buffer.values), (&special, &values)] {
                     let series = Series { times: &buffer.timestamps, values };
-                    let (cells, _) = pace.sweep(series, ask(Sweep::Folded(fold)));
+                    let (cells, _) = window_cache.sweep(series, spec(Sweep::Folded(fold)));
                     let plain = |(step, value): (usize, f64)| (step, if value.is_nan() { f64::NAN.to_bits() } else { value.to_bits() });
                     let results: Vec<_> = cells.floats().map(plain).collect();
                     let expected = of_windows(buffer, &ends, range_ms, function);

@@ -13,10 +13,10 @@ use model::{
     time::TimeRange,
 };
 
-/// Samples to evaluate between two checks for cancellation.
+/// Number of samples to evaluate between cancellation checks.
 const UNCHECKED_SAMPLES_MAX: usize = 1 << 16;
 
-/// The samples that a step can see.
+/// The time range of samples that a step reads, relative to the step.
 pub(super) struct Reach<'a> {
     /// Applied to the step's time, in order.
     pub(super) shifts: &'a [Shift],
@@ -27,7 +27,7 @@ pub(super) struct Reach<'a> {
     pub(super) usage: WindowUse,
 }
 
-/// How a range function uses its window.
+/// Returns how a range function uses its window.
 pub(super) fn usage_of(function: Function) -> WindowUse {
     match function {
         Function::Rate | Function::Increase | Function::Resets => WindowUse::Counter,

@@ -1,11 +1,11 @@
-//! Binary operators: what may stand between the operator and its right operand.
+//! Parsing of binary operators and their modifiers.
 
 use super::{Node, Parsed, Parser};
 use crate::ast::{Binary, BinaryOp, Cardinality, Expr, Matching};
 use crate::lex::{Keyword, Kind};
 
 impl Parser<'_> {
-    /// The operator that comes next, its modifiers and its right operand.
+    /// Parses the next operator, its modifiers and its right operand.
     pub(super) fn binary(&mut self, left: Node, op: BinaryOp) -> Parsed<Node> {
         let op_span = self.advance().span;
         let return_bool = self.accept(Kind::Keyword(Keyword::Bool)).is_some();
@@ -35,7 +35,7 @@ impl Parser<'_> {
         })
     }
 
-    /// `on (…)` or `ignoring (…)`, and then perhaps `group_left` or `group_right`.
+    /// Parses an optional `on (…)` or `ignoring (…)`, followed by an optional `group_left` or `group_right`.
     fn matching(&mut self) -> Parsed<Matching> {
         let mut matching = Matching::default();
         matching.on = match self.kind() {
@@ -57,9 +57,9 @@ impl Parser<'_> {
         Ok(matching)
     }
 
-    /// `fill(v)`, or `fill_left(v)` and `fill_right(v)` in any order, each at most once.
+    /// Parses `fill(v)`, or `fill_left(v)` and `fill_right(v)` in any order, each at most once.
     fn fill(&mut self, matching: &mut Matching) -> Parsed<()> {
-        // A metric may have these names too, but no parenthesis follows it.
+        // These keywords are also valid metric names, but a metric is never followed by a parenthesis.
         while self.peek(1).kind == Kind::LeftParen {
             let (left, right) = match self.kind() {
                 Kind::Keyword(Keyword::Fill) => (true, true),

@@ -1,13 +1,13 @@
-//! The type checker: what the grammar allows but the language does not.
+//! The type checker, which rejects queries that are grammatical but invalid.
 //!
-//! It also settles how binary operators match, which depends on the types of both sides.
+//! It also finalises the vector matching of binary operators, which depends on the types of both operands.
 
 use super::{ParseError, error_at};
 use crate::ast::{Aggregate, Binary, Call, Cardinality, Expr, Function, Span, ValueType, VectorSelector};
 use crate::format::quote;
 use model::label::METRIC_NAME;
 
-/// Checks a whole query.
+/// Type-checks a whole query.
 pub(super) fn check(expr: &mut Expr, text: &str) -> Result<(), ParseError> {
     Checker { text }.expr(expr).map(|_| ())
 }
@@ -83,7 +83,7 @@ impl Checker<'_> {
             self.info_selector(node.span, selector, &context)?;
         }
         for (index, arg) in node.args.iter_mut().enumerate() {
-            // The label selector of info() may match everything, so it is not checked as others are.
+            // Skip the usual selector checks: the label selector of `info()` may match everything.
             if node.function == Function::Info && index == 1 {
                 continue;
             }
@@ -121,7 +121,7 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// The second argument of info() is made of label matchers alone.
+    /// Checks that the second argument of `info()` consists only of label matchers.
     fn info_selector(&self, call: Span, arg: &Expr, context: &str) -> Checked<()> {
         let found = arg.value_type();
         if found != ValueType::Vector {
@@ -199,7 +199,8 @@ impl Checker<'_> {
 
     fn selector(&self, node: &VectorSelector) -> Checked<()> {
         if let Some(name) = &node.name {
-            // The last matcher repeats the name that stands before the braces. Inside of them there may be any number for the name.
+            // A name before the braces is repeated as the last matcher, so a second name matcher means that it was set
+            // twice. Without such a name, any number of name matchers is allowed.
             let mut names = node.matchers.iter().filter(|matcher| &*matcher.name == METRIC_NAME);
             return match names.next().filter(|_| names.next().is_some()) {
                 Some(inside) => self.twice(node.span, name, &inside.value),

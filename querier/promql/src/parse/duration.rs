@@ -1,34 +1,35 @@
-//! Durations of ranges, offsets and subquery steps: literals, and arithmetic over them.
+//! Parsing of the durations of ranges, offsets and subquery steps: literals and arithmetic on them.
 
 use super::{Parsed, Parser};
 use crate::ast::{BinaryOp, DurationExpr, DurationKind, DurationOp, Number, SECONDS_MAX, Span};
 use crate::lex::{Keyword, Kind};
 
-/// Operators that one duration may hold. Its tree is at most as high.
+/// Maximum number of operators in one duration, which also bounds the height of its tree.
 const OPERATORS_MAX: usize = 128;
 
-/// Binding power of `^`, and of a sign, which binds like `*`.
+/// Precedence of `^`, the only operator that binds more tightly than a unary sign.
 const POWER: u8 = BinaryOp::Pow.precedence();
 
-/// What went wrong: an error of its own, or a token that the construct around the duration complains about.
-pub(super) enum DurationFault {
+/// A failure to parse a duration: either a complete error, or an unexpected token that the enclosing construct reports.
+pub(super) enum DurationFailure {
     Unexpected,
     Error(super::ParseError),
 }
 
-impl From<super::ParseError> for DurationFault {
+impl From<super::ParseError> for DurationFailure {
     fn from(error: super::ParseError) -> Self {
-        DurationFault::Error(error)
+        DurationFailure::Error(error)
     }
 }
 
-type Duration = Result<DurationExpr, DurationFault>;
+type Duration = Result<DurationExpr, DurationFailure>;
 
 impl Parser<'_> {
-    /// A range or step, which must be positive. `construct` and `expected` word the error when there is no duration.
+    /// Parses a range or step, which must be positive. `construct` and `expected` go into the error for an unexpected
+    /// token.
     pub(super) fn positive_duration(&mut self, construct: &str, expected: &str) -> Parsed<DurationExpr> {
         let parsed = self.duration(0, &mut 0);
-        let duration = self.settle(parsed, construct, expected)?;
+        let duration = self.finish_duration(parsed, construct, expected)?;
         if let DurationKind::Number(number) = &duration.kind
             && (number.value <= 0.0 || number.value.is_nan())
         {
@@ -38,21 +39,21 @@ impl Parser<'_> {
         Ok(duration)
     }
 
-    /// An offset: one term, so that `x offset 1m + 2` adds to `x`. As in Prometheus, one that begins with a parenthesis
-    /// extends over the operators that follow: `x offset (1m) * 2` is two minutes back.
+    /// Parses an offset. It is a single term, so `x offset 1m + 2` adds 2 to `x`. As in Prometheus, an offset that
+    /// starts with a parenthesis includes the operators that follow: `x offset (1m) * 2` is two minutes back.
     pub(super) fn offset_duration(&mut self) -> Parsed<DurationExpr> {
         let parsed = self.offset_term();
-        let duration = self.settle(parsed, "offset", "number, duration, step(), or range()")?;
+        let duration = self.finish_duration(parsed, "offset", "number, duration, step(), or range()")?;
         self.check_duration(&duration)?;
         Ok(duration)
     }
 
-    fn settle(&self, parsed: Duration, construct: &str, expected: &str) -> Parsed<DurationExpr> {
-        let mut duration = parsed.map_err(|fault| match fault {
-            DurationFault::Unexpected => self.unexpected(construct, expected),
-            DurationFault::Error(error) => error,
+    fn finish_duration(&self, parsed: Duration, construct: &str, expected: &str) -> Parsed<DurationExpr> {
+        let mut duration = parsed.map_err(|failure| match failure {
+            DurationFailure::Unexpected => self.unexpected(construct, expected),
+            DurationFailure::Error(error) => error,
         })?;
-        // Parentheses around all of a literal say nothing.
+        // Parentheses around a whole literal are redundant.
         if matches!(duration.kind, DurationKind::Number(_)) {
             duration.parens = false;
         }
@@ -153,10 +154,10 @@ impl Parser<'_> {
                 match name.as_str() {
                     "min_of" => self.duration_pair(DurationKind::MinOf, operators),
                     "max_of" => self.duration_pair(DurationKind::MaxOf, operators),
-                    _ => Err(DurationFault::Unexpected),
+                    _ => Err(DurationFailure::Unexpected),
                 }
             }
-            _ => Err(DurationFault::Unexpected),
+            _ => Err(DurationFailure::Unexpected),
         }
     }
 
@@ -214,12 +215,12 @@ impl Parser<'_> {
         })
     }
 
-    fn duration_token(&mut self, kind: Kind) -> Result<(), DurationFault> {
-        self.accept(kind).map(|_| ()).ok_or(DurationFault::Unexpected)
+    fn duration_token(&mut self, kind: Kind) -> Result<(), DurationFailure> {
+        self.accept(kind).map(|_| ()).ok_or(DurationFailure::Unexpected)
     }
 }
 
-/// A sign folds into a literal.
+/// Applies a unary sign, folding it into the operand if that is a literal.
 fn signed(negative: bool, operand: DurationExpr, sign: Span) -> DurationExpr {
     let span = sign.to(operand.span);
     match operand.kind {

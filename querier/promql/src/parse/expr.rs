@@ -1,15 +1,15 @@
-//! Expressions: operators by precedence, and what stands between them.
+//! Parsing of expressions: operators by precedence, and their operands.
 
 use super::{Node, Parsed, Parser};
 use crate::ast::{Aggregate, AggregateOp, BinaryOp, Call, Expr, Function, Number, Paren, Span, StringLiteral, Unary};
 use crate::format::quote;
 use crate::lex::{Keyword, Kind, Token, parse_duration, parse_number};
 
-/// A sign binds like `*`, so its operand may only hold what binds tighter.
+/// A unary sign has the precedence of `*`, so its operand may contain only operators that bind more tightly.
 const UNARY_OPERAND: u8 = BinaryOp::Mul.precedence() + 1;
 
 impl Parser<'_> {
-    /// An expression whose operators all bind at least as tightly as `minimum`.
+    /// Parses an expression whose operators all have at least the precedence `minimum`.
     pub(super) fn expr(&mut self, minimum: u8) -> Parsed<Node> {
         self.nested(|parser| {
             let mut left = parser.unary()?;
@@ -77,7 +77,7 @@ impl Parser<'_> {
         Ok(node)
     }
 
-    /// Whether the next token can begin an expression.
+    /// Returns whether the next token can start an expression.
     pub(super) fn at_expr(&self) -> bool {
         matches!(
             self.kind(),
@@ -89,7 +89,7 @@ impl Parser<'_> {
         self.peek(1).kind == Kind::LeftParen
     }
 
-    /// A number or duration; a duration counts in seconds.
+    /// Parses a number or a duration; a duration's value is in seconds.
     pub(super) fn number(&mut self) -> Parsed<Number> {
         let token = self.advance();
         let text = self.text_of(token.span);
@@ -144,7 +144,7 @@ impl Parser<'_> {
         let text = self.text_of(name.span);
         let (args, height) = self.args()?;
         let span = self.span_from(name.span.start);
-        // The four words that are keywords as well are so in any case.
+        // `start`, `end`, `step` and `range` are also keywords, and therefore case-insensitive.
         let known = match name.kind {
             Kind::Keyword(_) => Function::from_name(&text.to_ascii_lowercase()),
             _ => Function::from_name(text),
@@ -162,7 +162,7 @@ impl Parser<'_> {
         })
     }
 
-    /// Arguments in parentheses, and the height of the highest.
+    /// Parses a parenthesised argument list. Also returns the height of the tallest argument.
     fn args(&mut self) -> Parsed<(Vec<Expr>, usize)> {
         self.expect(Kind::LeftParen)?;
         let mut args = Vec::new();
@@ -175,7 +175,7 @@ impl Parser<'_> {
             height = height.max(node.height);
             args.push(node.expr);
             let Some(comma) = self.accept(Kind::Comma) else { break };
-            // Prometheus blames the comma whatever stands behind it in place of an argument.
+            // Prometheus reports a trailing comma whenever the next token cannot start an argument.
             if self.kind() != Kind::Error && !self.at_expr() {
                 return Err(self.error(comma.span, "trailing commas not allowed in function call args"));
             }
@@ -184,7 +184,7 @@ impl Parser<'_> {
         Ok((args, height))
     }
 
-    /// Whether the word begins an aggregation; else it is a metric name.
+    /// Returns whether the next word starts an aggregation rather than being a metric name.
     fn is_aggregation(&self) -> bool {
         matches!(
             self.peek(1).kind,
@@ -222,7 +222,7 @@ impl Parser<'_> {
         })
     }
 
-    /// `by (…)` or `without (…)`, if one follows.
+    /// Parses an optional `by (…)` or `without (…)`. The flag is true for `without`.
     fn aggregate_modifier(&mut self) -> Parsed<Option<(bool, Vec<String>)>> {
         let without = match self.kind() {
             Kind::Keyword(Keyword::By) => false,
@@ -258,7 +258,7 @@ impl Parser<'_> {
         }
     }
 
-    /// Labels in parentheses: names, keywords included, or strings.
+    /// Parses a parenthesised list of label names, which may be identifiers, keywords or strings.
     pub(super) fn grouping_labels(&mut self) -> Parsed<Vec<String>> {
         if self.accept(Kind::LeftParen).is_none() {
             return Err(self.unexpected("grouping opts", "\"(\""));

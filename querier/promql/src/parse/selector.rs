@@ -1,4 +1,4 @@
-//! Selectors and what may stand behind them: ranges, subqueries, `offset`, `@`, `anchored`, `smoothed`.
+//! Parsing of selectors and their suffixes: ranges, subqueries, `offset`, `@`, `anchored` and `smoothed`.
 
 use super::{Node, ParseError, Parsed, Parser};
 use crate::ast::{At, BinaryOp, Expr, Extension, MatrixSelector, Shift, Span, Subquery, VectorSelector};
@@ -11,7 +11,7 @@ const AFTER_SELECTORS: &str =
     "modifier must be preceded by an instant vector selector or range vector selector or a subquery";
 
 impl Parser<'_> {
-    /// Whether the next token begins a selector.
+    /// Returns whether the next token can start a selector.
     pub(super) fn at_selector(&self) -> bool {
         match self.kind() {
             Kind::LeftBrace | Kind::Identifier | Kind::MetricIdentifier | Kind::Aggregate(_) => true,
@@ -24,8 +24,8 @@ impl Parser<'_> {
         }
     }
 
-    /// A selector that is all of the text; names that mean something elsewhere need no care here.
-    pub(super) fn lone_selector(&mut self) -> Parsed<VectorSelector> {
+    /// Parses a selector that makes up the whole input, so its name cannot be confused with a function or aggregation.
+    pub(super) fn standalone_selector(&mut self) -> Parsed<VectorSelector> {
         if self.at_selector() {
             self.selector()
         } else {
@@ -33,7 +33,7 @@ impl Parser<'_> {
         }
     }
 
-    /// `name`, `name{…}` or `{…}`.
+    /// Parses `name`, `name{…}` or `{…}`.
     pub(super) fn selector(&mut self) -> Parsed<VectorSelector> {
         let start = self.token().span.start;
         let name = match self.kind() {
@@ -70,7 +70,7 @@ impl Parser<'_> {
         Ok(())
     }
 
-    /// `name="value"`, `"name"="value"`, or `"metric name"`.
+    /// Parses a matcher: `name="value"`, `"name"="value"` or `"metric name"`.
     fn matcher(&mut self) -> Parsed<Matcher> {
         let label = self.token();
         let name = match label.kind {
@@ -106,7 +106,7 @@ impl Parser<'_> {
         })
     }
 
-    /// Name and value of each label of a lone series, the metric name included.
+    /// Parses a series name into label name-value pairs, including the metric name.
     pub(super) fn label_set(&mut self) -> Parsed<Vec<(String, String)>> {
         let mut pairs = Vec::new();
         if !self.at_selector() {
@@ -128,7 +128,7 @@ impl Parser<'_> {
         Ok(pairs)
     }
 
-    /// `name="value"`, `"name"="value"`, or `"metric name"`.
+    /// Parses a label: `name="value"`, `"name"="value"` or `"metric name"`.
     fn label_pair(&mut self) -> Parsed<(String, String)> {
         let label = self.token();
         let name = match label.kind {
@@ -149,7 +149,7 @@ impl Parser<'_> {
         Ok((name, self.utf8_string(value)?))
     }
 
-    /// Whether a range, a subquery, or a modifier follows.
+    /// Returns whether a range, a subquery or a modifier follows.
     pub(super) fn at_modifier(&self) -> bool {
         matches!(
             self.kind(),
@@ -168,7 +168,7 @@ impl Parser<'_> {
         }
     }
 
-    /// `[5m]`, `[1h:]` or `[1h:5m]`, behind its opening bracket.
+    /// Parses `[5m]`, `[1h:]` or `[1h:5m]` after the opening bracket.
     fn brackets(&mut self, node: Node, open: Token) -> Parsed<Node> {
         let range = self.positive_duration("subquery or range selector", "number, duration, step(), or range()")?;
         if let Some(close) = self.accept(Kind::RightBracket) {
@@ -290,7 +290,7 @@ impl Parser<'_> {
         if !self.options.extended_range_selectors {
             return Err(self.error(span, format!("{word} modifier is experimental and not enabled")));
         }
-        let place = match &mut node.expr {
+        let slot = match &mut node.expr {
             Expr::Vector(selector) => &mut selector.extension,
             Expr::Matrix(matrix) => &mut matrix.selector.extension,
             Expr::Subquery(_) => {
@@ -298,15 +298,15 @@ impl Parser<'_> {
             }
             _ => return Err(self.error(span, format!("{word} modifier not implemented"))),
         };
-        if place.is_some_and(|other| other != extension) {
+        if slot.is_some_and(|other| other != extension) {
             return Err(self.error(span, "anchored and smoothed modifiers cannot be used together"));
         }
-        *place = Some(extension);
+        *slot = Some(extension);
         self.extend_span(&mut node.expr);
         Ok(node)
     }
 
-    /// Lets a selector end where its last modifier does.
+    /// Extends the span of a selector or subquery to the end of the last consumed token.
     fn extend_span(&self, expr: &mut Expr) {
         let span = match expr {
             Expr::Vector(selector) => &mut selector.span,
@@ -318,7 +318,7 @@ impl Parser<'_> {
     }
 }
 
-/// The place of the modifiers of an expression that takes them.
+/// Returns the `offset` and `@` modifiers of an expression that supports them.
 fn shift_mut(expr: &mut Expr) -> Option<&mut Shift> {
     match expr {
         Expr::Vector(selector) => Some(&mut selector.shift),

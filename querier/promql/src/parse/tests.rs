@@ -1,4 +1,4 @@
-//! What the parser takes, where things stand, and what it says about the rest.
+//! Parser tests: accepted syntax, spans and error messages.
 
 mod errors;
 
@@ -6,11 +6,11 @@ use super::*;
 use crate::ast::{At, BinaryOp, DurationExpr, Extension, ValueType};
 
 #[track_caller]
-fn good(text: &str) -> Expr {
+fn parse_ok(text: &str) -> Expr {
     parse(text, ParserOptions::ALL).unwrap_or_else(|error| panic!("{text}: {error}"))
 }
 
-/// The tree with every operation in brackets.
+/// Prints the tree with every operation in square brackets.
 fn brackets(expr: &Expr) -> String {
     match expr {
         Expr::Binary(node) => format!("[{} {} {}]", brackets(&node.left), node.op, brackets(&node.right)),
@@ -21,7 +21,7 @@ fn brackets(expr: &Expr) -> String {
 }
 
 #[test]
-fn operators_bind_as_they_should() {
+fn operators_follow_precedence_and_associativity() {
     for (text, expected) in [
         ("a + b * c ^ d", "[a + [b * [c ^ d]]]"),
         ("a ^ b ^ c", "[a ^ [b ^ c]]"),
@@ -42,23 +42,23 @@ fn operators_bind_as_they_should() {
         ("x offset 5m + 2", "[x offset 5m + 2]"),
         ("x offset -5m ^ 2", "[x offset -5m ^ 2]"),
     ] {
-        assert_eq!(brackets(&good(text)), expected, "{text}");
+        assert_eq!(brackets(&parse_ok(text)), expected, "{text}");
     }
 }
 
 #[test]
-fn inside_of_braces_any_number_of_matchers_may_be_for_the_name() {
+fn braces_may_contain_several_metric_name_matchers() {
     for text in [
         "{__name__=~\"a.*\",__name__!=\"ab\"}",
         "{\"a\",__name__!=\"b\"}",
         "{__name__=\"a\",\"b\"}",
     ] {
-        good(text);
+        parse_ok(text);
     }
 }
 
 #[test]
-fn keywords_may_be_names() {
+fn keywords_are_valid_metric_and_label_names() {
     for name in [
         "sum",
         "count_values",
@@ -82,12 +82,12 @@ fn keywords_may_be_names() {
         "a:b",
         ":a",
     ] {
-        let Expr::Vector(selector) = good(name) else {
+        let Expr::Vector(selector) = parse_ok(name) else {
             panic!("{name} is no selector")
         };
         assert_eq!(selector.name.as_deref(), Some(name));
-        good(&format!("{name}{{{}=\"x\"}} + {name}", name.replace(':', "_")));
-        good(&format!("rate({name}[5m] offset 1m)"));
+        parse_ok(&format!("{name}{{{}=\"x\"}} + {name}", name.replace(':', "_")));
+        parse_ok(&format!("rate({name}[5m] offset 1m)"));
     }
     for label in [
         "bool",
@@ -102,36 +102,36 @@ fn keywords_may_be_names() {
         "start",
         "inf",
     ] {
-        good(&format!("{{{label}=\"x\"}}"));
+        parse_ok(&format!("{{{label}=\"x\"}}"));
         if label != "inf" {
-            good(&format!("sum by ({label},) (x) + on ({label}) group_left ({label}_) y"));
+            parse_ok(&format!("sum by ({label},) (x) + on ({label}) group_left ({label}_) y"));
         }
     }
-    assert!(matches!(good("sum{a=\"b\"}"), Expr::Vector(_)));
-    assert!(matches!(good("a + fill"), Expr::Binary(_)));
+    assert!(matches!(parse_ok("sum{a=\"b\"}"), Expr::Vector(_)));
+    assert!(matches!(parse_ok("a + fill"), Expr::Binary(_)));
 }
 
 #[test]
-fn names_may_be_any_text_in_quotes() {
-    let Expr::Vector(selector) = good("{\"my.metric\", 'a b'!~\"c\", d=\"\"}") else {
+fn quoted_names_may_contain_any_utf8() {
+    let Expr::Vector(selector) = parse_ok("{\"my.metric\", 'a b'!~\"c\", d=\"\"}") else {
         panic!("no selector")
     };
     let matchers: Vec<String> = selector.matchers.iter().map(|matcher| format!("{matcher:?}")).collect();
     assert_eq!(matchers, ["__name__=\"my.metric\"", "a b!~\"c\"", "d=\"\""]);
-    let Expr::Aggregate(sum) = good("sum by (\"a.b\", `ü`) (x)") else {
+    let Expr::Aggregate(sum) = parse_ok("sum by (\"a.b\", `ü`) (x)") else {
         panic!("no aggregation")
     };
     assert_eq!(sum.grouping, ["a.b", "ü"]);
 }
 
 #[test]
-fn modifiers_stand_in_any_order() {
+fn modifiers_are_accepted_in_any_order() {
     for text in [
         "x[5m] offset 1m @ 10 anchored",
         "x[5m] anchored @ 10 offset 1m",
         "x anchored [5m] @ 10 offset 60",
     ] {
-        let Expr::Matrix(matrix) = good(text) else {
+        let Expr::Matrix(matrix) = parse_ok(text) else {
             panic!("{text} is no range selector")
         };
         assert_eq!(matrix.selector.shift.at, Some(At::Time(10_000)));
@@ -142,7 +142,7 @@ fn modifiers_stand_in_any_order() {
         assert_eq!(matrix.selector.extension, Some(Extension::Anchored));
         assert_eq!(matrix.range.literal_ms(), Some(300_000));
     }
-    let Expr::Subquery(subquery) = good("(a + b)[1h:] @ end() offset -1m") else {
+    let Expr::Subquery(subquery) = parse_ok("(a + b)[1h:] @ end() offset -1m") else {
         panic!("no subquery")
     };
     assert_eq!(subquery.shift.at, Some(At::End));
@@ -150,33 +150,33 @@ fn modifiers_stand_in_any_order() {
 }
 
 #[test]
-fn numbers_may_stand_for_durations_and_back() {
-    let Expr::Number(number) = good("1h30m") else {
+fn numbers_and_durations_are_interchangeable() {
+    let Expr::Number(number) = parse_ok("1h30m") else {
         panic!("no number")
     };
     assert_eq!((number.value, number.duration), (5400.0, true));
-    let Expr::Matrix(matrix) = good("x[1.5]") else {
+    let Expr::Matrix(matrix) = parse_ok("x[1.5]") else {
         panic!("no range selector")
     };
     assert_eq!(matrix.range.literal_ms(), Some(1500));
-    good("x[0x1F]");
-    good("x @ 1_000");
-    good("x @ -100s");
-    good("x[30m+0s]");
-    good("x offset 0s");
+    parse_ok("x[0x1F]");
+    parse_ok("x @ 1_000");
+    parse_ok("x @ -100s");
+    parse_ok("x[30m+0s]");
+    parse_ok("x offset 0s");
 }
 
 #[test]
-fn every_node_knows_its_place() {
+fn every_node_records_its_span() {
     let text = "sum by (a) (\n  rate(x{b=\"c\"}[5m] offset 1m)\n) * -y @ 5 + \"s\"[1h:2m]";
     let text = text.replace(" + \"s\"[1h:2m]", " > (z)[1h:2m]");
-    // The last operand is wrong, so parse without it first.
-    let good_text = text.split(" > ").next().unwrap();
-    let Expr::Binary(product) = good(good_text) else {
+    // The last operand is invalid, so first parse the query without it.
+    let valid_text = text.split(" > ").next().unwrap();
+    let Expr::Binary(product) = parse_ok(valid_text) else {
         panic!("no product")
     };
-    let at = |span: Span| &good_text[span.start as usize..span.end as usize];
-    assert_eq!(at(product.span), good_text);
+    let at = |span: Span| &valid_text[span.start as usize..span.end as usize];
+    assert_eq!(at(product.span), valid_text);
     assert_eq!(at(product.op_span), "*");
     assert_eq!(at(product.right.span()), "-y @ 5");
     let Expr::Aggregate(sum) = &product.left else {
@@ -184,7 +184,7 @@ fn every_node_knows_its_place() {
     };
     assert!(at(sum.span).starts_with("sum by") && at(sum.span).ends_with("\n)"));
     assert_eq!(at(sum.expr.span()), "rate(x{b=\"c\"}[5m] offset 1m)");
-    assert_eq!(sum.expr.span().line_col(good_text), (2, 3));
+    assert_eq!(sum.expr.span().line_col(valid_text), (2, 3));
     let Expr::Call(rate) = &sum.expr else { panic!("no call") };
     assert_eq!(at(rate.args[0].span()), "x{b=\"c\"}[5m] offset 1m");
     let error = parse(&text, ParserOptions::ALL).unwrap_err();
@@ -195,8 +195,8 @@ fn every_node_knows_its_place() {
 }
 
 #[test]
-fn matching_is_kept_between_vectors_only() {
-    let Expr::Binary(node) = good("a + on(x) fill_left(-1) fill_right(Inf) b") else {
+fn vector_matching_is_kept_only_between_two_vectors() {
+    let Expr::Binary(node) = parse_ok("a + on(x) fill_left(-1) fill_right(Inf) b") else {
         panic!("no sum")
     };
     let matching = node.matching.unwrap();
@@ -204,11 +204,11 @@ fn matching_is_kept_between_vectors_only() {
         (matching.fill_left, matching.fill_right),
         (Some(-1.0), Some(f64::INFINITY))
     );
-    let Expr::Binary(node) = good("a + on() 1") else {
+    let Expr::Binary(node) = parse_ok("a + on() 1") else {
         panic!("no sum")
     };
     assert!(node.matching.is_none());
-    let Expr::Binary(node) = good("a and b") else {
+    let Expr::Binary(node) = parse_ok("a and b") else {
         panic!("no set")
     };
     assert_eq!(
@@ -218,7 +218,7 @@ fn matching_is_kept_between_vectors_only() {
 }
 
 #[test]
-fn types_follow_from_the_parts() {
+fn value_type_is_inferred_from_subexpressions() {
     for (text, expected) in [
         ("1 + 2", ValueType::Scalar),
         ("1 + x", ValueType::Vector),
@@ -230,12 +230,12 @@ fn types_follow_from_the_parts() {
         ("sum(x)", ValueType::Vector),
         ("max_of(1, 2)", ValueType::Scalar),
     ] {
-        assert_eq!(good(text).value_type(), expected, "{text}");
+        assert_eq!(parse_ok(text).value_type(), expected, "{text}");
     }
 }
 
 #[test]
-fn experimental_parts_are_off_unless_asked_for() {
+fn experimental_syntax_is_rejected_unless_enabled() {
     let on = ParserOptions {
         duration_expressions: false,
         ..ParserOptions::default()
@@ -266,7 +266,7 @@ fn experimental_parts_are_off_unless_asked_for() {
 }
 
 #[test]
-fn depth_and_length_are_bounded() {
+fn nesting_depth_and_query_length_are_limited() {
     let fits = DEPTH_MAX - 2;
     for (open, close) in [
         ("(", ")"),
@@ -314,12 +314,12 @@ fn depth_and_length_are_bounded() {
 }
 
 #[test]
-fn lone_selectors_and_series() {
+fn parse_selector_and_parse_metric_accept_only_their_syntax() {
     let matchers = parse_selector("up{job=~\"a|b\"}").unwrap();
     assert_eq!(matchers.len(), 2);
     assert!(
         parse_selector("{a=\"\"}").is_ok(),
-        "whether it is too wide is for the caller to say"
+        "the caller decides whether a selector is too broad"
     );
     for text in ["up[5m]", "up + up", "sum(up)", "", "1"] {
         assert!(parse_selector(text).is_err(), "{text}");
@@ -335,7 +335,7 @@ mod arbitrary {
     use super::*;
     use proptest::prelude::*;
 
-    /// Pieces that make queries which are nearly right.
+    /// Fragments that combine into nearly valid queries.
     const PIECES: [&str; 48] = [
         "sum",
         "by",
@@ -389,7 +389,7 @@ mod arbitrary {
 
     proptest! {
         #[test]
-        fn no_text_makes_the_parser_panic(text in "\\PC{0,80}") {
+        fn arbitrary_input_never_panics_the_parser(text in "\\PC{0,80}") {
             let _ = parse(&text, ParserOptions::ALL);
             let _ = parse_selector(&text);
             let _ = crate::series::parse_series(&text);
@@ -398,7 +398,7 @@ mod arbitrary {
         }
 
         #[test]
-        fn what_is_parsed_is_printed_and_parsed_again(picks in proptest::collection::vec(0..PIECES.len(), 0..24)) {
+        fn parsed_queries_round_trip_through_the_printer(picks in proptest::collection::vec(0..PIECES.len(), 0..24)) {
             let text: Vec<&str> = picks.iter().map(|&pick| PIECES[pick]).collect();
             for glue in [" ", ""] {
                 let text = text.join(glue);

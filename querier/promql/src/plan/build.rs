@@ -1,4 +1,4 @@
-//! From the syntax tree to the plan.
+//! Builds the plan from the syntax tree.
 
 use super::{
     Aggregate, Binary, Call, Grid, Info, Instant, Kind, Node, Plan, PlanOptions, Selection, Shift, Subquery, TimeSpan,
@@ -15,16 +15,16 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 
-/// The info metric that `info()` takes when none is named.
+/// The default info metric of `info()`.
 const TARGET_INFO: &str = "target_info";
 
-/// What the names of info metrics look like.
+/// The regex that names of info metrics match by convention.
 const INFO_PATTERN: &str = ".+_info";
 
 pub(super) fn plan(expr: &Expr, grid: Grid, options: PlanOptions) -> Result<Plan, QueryError> {
     let span = grid.span();
     let step_ms = options.step_ms;
-    // `end()` is the end that was asked for, though the last step may lie before it.
+    // `end()` is the requested end time, even if the last step is earlier.
     let query = TimeSpan {
         first: span.first,
         last: options.end,
@@ -53,7 +53,7 @@ pub(super) fn plan(expr: &Expr, grid: Grid, options: PlanOptions) -> Result<Plan
     )?;
     let value_type = expr.value_type();
     let root = match value_type {
-        ValueType::Vector | ValueType::Scalar => built.settled(false),
+        ValueType::Vector | ValueType::Scalar => built.into_node(false),
         ValueType::Matrix | ValueType::String => built.node,
     };
     Ok(Plan {
@@ -67,27 +67,27 @@ pub(super) fn plan(expr: &Expr, grid: Grid, options: PlanOptions) -> Result<Plan
 struct Builder {
     /// Start and end of the query.
     query: TimeSpan,
-    /// What durations may refer to.
+    /// The values of `step()` and `range()`.
     durations: DurationTimes,
     options: PlanOptions,
     selections: Vec<Selection>,
 }
 
-/// What is around a part.
+/// The context that a subexpression inherits from its ancestors.
 #[derive(Clone)]
 struct Context {
-    /// First and last time at which the part is evaluated.
+    /// First and last evaluation time of the subexpression.
     span: TimeSpan,
-    /// What selectors inside may tell the source.
+    /// The hints that selectors in the subexpression pass to the source.
     hints: Hints,
-    /// Which parts of histograms are looked at.
+    /// Which parts of histograms the ancestors need.
     stats: Stats,
-    /// Whether the labels in `hints` do only when all series are of one metric.
+    /// Whether the labels in `hints` suffice only if all series belong to one metric.
     one_metric: bool,
 }
 
 impl Context {
-    /// The hints that say when things are evaluated, which hold for everything inside.
+    /// Returns only the timing hints, which apply to all descendants.
     fn times(&self) -> Hints {
         Hints {
             step_ms: self.hints.step_ms,
@@ -97,31 +97,31 @@ impl Context {
     }
 }
 
-/// Which parts of histograms are looked at.
+/// Which parts of histograms a query needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stats {
-    /// All, as far as is known.
+    /// Whole histograms, unless a descendant function narrows that.
     Full,
-    /// Count and sum.
-    Enough,
-    /// Something between here and the root needs buckets, whatever stands below.
+    /// Only count and sum.
+    CountAndSum,
+    /// An ancestor needs the buckets, whatever its descendants need.
     NeedBuckets,
 }
 
-/// A node, and whether it is the same at every step.
+/// A planned node and whether it is step-invariant.
 struct Built {
     node: Node,
     invariant: bool,
 }
 
 impl Built {
-    /// The node for a parent that is (`parent`) or is not invariant itself.
-    fn settled(self, parent: bool) -> Node {
+    /// Returns the node, wrapped in `Kind::Invariant` if it is step-invariant and its parent is not.
+    fn into_node(self, parent_is_invariant: bool) -> Node {
         let trivial = matches!(
             self.node.kind,
             Kind::Number(_) | Kind::Text(_) | Kind::Window(_) | Kind::Subquery(_)
         );
-        if parent || !self.invariant || trivial {
+        if parent_is_invariant || !self.invariant || trivial {
             return self.node;
         }
         Node {
@@ -140,7 +140,8 @@ impl Builder {
             Expr::Paren(paren) => return self.build(&paren.expr, context),
             Expr::Unary(unary) => {
                 let mut context = context.clone();
-                // A source would answer `max(-x)` with the maxima of downsampled windows, which are the wrong end.
+                // For `max(-x)`, the hint would make a source return the maxima of downsampled windows where the minima
+                // are needed.
                 if unary.negative && matches!(context.hints.function.as_str(), "min" | "max") {
                     context.hints.function.clear();
                 }
@@ -182,7 +183,7 @@ impl Builder {
         yields: Yield,
     ) -> Result<Instant, QueryError> {
         let shift = self.shift(&selector.shift)?;
-        // A time is one of a sample, and nothing between two.
+        // Timestamps come from real samples and are never interpolated.
         let smoothed = selector.extension == Some(Extension::Smoothed) && yields == Yield::Value;
         let ends = shift.apply_span(context.span);
         let lookback = self.options.lookback_ms;
@@ -195,8 +196,8 @@ impl Builder {
             },
         );
         let mut context = context.clone();
-        // Without buckets, resets are told by the samples before.
-        context.hints.newest_only = ends.first == ends.last && !smoothed && context.stats != Stats::Enough;
+        // With only count and sum, reset hints are derived from earlier samples, so those must be read too.
+        context.hints.newest_only = ends.first == ends.last && !smoothed && context.stats != Stats::CountAndSum;
         let selection = self.select(&selector.matchers, range, &context);
         Ok(Instant {
             selection,
@@ -236,9 +237,9 @@ impl Builder {
         })
     }
 
-    /// The index of the selection; equal ones are loaded once.
+    /// Returns the index of the selection, reusing an identical one so that it is loaded once.
     fn select(&mut self, matchers: &[Matcher], range: TimeRange, context: &Context) -> usize {
-        let stats_only = context.stats == Stats::Enough;
+        let stats_only = context.stats == Stats::CountAndSum;
         let same = |known: &Selection| {
             known.matchers == matchers
                 && known.range == range
@@ -273,7 +274,7 @@ impl Builder {
         }
         let ends = shift.apply_span(context.span);
         let grid = subquery_grid(ends, range_ms, step_ms);
-        // With a time of its own a subquery is not where the things around it are.
+        // A subquery with `@` does not depend on the timing of its ancestors.
         let lead_before = if shift.at.is_some() { 0 } else { context.hints.lead_ms };
         let own_lead = grid.start.saturating_sub(ends.first.saturating_sub(range_ms));
         let inner = self.build(
@@ -289,7 +290,7 @@ impl Builder {
                 one_metric: false,
             },
         )?;
-        let inner = inner.settled(false);
+        let inner = inner.into_node(false);
         Ok((
             Kind::Subquery(Box::new(Subquery {
                 inner,
@@ -318,7 +319,7 @@ impl Builder {
             stats: stats_below(function, context.stats),
             one_metric: false,
         };
-        // What an aggregation around looks at is told to the window alone, not to parameters.
+        // The labels needed by an enclosing aggregation apply only to the range vector argument, not to parameters.
         let mut windows = inner.clone();
         windows.hints.labels.clone_from(&context.hints.labels);
         windows.one_metric = context.one_metric;
@@ -328,9 +329,9 @@ impl Builder {
         };
         let built = call.args.iter().map(build).collect::<Result<Vec<_>, _>>()?;
         let invariant = !function.depends_on_time() && built.iter().all(|arg| arg.invariant);
-        let args = built.into_iter().map(|arg| arg.settled(invariant)).collect();
+        let args = built.into_iter().map(|arg| arg.into_node(invariant)).collect();
         let kind = match function {
-            // What depends on the query alone is a number.
+            // Functions that depend only on the query's time range fold to constants.
             Function::Start => Kind::Number(seconds(self.query.first)),
             Function::End => Kind::Number(seconds(self.query.last)),
             Function::Step => Kind::Number(seconds(self.durations.step_ms)),
@@ -342,7 +343,8 @@ impl Builder {
         Ok((kind, invariant))
     }
 
-    /// `timestamp` and `start_timestamp` directly around a selector tell about the sample, not about the evaluation.
+    /// Plans `timestamp` or `start_timestamp` applied directly to a selector, which returns the sample's time instead
+    /// of the evaluation time.
     fn time_of_sample(&mut self, call: &ast::Call, context: &Context) -> Result<Option<(Kind, bool)>, QueryError> {
         let yields = match call.function {
             Function::Timestamp => Yield::Timestamp,
@@ -375,7 +377,7 @@ impl Builder {
             .iter()
             .any(|matcher| matches!(matcher.op, MatchOp::Equal | MatchOp::Regex))
         {
-            // What is only said not to be an info metric must still look like one.
+            // With only negative name matchers, restrict the selection to names that look like info metrics.
             let looks_like_info = Matcher::new(MatchOp::Regex, METRIC_NAME, INFO_PATTERN);
             names.push(looks_like_info.map_err(|error| QueryError::Internal(error.to_string()))?);
         }
@@ -388,10 +390,10 @@ impl Builder {
         );
         let mut context = context.clone();
         context.hints.function = Function::Info.as_str().to_owned();
-        let asked: Vec<_> = names.iter().chain(&data).cloned().collect();
-        let selection = self.select(&asked, range, &context);
+        let info_matchers: Vec<_> = names.iter().chain(&data).cloned().collect();
+        let selection = self.select(&info_matchers, range, &context);
         let invariant = built.invariant;
-        let base = built.settled(invariant);
+        let base = built.into_node(invariant);
         Ok((
             Kind::Info(Box::new(Info {
                 base,
@@ -404,7 +406,7 @@ impl Builder {
         ))
     }
 
-    /// How the time shifts from `expr` down to the first selector inside it.
+    /// Returns the time shifts on the path from `expr` down to its first selector.
     fn shifts_to_selector(&self, expr: &Expr) -> Result<Vec<Shift>, QueryError> {
         let own = match expr {
             Expr::Vector(selector) => return Ok(vec![self.shift(&selector.shift)?]),
@@ -445,8 +447,8 @@ impl Builder {
         let invariant = inner.invariant && param.as_ref().is_none_or(|param| param.invariant);
         let kind = Kind::Aggregate(Box::new(Aggregate {
             op: aggregate.op,
-            inner: inner.settled(invariant),
-            param: param.map(|param| param.settled(invariant)),
+            inner: inner.into_node(invariant),
+            param: param.map(|param| param.into_node(invariant)),
             grouping: aggregate.grouping.clone(),
             without: aggregate.without,
         }));
@@ -458,8 +460,9 @@ impl Builder {
         context.hints = context.times();
         if binary.op.is_comparison() || matches!(binary.op, BinaryOp::TrimLower | BinaryOp::TrimUpper) {
             context.stats = Stats::NeedBuckets;
-        } else if context.stats == Stats::Enough {
-            // What is on one side may count changes of buckets, and what is said of both depends on their bounds.
+        } else if context.stats == Stats::CountAndSum {
+            // An operand may count bucket changes, and annotations on the result depend on both operands' bucket
+            // bounds.
             context.stats = Stats::Full;
         }
         let left = self.build(&binary.left, &context)?;
@@ -467,8 +470,8 @@ impl Builder {
         let invariant = left.invariant && right.invariant;
         let kind = Kind::Binary(Box::new(Binary {
             op: binary.op,
-            left: left.settled(invariant),
-            right: right.settled(invariant),
+            left: left.into_node(invariant),
+            right: right.into_node(invariant),
             types: (binary.left.value_type(), binary.right.value_type()),
             return_bool: binary.return_bool,
             matching: binary.matching.clone().unwrap_or_default(),
@@ -498,13 +501,14 @@ impl Builder {
     }
 }
 
-/// What functions inside a call of `function` need of histograms.
+/// Returns which parts of histograms the arguments of `function` need, given what its ancestors need.
 ///
-/// Inside a subquery buckets are always needed: resets can only be found by comparing the samples that it happens to take.
+/// Inside a subquery, buckets are always needed, because resets can be detected only by comparing the samples at its
+/// steps.
 fn stats_below(function: Function, above: Stats) -> Stats {
     match (function, above) {
         (_, Stats::NeedBuckets) => Stats::NeedBuckets,
-        (Function::HistogramCount | Function::HistogramSum | Function::HistogramAvg, _) => Stats::Enough,
+        (Function::HistogramCount | Function::HistogramSum | Function::HistogramAvg, _) => Stats::CountAndSum,
         (Function::HistogramQuantile | Function::HistogramQuantiles | Function::HistogramFraction, _) => {
             Stats::NeedBuckets
         }

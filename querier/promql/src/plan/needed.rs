@@ -1,7 +1,7 @@
-//! Which labels of its series an aggregation looks at, when it stands directly around a selector or a range function.
+//! Determines which labels an aggregation needs when it is applied directly to a selector or a range function.
 //!
-//! A source that knows puts together only those. Without this, a sum over a hundred thousand series begins with a million label texts
-//! that nobody reads.
+//! A source given this hint decodes only those labels. Without it, a sum over 100,000 series would build a million
+//! label strings that are never read.
 
 use crate::ast::{Aggregate, AggregateOp, Expr, Function, ValueType};
 use model::{
@@ -10,19 +10,19 @@ use model::{
 };
 use std::sync::Arc;
 
-/// Labels that describe the metric: notes tell them, and functions drop them.
+/// The metric metadata labels, which annotations mention and functions drop.
 const METADATA: [&str; 3] = [METRIC_NAME, "__type__", "__unit__"];
 
-/// Labels that are looked at.
+/// The labels that an aggregation needs.
 pub(super) struct Needed {
-    /// Their names.
+    /// The label names, sorted.
     pub(super) names: Arc<[String]>,
-    /// Whether they do only when all series are of one metric: without their names, series of several may be the same, and that is an
-    /// error which only all labels can tell.
+    /// Whether these labels suffice only if all series belong to one metric. Series of several metrics may collide once
+    /// their names are dropped, and detecting that error takes all labels.
     pub(super) one_metric: bool,
 }
 
-/// The labels that `aggregate` looks at; `None` for all.
+/// Returns the labels that `aggregate` needs, or `None` if it needs all.
 pub(super) fn labels(aggregate: &Aggregate, delayed_name_removal: bool) -> Option<Needed> {
     use AggregateOp as Op;
     let by_labels = !aggregate.without;
@@ -42,7 +42,7 @@ pub(super) fn labels(aggregate: &Aggregate, delayed_name_removal: bool) -> Optio
         Some(Needed { names, one_metric })
     };
     match aggregate.expr.unwrap_parens() {
-        // Only histograms that do not add up are called by their names.
+        // The metric name is needed only for warnings about samples that cannot be added or interpolated.
         Expr::Vector(selector) => needed(adds_up || selector.extension.is_some(), false),
         Expr::Call(call) if is_range_function(call.function) => {
             let selector = call.args.iter().find_map(|arg| match arg.unwrap_parens() {
@@ -64,7 +64,7 @@ pub(super) fn labels(aggregate: &Aggregate, delayed_name_removal: bool) -> Optio
     }
 }
 
-/// `grouping` and the labels that describe the metric.
+/// Returns `grouping` plus the metadata labels, sorted.
 pub(super) fn with_metadata(grouping: &[String]) -> Arc<[String]> {
     sorted(grouping.iter().cloned().chain(METADATA.map(str::to_owned)).collect())
 }
@@ -75,7 +75,7 @@ fn sorted(mut names: Vec<String>) -> Arc<[String]> {
     names.into()
 }
 
-/// Whether the function makes a value of each window, series by series.
+/// Returns whether `function` maps each window of each series to a value.
 pub(super) fn is_range_function(function: Function) -> bool {
     function != Function::AbsentOverTime && function.signature().args.contains(&ValueType::Matrix)
 }
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_directly_around_a_selector_needs_few_labels() {
+    fn aggregation_of_selector_or_range_function_needs_only_some_labels() {
         let metadata: &[&str] = &["__name__", "__type__", "__unit__"];
         let with_job: &[&str] = &["__name__", "__type__", "__unit__", "job"];
         check("count(up)", false, Some((&[], false)));
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn others_need_all() {
+    fn other_aggregations_need_all_labels() {
         for query in [
             "sum without (job) (up)",
             "topk(1, up)",

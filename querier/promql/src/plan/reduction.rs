@@ -1,6 +1,6 @@
-//! Finds the aggregations that can take their series a few at a time, and so need not hold them all.
+//! Finds reductions: aggregations that can consume their series in batches instead of holding them all.
 //!
-//! That works where the operand is computed series by series from one selection that nothing else uses.
+//! That is possible if the operand is computed series by series from one selection that nothing else uses.
 
 use super::{
     Aggregate, Grid, Kind, Node, Plan,
@@ -13,9 +13,9 @@ use model::{label::METRIC_NAME, matcher::MatchOp};
 /// An aggregation over one selection.
 pub(crate) struct Reduction<'a> {
     pub(crate) aggregate: &'a Aggregate,
-    /// Where the aggregation stands in the query.
+    /// Position of the aggregation in the query.
     pub(crate) span: Span,
-    /// When it is evaluated.
+    /// The steps at which the aggregation is evaluated.
     pub(crate) grid: Grid,
     pub(crate) operand: Operand,
 }
@@ -25,17 +25,17 @@ pub(crate) struct Reduction<'a> {
 pub(crate) struct Operand {
     /// Index in [`Plan::selections`].
     pub(crate) selection: usize,
-    /// Whether metric names are dropped on the way. Series of several metrics may then collide, which only all of them
-    /// together reveal.
+    /// Whether the operand drops metric names. Series of several metrics may then collide, which a single batch cannot
+    /// detect.
     pub(crate) drops_name: bool,
-    /// Whether labels are rewritten on the way, which can make series of any metric collide.
+    /// Whether the operand rewrites labels, which can make series of any metric collide.
     pub(crate) relabels: bool,
-    /// Whether the buckets of classic histograms are combined on the way, and must be evaluated together.
+    /// Whether the operand combines the buckets of classic histograms, which must then be evaluated together.
     pub(crate) joins_buckets: bool,
 }
 
 impl Plan {
-    /// The reductions of this plan, by the index of their selection.
+    /// Returns each selection's reduction, if it has one.
     pub(crate) fn reductions(&self, delayed_name_removal: bool) -> Vec<Option<Reduction<'_>>> {
         let mut found: Vec<Option<Reduction<'_>>> = self.selections.iter().map(|_| None).collect();
         let mut uses = vec![0usize; self.selections.len()];
@@ -74,14 +74,15 @@ impl Plan {
             }
         }
         for ((reduction, uses), selection) in found.iter_mut().zip(uses).zip(&self.selections) {
-            // With names that are dropped late, a histogram function joins the series of several metrics.
+            // With delayed name removal, a histogram function merges the series of several metrics.
             reduction.take_if(|reduction| reduction.operand.joins_buckets && delayed_name_removal);
             reduction.take_if(|reduction| uses > 1 || (reduction.operand.drops_name && !selection.is_one_name()));
         }
         found
     }
 
-    /// Limits the selection of each reduction to the labels that it looks at, however many functions lie between them.
+    /// Restricts each reduction's selection to the labels that the aggregation needs, even if functions lie between the
+    /// two.
     pub(super) fn project_reductions(&mut self, delayed_name_removal: bool) {
         let project = |reduction: Reduction<'_>| {
             let (aggregate, operand) = (reduction.aggregate, reduction.operand);
@@ -107,7 +108,7 @@ impl super::Selection {
 }
 
 impl Aggregate {
-    /// The `k` of a `topk` or `bottomk`, if it is a number that can choose something.
+    /// Returns the `k` of a `topk` or `bottomk`, if it is a constant of at least 1 and below 1e9.
     pub(crate) fn ranked(&self) -> Option<usize> {
         match (self.op, &self.param.as_ref()?.kind) {
             (AggregateOp::TopK | AggregateOp::BottomK, Kind::Number(k)) if (1.0..1e9).contains(k) => Some(*k as usize),
@@ -115,7 +116,8 @@ impl Aggregate {
         }
     }
 
-    /// The operand, if the aggregation keeps a running total or ranking and the operand is computed series by series.
+    /// Returns the operand, if the aggregation keeps a running total or ranking and the operand is computed series by
+    /// series.
     pub(crate) fn operand(&self) -> Option<Operand> {
         use AggregateOp as Op;
         let keeps_total = matches!(
@@ -145,7 +147,8 @@ impl Aggregate {
                         _ => return None,
                     }
                 }
-                // Below a histogram function, a new label could make buckets of series that were evaluated apart.
+                // Under a histogram function, a new label could turn series from different batches into buckets of one
+                // histogram.
                 Kind::Call(call) if matches!(call.function, Function::LabelReplace | Function::LabelJoin) => {
                     let is_own_label =
                         |target: &Node| matches!(&target.kind, Kind::Text(name) if !name.value.starts_with("__"));
@@ -192,7 +195,7 @@ fn is_series_wise(function: Function) -> bool {
         )
 }
 
-/// Whether a node is a number, or arithmetic on numbers.
+/// Returns whether a node is a number, or arithmetic on numbers.
 fn is_constant(node: &Node) -> bool {
     match &node.kind {
         Kind::Number(_) => true,

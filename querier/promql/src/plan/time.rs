@@ -1,20 +1,21 @@
-//! When things are evaluated and when they look. Times saturate: a query may name any moment, a sample has a sane one.
+//! Evaluation times and time shifts. Arithmetic saturates, because a query may name any time whereas samples have
+//! realistic ones.
 
 use model::time::Timestamp;
 
-/// The moments at which an expression is evaluated, evenly spaced.
+/// The evenly spaced times at which an expression is evaluated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Grid {
-    /// The first one.
+    /// Time of the first step.
     pub(crate) start: Timestamp,
-    /// Distance between two, positive.
+    /// Interval between steps; positive.
     pub(crate) step_ms: i64,
-    /// How many there are.
+    /// Number of steps.
     pub(crate) count: usize,
 }
 
 impl Grid {
-    /// One moment.
+    /// Returns a grid with a single step.
     pub(crate) const fn instant(at: Timestamp) -> Self {
         Self {
             start: at,
@@ -23,7 +24,7 @@ impl Grid {
         }
     }
 
-    /// From `start` in steps of `step_ms` up to `end`; none when `end` lies before `start`.
+    /// Returns the steps from `start` to `end` inclusive; empty if `end` is before `start`.
     pub(crate) fn range(start: Timestamp, end: Timestamp, step_ms: i64) -> Self {
         let step_ms = step_ms.max(1);
         let count = match end.checked_sub(start) {
@@ -35,18 +36,18 @@ impl Grid {
         Self { start, step_ms, count }
     }
 
-    /// Moment number `index`.
+    /// Returns the time of step `index`.
     #[inline]
     pub(crate) fn at(&self, index: usize) -> Timestamp {
         self.start.saturating_add((index as i64).saturating_mul(self.step_ms))
     }
 
-    /// How many of them a time of `width_ms` has at most.
+    /// Returns the maximum number of steps within an interval of `width_ms`.
     pub(crate) fn within(&self, width_ms: i64) -> usize {
         self.count.min((width_ms.max(0) / self.step_ms) as usize + 1)
     }
 
-    /// First and last moment.
+    /// Returns the times of the first and last step.
     pub(crate) fn span(&self) -> Span {
         Span {
             first: self.start,
@@ -62,23 +63,23 @@ pub(crate) struct Span {
     pub(crate) last: Timestamp,
 }
 
-/// From the time of evaluation to the time at which something looks.
+/// The resolved `@` and `offset` modifiers, which map an evaluation time to the time at which samples are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(crate) struct Shift {
-    /// A fixed time instead of that of evaluation.
+    /// A fixed time that replaces the evaluation time.
     pub(crate) at: Option<Timestamp>,
-    /// How far back from it.
+    /// The offset, subtracted from that time.
     pub(crate) offset_ms: i64,
 }
 
 impl Shift {
-    /// Where something evaluated at `at` looks.
+    /// Returns the shifted time for an evaluation at `at`.
     #[inline]
     pub(crate) fn apply(&self, at: Timestamp) -> Timestamp {
         self.at.unwrap_or(at).saturating_sub(self.offset_ms)
     }
 
-    /// The same for a first and a last time.
+    /// Shifts both ends of `span`.
     pub(crate) fn apply_span(&self, span: Span) -> Span {
         Span {
             first: self.apply(span.first),
@@ -87,8 +88,8 @@ impl Shift {
     }
 }
 
-/// The evaluations of a subquery whose windows end from `ends.first` to `ends.last`: at absolute multiples of the step, the first
-/// one strictly inside the first window, which is open on the left.
+/// Returns the steps of a subquery whose windows end between `ends.first` and `ends.last`. Steps are aligned to
+/// multiples of `step_ms` and start strictly after the left edge of the first window.
 pub(crate) fn subquery_grid(ends: Span, range_ms: i64, step_ms: i64) -> Grid {
     let open = ends.first.saturating_sub(range_ms);
     let start = open.div_euclid(step_ms).saturating_add(1).saturating_mul(step_ms);
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn grids_hold_both_ends_when_the_step_fits() {
+    fn grid_includes_end_only_if_it_falls_on_a_step() {
         assert_eq!(Grid::range(0, 10, 5).count, 3);
         assert_eq!(Grid::range(0, 9, 5).count, 2);
         assert_eq!(Grid::range(3, 2, 5).count, 0);

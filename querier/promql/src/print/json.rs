@@ -1,10 +1,10 @@
-//! The tree as JSON, in the shape of `/api/v1/parse_query`. Tools that draw or explain queries read it.
+//! The syntax tree as JSON, in the format of `/api/v1/parse_query`, for tools that visualise or explain queries.
 
 use crate::ast::{At, Binary, BinaryOp, Call, DurationExpr, DurationKind, Expr, Extension, Shift, VectorSelector};
 use crate::format::float_f;
 use serde_json::{Value, json};
 
-/// Describes a query.
+/// Returns the syntax tree as JSON.
 pub fn json(expr: &Expr) -> Value {
     match expr {
         Expr::Aggregate(node) => object([
@@ -63,8 +63,8 @@ fn binary(node: &Binary) -> Value {
             "on": matching.on,
             "include": matching.include,
             "fillValues": {
-                "lhs": matching.fill_left.map(float_or_null),
-                "rhs": matching.fill_right.map(float_or_null),
+                "lhs": matching.fill_left.map(float_or_string),
+                "rhs": matching.fill_right.map(float_or_string),
             },
         })
     });
@@ -79,7 +79,7 @@ fn binary(node: &Binary) -> Value {
 }
 
 /// JSON has no infinities and no NaN, so those are written as strings.
-fn float_or_null(value: f64) -> Value {
+fn float_or_string(value: f64) -> Value {
     if value.is_finite() {
         json!(value)
     } else {
@@ -132,12 +132,12 @@ fn shift(shift: &Shift, value: &mut Value) {
     value["startOrEnd"] = start_or_end;
 }
 
-/// 0 for what is absent or only known at evaluation, as in Prometheus.
+/// Returns a duration in milliseconds. As in Prometheus, an absent or computed duration is 0.
 fn milliseconds(duration: Option<&DurationExpr>) -> Value {
     json!(duration.and_then(DurationExpr::literal_ms).unwrap_or(0))
 }
 
-/// The tree of a duration; null if it is absent or a literal.
+/// Returns the tree of a duration, or null if it is absent or a literal.
 fn duration_expr(duration: Option<&DurationExpr>) -> Value {
     duration
         .filter(|duration| duration.literal_ms().is_none())

@@ -1,26 +1,26 @@
-//! Long queries over several lines, as `/api/v1/format_query` answers: what fits stays on its line, what does not is
-//! opened and its parts indented.
+//! Multi-line formatting, as returned by `/api/v1/format_query`. An expression that fits stays on one line; a longer
+//! one is split and its children are indented.
 
 use super::{aggregate_head, binary_modifiers, ordered_argument, subquery_suffix};
 use crate::ast::Expr;
 use std::fmt::{self, Display, Write};
 
-/// Longest line that is not broken, indentation not counted.
+/// Maximum length of an unbroken line, excluding indentation.
 const LINE_BYTES_MAX: usize = 100;
 
 const INDENT: &str = "  ";
 
-/// The query on as many lines as it takes.
+/// Formats a query, breaking long expressions over several lines.
 pub fn pretty(expr: &Expr) -> String {
     let mut out = String::new();
-    // Writing into a string cannot fail.
+    // Writing to a `String` cannot fail.
     let _ = write_pretty(expr, 0, &mut out);
     out
 }
 
 fn write_pretty(expr: &Expr, level: usize, out: &mut String) -> fmt::Result {
     match expr {
-        // A sign stays with what it belongs to, whose own indentation goes.
+        // Keep the sign next to its operand by removing the operand's indentation.
         Expr::Unary(node) => {
             indent(level, out);
             out.push(if node.negative { '-' } else { '+' });
@@ -41,14 +41,14 @@ fn write_pretty(expr: &Expr, level: usize, out: &mut String) -> fmt::Result {
             if fits(expr) {
                 write!(out, "{expr}")
             } else {
-                write_open(expr, level, out)
+                write_multiline(expr, level, out)
             }
         }
     }
 }
 
-/// Something too long for a line, behind its indentation.
-fn write_open(expr: &Expr, level: usize, out: &mut String) -> fmt::Result {
+/// Writes an expression that is too long for one line. The caller has written the indentation.
+fn write_multiline(expr: &Expr, level: usize, out: &mut String) -> fmt::Result {
     match expr {
         Expr::Aggregate(node) => {
             aggregate_head(node, out)?;
@@ -61,7 +61,7 @@ fn write_open(expr: &Expr, level: usize, out: &mut String) -> fmt::Result {
             close(level, out);
         }
         Expr::Binary(node) => {
-            // The left side brings its own, deeper indentation.
+            // Remove the indentation: the left operand writes its own, one level deeper.
             out.truncate(out.len() - level * INDENT.len());
             write_pretty(&node.left, level + 1, out)?;
             out.push('\n');
@@ -102,16 +102,16 @@ fn indent(level: usize, out: &mut String) {
     out.push_str(&INDENT.repeat(level));
 }
 
-/// Whether the expression fits on one line. Printing stops at the limit, so that this is cheap for large trees.
+/// Returns whether the expression fits on one line. Printing stops at the limit, so this is cheap for large trees.
 fn fits(expr: &impl Display) -> bool {
-    struct Room(usize);
+    struct Remaining(usize);
 
-    impl Write for Room {
+    impl Write for Remaining {
         fn write_str(&mut self, text: &str) -> fmt::Result {
             self.0 = self.0.checked_sub(text.len()).ok_or(fmt::Error)?;
             Ok(())
         }
     }
 
-    write!(Room(LINE_BYTES_MAX), "{expr}").is_ok()
+    write!(Remaining(LINE_BYTES_MAX), "{expr}").is_ok()
 }

@@ -1,4 +1,4 @@
-//! Queries and how they read when printed.
+//! Tests of the one-line, multi-line and JSON printers.
 
 use super::{json as describe, pretty};
 use crate::ast::ParserOptions;
@@ -15,7 +15,7 @@ fn printed(text: &str) -> String {
 }
 
 #[test]
-fn queries_are_printed_in_one_spelling() {
+fn queries_print_in_canonical_form() {
     for (text, expected) in [
         ("sum(up)by(job)", "sum by (job) (up)"),
         ("sum by() (up)", "sum(up)"),
@@ -99,7 +99,7 @@ fn long_queries_are_broken_over_lines() {
 }
 
 #[test]
-fn trees_are_described_as_json() {
+fn syntax_trees_serialise_to_json() {
     let expr = parse(
         "sum by (a) (rate(x{b=~\"c\"}[5m] offset 1m)) > bool 1.5",
         ParserOptions::ALL,

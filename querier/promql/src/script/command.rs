@@ -1,7 +1,7 @@
-//! The commands of a script and how they are read.
+//! Parsing of script commands.
 //!
-//! A command is a line and the lines under it up to an empty one. Comments are empty lines. A command that cannot be read is a
-//! failure; the next one is read all the same.
+//! A command is a line plus the following lines up to an empty one. Comments count as empty lines. A malformed command
+//! is reported as a failure, and parsing continues with the next.
 
 use super::{Failure, LoadedSeries, failure, nhcb};
 use crate::engine::Times;
@@ -12,33 +12,33 @@ use model::label::Labels;
 use model::sample::{HistogramSample, SampleBuffer};
 use model::time::Timestamp;
 
-/// A step of a script.
+/// A command of a script.
 pub(super) enum Command {
     Clear { line: usize },
     Load { line: usize, series: Vec<LoadedSeries> },
     Eval(Box<Eval>),
 }
 
-/// An expression and what is expected of it.
+/// An expression and its expected outcome.
 pub(super) struct Eval {
     pub(super) line: usize,
     pub(super) text: String,
     pub(super) times: Times,
-    /// Whether the result must come in the order of the expectations.
+    /// Whether the result's series must be in the listed order.
     pub(super) ordered: bool,
-    /// Conditions on the error, when there must be one.
+    /// If the query must fail, the conditions on its error message.
     pub(super) fail: Option<Vec<TextMatch>>,
     pub(super) warnings: Annotations,
     pub(super) infos: Annotations,
     pub(super) expected: Expected,
 }
 
-/// What is expected of warnings or of infos.
+/// The expected warnings, or the expected infos.
 #[derive(Default)]
 pub(super) struct Annotations {
-    /// There must be none.
+    /// Whether there must be none.
     pub(super) none: bool,
-    /// Each must be met, and each annotation must meet one. Nothing is checked when empty.
+    /// Every condition must match an annotation, and every annotation a condition. Not checked if empty.
     pub(super) some: Vec<TextMatch>,
 }
 
@@ -54,7 +54,7 @@ pub(super) enum Expected {
     Series(Vec<(Labels, Vec<Item>)>),
     Scalar(f64),
     String(String),
-    /// Samples of a range vector, at times of their own.
+    /// The samples of a range vector, with their own time range and step.
     RangeVector {
         start: Timestamp,
         end: Timestamp,
@@ -63,7 +63,7 @@ pub(super) enum Expected {
     },
 }
 
-/// Reads all commands.
+/// Parses all commands of a script.
 pub(super) fn parse(text: &str) -> Vec<Result<Command, Failure>> {
     let lines: Vec<&str> = text.lines().map(clean).collect();
     let mut commands = Vec::new();
@@ -75,7 +75,7 @@ pub(super) fn parse(text: &str) -> Vec<Result<Command, Failure>> {
             continue;
         }
         let body_length = lines[next..].iter().take_while(|line| !line.is_empty()).count();
-        // Only loads and evaluations have lines of their own under them.
+        // Every command except `clear` has a body.
         let word = lines[start].split_whitespace().next().unwrap_or("");
         let body = if word == "clear" {
             &[]
@@ -95,7 +95,7 @@ pub(super) fn parse(text: &str) -> Vec<Result<Command, Failure>> {
     commands
 }
 
-/// The expressions of all evaluations, with their lines, and whether they are meant to fail.
+/// Returns the line number and expression of each evaluation, and whether it is expected to fail.
 pub fn expressions(text: &str) -> Vec<(usize, String, bool)> {
     let evals = parse(text).into_iter().filter_map(|command| match command {
         Ok(Command::Eval(eval)) => Some((eval.line, eval.text, eval.fail.is_some())),
@@ -126,7 +126,7 @@ fn load(line: usize, head: &str, body: &[&str]) -> Result<Command, String> {
         let description = parse_series(text).map_err(|error| located(error.to_string()))?;
         let starts = starts.remove(&description.labels).unwrap_or_default();
         let samples = samples(&description.items, &starts, step_ms);
-        // Of two lines for one series the later counts.
+        // If a series is listed twice, the later line wins.
         series.retain(|known| known.labels != description.labels);
         series.push(LoadedSeries {
             labels: description.labels,
@@ -209,7 +209,7 @@ fn new_eval(line: usize, text: &str, times: Times) -> Eval {
     }
 }
 
-/// One line under an evaluation: an `expect`, a number, or a series.
+/// Parses one line of an evaluation's body: an `expect` directive, a number or a series.
 fn expectation(eval: &mut Eval, text: &str) -> Result<(), String> {
     let mut words = Words(text);
     match words.next()? {
@@ -231,11 +231,11 @@ fn expectation(eval: &mut Eval, text: &str) -> Result<(), String> {
         return Ok(());
     }
     let description = parse_series(text).map_err(|error| error.to_string())?;
-    let place = match &mut eval.expected {
+    let expected_series = match &mut eval.expected {
         Expected::Series(series) | Expected::RangeVector { series, .. } => series,
         Expected::Scalar(_) | Expected::String(_) => return Err("a single value and a series are expected".to_owned()),
     };
-    place.push((description.labels, description.items));
+    expected_series.push((description.labels, description.items));
     Ok(())
 }
 
@@ -269,7 +269,7 @@ fn expect(eval: &mut Eval, mut words: Words) -> Result<(), String> {
     Ok(())
 }
 
-/// Nothing, `msg: text` or `regex: expression`.
+/// Parses a text condition: empty, `msg: text` or `regex: expression`.
 fn condition(text: &str) -> Result<TextMatch, String> {
     let text = text.trim();
     if text.is_empty() {
@@ -288,7 +288,7 @@ fn regex(pattern: &str) -> Result<TextMatch, String> {
         .map_err(|error| error.to_string())
 }
 
-/// A duration since the epoch with an optional sign, or seconds.
+/// Parses a time since the epoch, as a duration or in seconds, with an optional minus sign.
 fn time(text: &str) -> Result<Timestamp, String> {
     let (negative, unsigned) = match text.strip_prefix('-') {
         Some(unsigned) => (true, unsigned),
@@ -301,7 +301,7 @@ fn time(text: &str) -> Result<Timestamp, String> {
     Ok(if negative { -milliseconds } else { milliseconds })
 }
 
-/// The rest of a line, taken word by word.
+/// A cursor over the words of a line.
 struct Words<'a>(&'a str);
 
 impl<'a> Words<'a> {
@@ -325,7 +325,7 @@ impl<'a> Words<'a> {
         }
     }
 
-    /// `from A to B step S`
+    /// Parses `from A to B step S`.
     fn range(&mut self) -> Result<(Timestamp, Timestamp, i64), String> {
         self.expect("from")?;
         let start = time(self.next()?)?;

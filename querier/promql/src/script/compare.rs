@@ -1,4 +1,4 @@
-//! Whether a result is the expected one, within the tolerance that Prometheus's own runner grants.
+//! Compares results with expectations, using the tolerance of Prometheus's test runner.
 
 use super::command::{Annotations, Eval, Expected, TextMatch};
 use crate::engine::{QueryResult, Times};
@@ -11,12 +11,12 @@ use model::sample::is_stale;
 use model::time::Timestamp;
 use std::sync::Arc;
 
-/// Greatest difference in relation to the sum of both numbers.
+/// Maximum difference between two numbers, relative to the sum of their magnitudes.
 const EPSILON: f64 = 1e-6;
 
 type Compared = Result<(), String>;
 
-/// Compares the value of an evaluation as it was written.
+/// Compares a query's value with the expected result.
 pub(super) fn value(eval: &Eval, found: &Value) -> Compared {
     match (&eval.expected, found) {
         (Expected::Scalar(expected), Value::Scalar { value, .. }) => scalar(*expected, *value),
@@ -47,7 +47,7 @@ pub(super) fn value(eval: &Eval, found: &Value) -> Compared {
     }
 }
 
-/// Compares one step of a range query with what the instant query is expected to give.
+/// Compares one step of a range query with the expected result of the instant query.
 pub(super) fn step(eval: &Eval, found: &Value, at: Timestamp) -> Compared {
     let Value::Matrix(series) = found else {
         return Err(format!("a range query gave a {}", found.kind()));
@@ -94,7 +94,7 @@ fn scalar(expected: f64, found: f64) -> Compared {
 fn vector(expected: &[(Labels, Vec<Item>)], found: &[VectorSample], ordered: bool) -> Compared {
     for (position, sample) in found.iter().enumerate() {
         let labels = &sample.labels;
-        let Some(place) = expected.iter().position(|(expected, _)| expected == labels) else {
+        let Some(expected_position) = expected.iter().position(|(expected, _)| expected == labels) else {
             return Err(format!(
                 "unexpected series {labels} with the value {}",
                 point_text(&sample.value)
@@ -103,17 +103,17 @@ fn vector(expected: &[(Labels, Vec<Item>)], found: &[VectorSample], ordered: boo
         if found[..position].iter().any(|earlier| earlier.labels == *labels) {
             return Err(format!("{labels} is in the result twice"));
         }
-        if ordered && place != position {
+        if ordered && expected_position != position {
             return Err(format!(
                 "expected {labels} at place {}, found it at {}",
-                place + 1,
+                expected_position + 1,
                 position + 1
             ));
         }
-        let [item] = expected[place].1.as_slice() else {
+        let [item] = expected[expected_position].1.as_slice() else {
             return Err(format!(
                 "the script gives {} values for {labels}, instead of one",
-                expected[place].1.len()
+                expected[expected_position].1.len()
             ));
         };
         point(item, &sample.value).map_err(|reason| format!("{labels}: {reason}"))?;
@@ -224,8 +224,8 @@ fn histograms_equal(expected: &Histogram, found: &Histogram, hint_stated: bool) 
         && (!hint_stated || left.reset_hint == right.reset_hint)
 }
 
-/// Equal up to [`EPSILON`]; next to zero nothing is forgiven. Any NaN equals any other, except that the stale marker equals only
-/// itself.
+/// Returns whether two floats are equal within [`EPSILON`]. There is practically no tolerance around zero. All NaNs are
+/// equal, except that the stale marker equals only itself.
 pub(super) fn almost_equal(left: f64, right: f64) -> bool {
     if is_stale(left) || is_stale(right) {
         return is_stale(left) && is_stale(right);
@@ -241,7 +241,7 @@ pub(super) fn almost_equal(left: f64, right: f64) -> bool {
     difference / sum.min(f64::MAX) < EPSILON
 }
 
-/// Checks warnings and infos. Positions differ when the expression was rewritten; then only the words count.
+/// Checks warnings and infos. If the expression was `rewritten`, positions differ and are ignored.
 pub(super) fn annotations(eval: &Eval, result: &QueryResult, rewritten: bool) -> Compared {
     annotations_of("warning", &eval.warnings, &result.warnings, rewritten)?;
     annotations_of("info", &eval.infos, &result.infos, rewritten)
@@ -283,7 +283,7 @@ fn annotations_of(kind: &str, expected: &Annotations, found: &[String], rewritte
     }
 }
 
-/// Checks the text of an error.
+/// Checks an error message against `conditions`.
 pub(super) fn error(conditions: &[TextMatch], text: &str) -> Compared {
     match conditions.iter().find(|condition| !text_matches(condition, text)) {
         Some(condition) => Err(format!(
@@ -310,7 +310,7 @@ fn condition_text(condition: &TextMatch) -> String {
     }
 }
 
-/// An annotation as the script runner of Prometheus 3.14 sees it: without position and statistics.
+/// Strips the position and statistics from an annotation, as the script runner of Prometheus 3.14 does.
 fn without_details(text: &str) -> &str {
     let text = without_position(text);
     let details = if text.ends_with(" occurrences)") {
@@ -321,7 +321,7 @@ fn without_details(text: &str) -> &str {
     text.rsplit_once(details).map_or(text, |(message, _)| message)
 }
 
-/// A text without ` (line:col)` at its end.
+/// Strips a trailing ` (line:col)`.
 fn without_position(text: &str) -> &str {
     match text.rsplit_once(" (") {
         Some((words, position)) if position.ends_with(')') && position.contains(':') => words,
@@ -352,7 +352,7 @@ fn float_text(value: f64) -> String {
     }
 }
 
-/// The notation of series descriptions, as far as it can be.
+/// Formats a histogram in a notation close to that of series descriptions.
 fn histogram_text(histogram: &Arc<Histogram>) -> String {
     let list = |values: &[f64]| values.iter().map(|value| float_g(*value)).collect::<Vec<_>>().join(" ");
     let hint = match histogram.reset_hint {

@@ -1,16 +1,16 @@
-//! One evaluation in all its variants.
+//! Runs one `eval` command in all its variants.
 
 use super::command::{Eval, Expected};
 use super::{Target, compare, variant};
 use crate::engine::{Query, Times};
 use model::time::Timestamp;
 
-/// How far the range query around an instant reaches to each side; also its step.
+/// The step of the three-step range query centred on an instant query's time.
 const AROUND_MS: i64 = 60_000;
 
 type Checked = Result<(), String>;
 
-/// Evaluates and compares; the reason names the variant that went wrong.
+/// Evaluates and checks all variants. The error names the variant that failed.
 pub(super) fn check(eval: &Eval, target: &mut dyn Target) -> Checked {
     let Times::Instant(at) = eval.times else {
         return as_range(eval, target);
@@ -57,9 +57,9 @@ fn as_instant(eval: &Eval, target: &mut dyn Target, text: &str, at: Timestamp, r
     as_middle_step(eval, target, text, at).map_err(|reason| format!("as a range query: {reason}"))
 }
 
-/// The same instant as a step of a range query.
+/// Checks an instant query as the middle step of a range query.
 fn as_middle_step(eval: &Eval, target: &mut dyn Target, text: &str, at: Timestamp) -> Checked {
-    // The results of range queries are sorted by labels, and neither strings nor range vectors can be.
+    // Range queries sort their results by labels and cannot return strings or range vectors.
     let single = matches!(eval.expected, Expected::String(_) | Expected::RangeVector { .. });
     if eval.ordered || single || variant::depends_on_query(text) {
         return Ok(());

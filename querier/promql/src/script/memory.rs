@@ -1,7 +1,8 @@
-//! Series in memory as a source of the engine.
+//! An in-memory series source for the engine.
 //!
-//! It stands in for Prometheus's storage, so histograms come back as from its chunks: the first counter histogram of a chunk says
-//! nothing about resets, the others say that there was none. Hints of the script only decide where chunks begin.
+//! It imitates Prometheus's storage, so histograms have the reset hints that chunks would give them: `Unknown` for the
+//! first counter histogram of a chunk and `NotReset` for the others. A script's own hints only affect where chunks
+//! start.
 
 use super::LoadedSeries;
 use futures::future::BoxFuture;
@@ -16,7 +17,7 @@ use model::time::{TimeRange, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// All series of a script, by labels.
+/// An in-memory store of a script's series.
 #[derive(Default)]
 pub struct Memory {
     series: BTreeMap<Labels, Arc<Column>>,
@@ -27,17 +28,18 @@ pub struct Memory {
 struct Column {
     /// As loaded, with the reset hints of the script.
     loaded: SampleBuffer,
-    /// With the reset hints that a storage would give.
+    /// With the reset hints that chunk storage would return.
     stored: SampleBuffer,
 }
 
 impl Memory {
-    /// Without series.
+    /// Creates an empty store.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a series, or samples to one that is there. Another sample at a timestamp that is taken is an error.
+    /// Adds a series, or adds samples to an existing one. Fails if a different sample already exists at one of the
+    /// timestamps.
     pub fn load(&mut self, series: LoadedSeries) -> Result<(), String> {
         for sample in &series.samples.histograms {
             let checked = if sample.histogram.is_stale() {
@@ -75,7 +77,7 @@ impl Memory {
     }
 }
 
-/// Both buffers as one, or the timestamp that both hold.
+/// Merges two buffers. Fails with the timestamp at which they have different samples.
 fn merged(left: &SampleBuffer, right: &SampleBuffer) -> Result<SampleBuffer, i64> {
     let mut times = BTreeSet::new();
     let mut floats = BTreeMap::new();
@@ -109,11 +111,11 @@ fn merged(left: &SampleBuffer, right: &SampleBuffer) -> Result<SampleBuffer, i64
     Ok(merged)
 }
 
-/// The samples with the hints that they have when they come back from chunks.
+/// Returns the samples with the reset hints that they would have when read from chunks.
 fn with_hints(loaded: &SampleBuffer) -> SampleBuffer {
     let mut stored = loaded.clone();
     let mut floats = loaded.timestamps.iter().peekable();
-    // The histogram before, unless there is a float between.
+    // The previous sample, if it is a histogram.
     let mut last: Option<Arc<Histogram>> = None;
     for sample in &mut stored.histograms {
         while floats.next_if(|at| **at < sample.at).is_some() {
@@ -137,7 +139,7 @@ fn set_hint(sample: &mut HistogramSample, hint: ResetHint) {
     }
 }
 
-/// Whether a counter histogram is kept in the chunk of the one before it.
+/// Returns whether the counter histogram `next` would be appended to the chunk that holds `last`.
 fn shares_chunk(last: &Histogram, next: &Histogram) -> bool {
     if last.reset_hint == ResetHint::Gauge || next.reset_hint == ResetHint::Reset {
         return false;
@@ -145,7 +147,7 @@ fn shares_chunk(last: &Histogram, next: &Histogram) -> bool {
     if is_stale(next.sum) || is_stale(last.sum) {
         return is_stale(next.sum);
     }
-    // What the script says must not stand in for looking at the buckets.
+    // Clear the script's hint, so that reset detection compares the buckets.
     let plain = Histogram {
         reset_hint: ResetHint::Unknown,
         ..next.clone()
@@ -157,7 +159,7 @@ fn shares_chunk(last: &Histogram, next: &Histogram) -> bool {
 }
 
 impl Column {
-    /// Adds `samples` if all are newer than those here, without copying those. Returns whether it did.
+    /// Appends `samples` in place if all are newer than the existing ones. Returns whether it did.
     fn append(&mut self, samples: &SampleBuffer) -> bool {
         let last_float = self.loaded.timestamps.last().copied();
         let last_histogram = self.loaded.histograms.last().filter(|last| Some(last.at) > last_float);
@@ -198,16 +200,16 @@ impl Column {
     }
 }
 
-/// A series of an answer; shares the column with the store.
+/// The samples of a selected series, shared with the store.
 struct Reader {
     column: Arc<Column>,
-    /// What was asked for, if only its newest sample was. Those before it are kept back: scripts then tell whether a plan asked for too
-    /// little.
+    /// The requested range, if the request needs only its newest sample. Older samples are then withheld, so that
+    /// scripts catch a plan that requests too little.
     newest_in: Option<TimeRange>,
 }
 
 impl Reader {
-    /// The range without all that lies before the newest sample in it.
+    /// Narrows `range` to start at its newest sample.
     fn narrowed(&self, range: TimeRange) -> TimeRange {
         let stored = &self.column.stored;
         let floats = stored.timestamps.partition_point(|at| *at <= range.max);
@@ -359,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_asked_for_comes_back() {
+    fn returns_only_matching_series_and_samples_in_range() {
         let mut memory = Memory::new();
         load(&mut memory, "up{job=\"b\"} 1 2 3").unwrap();
         load(&mut memory, "up{job=\"a\"} _ 5").unwrap();
@@ -387,14 +389,14 @@ mod tests {
             [0.0, 1.0]
         );
         assert!(load(&mut memory, "m 7").unwrap_err().contains("the timestamp is taken"));
-        // The same sample twice is one.
+        // Loading an identical sample again is allowed.
         load(&mut memory, "m 0 _ {{count:2}}").unwrap();
         load(&mut memory, "m _ 1 {{count:2}}").unwrap();
         assert!(load(&mut memory, "m _ _ {{count:3}}").is_err() && load(&mut memory, "m _ _ 2").is_err());
     }
 
     #[test]
-    fn histograms_carry_the_hints_of_chunks() {
+    fn histograms_get_the_reset_hints_of_chunk_storage() {
         use ResetHint::{Gauge, NotReset, Unknown};
         let mut memory = Memory::new();
         let text = "m {{count:1}} {{count:2}} {{count:1}} {{count:2 counter_reset_hint:reset}} \

@@ -1,4 +1,5 @@
-//! `load_with_nhcb`: classic histograms, one series per bucket, as native histograms with custom buckets.
+//! `load_with_nhcb`, which converts classic histograms (one series per bucket) to native histograms with custom
+//! buckets.
 
 use super::LoadedSeries;
 use hashbrown::HashMap;
@@ -9,7 +10,7 @@ use model::time::Timestamp;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What is known of a classic histogram at one time.
+/// The buckets, count and sum of a classic histogram at one timestamp.
 #[derive(Default)]
 struct Classic {
     /// Upper bound and cumulative count.
@@ -18,10 +19,11 @@ struct Classic {
     sum: f64,
 }
 
-/// The native histograms that `series` describe, named without the suffix.
+/// Converts the classic histograms among `series` to native ones, named without the `_bucket`, `_count` or `_sum`
+/// suffix.
 pub(super) fn convert(series: &[LoadedSeries]) -> Result<Vec<LoadedSeries>, String> {
     let mut found: Vec<(Labels, BTreeMap<Timestamp, Classic>)> = Vec::new();
-    let mut places: HashMap<Labels, usize> = HashMap::new();
+    let mut indexes: HashMap<Labels, usize> = HashMap::new();
     for one in series {
         let name = one.labels.metric_name();
         let (base, part) = if let Some(base) = name.strip_suffix("_bucket") {
@@ -37,11 +39,11 @@ pub(super) fn convert(series: &[LoadedSeries]) -> Result<Vec<LoadedSeries>, Stri
             continue;
         };
         let labels = one.labels.with(METRIC_NAME, base).with("le", "");
-        let place = *places.entry(labels.clone()).or_insert_with(|| {
+        let index = *indexes.entry(labels.clone()).or_insert_with(|| {
             found.push((labels, BTreeMap::new()));
             found.len() - 1
         });
-        let times = &mut found[place].1;
+        let times = &mut found[index].1;
         for (&at, &value) in one.samples.timestamps.iter().zip(&one.samples.values) {
             times.entry(at).or_default().set(&part, value);
         }
@@ -84,7 +86,7 @@ impl Classic {
     }
 
     fn into_native(mut self) -> Result<Histogram, String> {
-        // Two spellings of one bound are one bucket; the first one counts.
+        // Bounds that parse to the same number are one bucket; keep the first.
         self.buckets.sort_by(|left, right| left.0.total_cmp(&right.0));
         self.buckets.dedup_by(|later, first| later.0 == first.0);
         let last = self.buckets.last().copied();

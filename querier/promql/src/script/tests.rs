@@ -1,15 +1,15 @@
-//! The runner itself, over a target that answers as it is told.
+//! Tests of the script runner, using a target with canned responses.
 
 use super::*;
 use crate::engine::{Held, QueryStats, Times};
 use crate::value::{MatrixSeries, Point, Value, VectorSample};
 use model::sample::STALE_NAN;
 
-/// Answers every instant query with the same value, and range queries with that value at each step.
+/// A target that returns the same value for every instant query, and that value at each step for range queries.
 struct Canned {
-    answer: Result<Value, QueryError>,
+    response: Result<Value, QueryError>,
     warnings: Vec<String>,
-    asked: Vec<String>,
+    queries: Vec<String>,
     loaded: Vec<LoadedSeries>,
 }
 
@@ -25,8 +25,8 @@ impl Target for Canned {
     }
 
     fn evaluate(&mut self, query: &Query) -> Result<QueryResult, QueryError> {
-        self.asked.push(format!("{} {:?}", query.text, query.times));
-        let value = match (self.answer.clone()?, query.times) {
+        self.queries.push(format!("{} {:?}", query.text, query.times));
+        let value = match (self.response.clone()?, query.times) {
             (Value::Vector(samples), Times::Range { start, end, step_ms }) => {
                 let series = samples.into_iter().map(|sample| {
                     let Point::Float(value) = sample.value else {
@@ -54,11 +54,11 @@ impl Target for Canned {
     }
 }
 
-fn canned(answer: Result<Value, QueryError>) -> Canned {
+fn canned(response: Result<Value, QueryError>) -> Canned {
     Canned {
-        answer,
+        response,
         warnings: Vec::new(),
-        asked: Vec::new(),
+        queries: Vec::new(),
         loaded: Vec::new(),
     }
 }
@@ -72,7 +72,7 @@ fn vector(samples: &[(&str, f64)]) -> Canned {
     canned(Ok(Value::Vector(samples.collect())))
 }
 
-/// Runs a script of one evaluation; the reason of its failure.
+/// Runs a script with one evaluation and returns its failure reason, if any.
 #[track_caller]
 fn check(script: &str, mut target: Canned) -> Result<(), String> {
     let report = run_on("test", script, &mut target);
@@ -85,28 +85,28 @@ fn check(script: &str, mut target: Canned) -> Result<(), String> {
 }
 
 #[test]
-fn an_evaluation_is_run_in_all_its_variants() {
+fn eval_runs_as_instant_range_and_pinned_queries() {
     let mut target = vector(&[("a", 1.0)]);
     let report = run_on("test", "eval instant at 1m x\n  {job=\"a\"} 1\n", &mut target);
     assert_eq!((report.passed, report.failed), (1, 0), "{report:?}");
-    assert_eq!(target.asked.len(), 12);
-    assert_eq!(target.asked[0], "x Instant(60000)");
-    assert_eq!(target.asked[1], "x Range { start: 0, end: 120000, step_ms: 60000 }");
-    assert_eq!(target.asked[2], "x @ 60.000 Instant(-600000)");
+    assert_eq!(target.queries.len(), 12);
+    assert_eq!(target.queries[0], "x Instant(60000)");
+    assert_eq!(target.queries[1], "x Range { start: 0, end: 120000, step_ms: 60000 }");
+    assert_eq!(target.queries[2], "x @ 60.000 Instant(-600000)");
     assert_eq!(
-        target.asked[11],
+        target.queries[11],
         "x @ 60.000 Range { start: 540000, end: 660000, step_ms: 60000 }"
     );
 
     let mut target = vector(&[("a", 1.0)]);
     run_on("test", "eval instant at 1m time() + x\n  {job=\"a\"} 1\n", &mut target);
-    assert_eq!(target.asked.len(), 2, "time() depends on the time of evaluation");
+    assert_eq!(target.queries.len(), 2, "time() depends on the time of evaluation");
 
     let mut target = vector(&[("a", 1.0)]);
     run_on("test", "eval instant at 1m x @ start()\n  {job=\"a\"} 1\n", &mut target);
     assert_eq!(
-        target.asked[1], "x @ 60.000 Instant(-600000)",
-        "a range query starts elsewhere"
+        target.queries[1], "x @ 60.000 Instant(-600000)",
+        "start() differs in a range query, so that variant is skipped"
     );
 }
 
@@ -120,7 +120,7 @@ fn values_are_compared_with_tolerance() {
     };
     assert_eq!(expect("1", 1.000001), Ok(()));
     assert!(expect("1", 1.00001).is_err());
-    assert!(expect("0", 1e-300).is_err(), "next to zero nothing is forgiven");
+    assert!(expect("0", 1e-300).is_err(), "there is no tolerance around zero");
     assert_eq!(expect("NaN", f64::NAN), Ok(()));
     assert!(expect("NaN", STALE_NAN).is_err());
     assert_eq!(expect("Inf", f64::INFINITY), Ok(()));
@@ -129,7 +129,7 @@ fn values_are_compared_with_tolerance() {
 }
 
 #[test]
-fn series_must_be_the_expected_ones() {
+fn missing_extra_duplicate_and_misordered_series_fail() {
     let script = "eval instant at 0 x\n  {job=\"a\"} 1\n  {job=\"b\"} 2\n";
     assert_eq!(check(script, vector(&[("a", 1.0), ("b", 2.0)])), Ok(()));
     assert!(check(script, vector(&[("a", 1.0)])).unwrap_err().contains("is missing"));
@@ -153,7 +153,7 @@ fn series_must_be_the_expected_ones() {
 }
 
 #[test]
-fn errors_are_expected_by_text() {
+fn expected_errors_match_by_message_or_regex() {
     let error = || canned(Err(QueryError::Execution("it broke".to_owned())));
     assert_eq!(check("eval instant at 0 x\n  expect fail\n", error()), Ok(()));
     assert_eq!(
@@ -182,7 +182,7 @@ fn errors_are_expected_by_text() {
 }
 
 #[test]
-fn warnings_count_only_where_they_are_mentioned() {
+fn warnings_are_checked_only_if_the_script_mentions_them() {
     let warned = || Canned {
         warnings: vec!["PromQL warning: odd (1:3)".to_owned()],
         ..vector(&[])
@@ -219,7 +219,7 @@ fn warnings_count_only_where_they_are_mentioned() {
 }
 
 #[test]
-fn range_vectors_strings_and_scalars_are_results_too() {
+fn range_vector_string_and_scalar_results_are_compared() {
     let labels = Labels::new([("job", "a")]).unwrap();
     let series = MatrixSeries {
         labels,
@@ -250,12 +250,16 @@ fn range_vectors_strings_and_scalars_are_results_too() {
 }
 
 #[test]
-fn loads_place_samples_at_the_step() {
+fn load_spaces_samples_by_its_step() {
     let mut target = vector(&[]);
     let script =
         "load 10s\n  m{a=\"b\"} 7x5\n  m{a=\"b\"}@st _ -1s 0\n  m{a=\"b\"} 1+1x2\n  # closes the block\n  lost 1\n";
     let report = run_on("test", script, &mut target);
-    assert_eq!(report.failures.len(), 1, "a command of its own: {report:?}");
+    assert_eq!(
+        report.failures.len(),
+        1,
+        "the line after the comment is a separate command: {report:?}"
+    );
     assert_eq!(report.failures[0].line, 6);
     let samples = &target.loaded[0].samples;
     assert_eq!(samples.timestamps, [0, 10_000, 20_000]);
@@ -264,7 +268,7 @@ fn loads_place_samples_at_the_step() {
 }
 
 #[test]
-fn classic_histograms_become_native_ones() {
+fn load_with_nhcb_converts_classic_histograms_to_native() {
     let mut target = vector(&[]);
     let script = "load_with_nhcb 10s\n  h_bucket{le=\"2\"} 3\n  h_bucket{le=\"1\"} 1\n  h_bucket{le=\"1.0\"} 1\n  \
                   h_bucket{le=\"+Inf\"} 6\n  h_sum 9\n  h_count 6\n";
@@ -280,7 +284,7 @@ fn classic_histograms_become_native_ones() {
 }
 
 #[test]
-fn what_cannot_be_read_is_a_failure_and_the_rest_is_run() {
+fn malformed_command_fails_and_later_commands_still_run() {
     for broken in [
         "evil instant at 0 x",
         "eval instant at noon x",

@@ -1,14 +1,14 @@
-//! Other ways to ask the same question: the same expression with every selector pinned to the time of evaluation by `@`, evaluated
-//! at other times. Pinned, it must give the same answer.
+//! Equivalent variants of an instant query. With every selector pinned to the original time by `@`, the query must
+//! return the same result at any evaluation time.
 
 use crate::ast::{At, DurationExpr, DurationKind, Expr, Function, ParserOptions, Shift};
 use crate::parse::parse;
 use model::time::Timestamp;
 
-/// The pinned expression and the times at which to evaluate it; nothing when the answer depends on the time by more than
-/// selectors.
+/// Returns the pinned expression paired with each time at which to evaluate it. Returns nothing if the result depends
+/// on the evaluation time other than through selectors.
 pub(super) fn pinned(text: &str, at: Timestamp) -> Vec<(String, Timestamp)> {
-    // What does not parse is not rewritten; evaluating it as written says what is wrong.
+    // Skip an expression that does not parse; evaluating it as written reports the error.
     let Ok(mut expr) = parse(text, ParserOptions::ALL) else {
         return Vec::new();
     };
@@ -26,12 +26,13 @@ pub(super) fn pinned(text: &str, at: Timestamp) -> Vec<(String, Timestamp)> {
     times.iter().map(|&time| (text.clone(), time)).collect()
 }
 
-/// Whether the answer depends on start, end or step of the query, so that an instant and a range query differ.
+/// Returns whether the result depends on the query's start, end or step, and so differs between an instant and a range
+/// query.
 pub(super) fn depends_on_query(text: &str) -> bool {
     parse(text, ParserOptions::ALL).is_ok_and(|expr| refers_to_query(&expr, true))
 }
 
-/// Pins all selectors; a pinned subquery pins what is inside.
+/// Pins all selectors. Pinning a subquery also fixes everything inside it.
 fn pin(expr: &mut Expr, at: Timestamp, depends_on_time: &mut bool) {
     match expr {
         Expr::Vector(selector) => return pin_shift(&mut selector.shift, at),
@@ -45,14 +46,15 @@ fn pin(expr: &mut Expr, at: Timestamp, depends_on_time: &mut bool) {
     }
 }
 
-/// In an instant query start and end are the time of evaluation too.
+/// Also replaces `@ start()` and `@ end()`, which equal the evaluation time in an instant query.
 fn pin_shift(shift: &mut Shift, at: Timestamp) {
     if !matches!(shift.at, Some(At::Time(_))) {
         shift.at = Some(At::Time(at));
     }
 }
 
-/// Whether the expression reads start, end or step of the query, `durations` included if asked.
+/// Returns whether the expression uses the query's start, end or step. Duration expressions count only if `durations`
+/// is set.
 fn refers_to_query(expr: &Expr, durations: bool) -> bool {
     let mut found = false;
     let duration_refers = |duration: &DurationExpr| durations && duration_refers(duration);

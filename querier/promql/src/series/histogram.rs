@@ -1,13 +1,13 @@
-//! Native histograms as series descriptions write them: `{{schema:1 sum:3.5 count:9 buckets:[4 5] offset:-1}}`.
+//! Parsing of native histograms in series descriptions: `{{schema:1 sum:3.5 count:9 buckets:[4 5] offset:-1}}`.
 
 use crate::format::quote;
 use crate::lex::parse_number;
 use model::histogram::{Histogram, ResetHint, Span};
 
-/// Buckets of one side; the widest schema has some thousands.
+/// Maximum length of a list of buckets or custom bounds. Real histograms have at most a few thousand.
 const BUCKETS_MAX: usize = 100_000;
 
-/// What stands between the braces, and whether it states the reset hint.
+/// Parses the text between the braces. Also returns whether it sets the reset hint.
 pub(super) fn parse(text: &str) -> Result<(Histogram, bool), String> {
     let mut histogram = Histogram::default();
     let mut offsets = [0, 0];
@@ -30,7 +30,7 @@ pub(super) fn parse(text: &str) -> Result<(Histogram, bool), String> {
     Ok((histogram, seen.contains(&"counter_reset_hint")))
 }
 
-/// The value at the start of the text, brackets included, and what follows it.
+/// Splits `text` into its leading value, including any brackets, and the remainder.
 fn split_value(text: &str) -> Result<(&str, &str), String> {
     let end = match text.starts_with('[') {
         true => {

@@ -1,4 +1,4 @@
-//! Series descriptions and what they unfold to.
+//! Tests of parsing and expanding series descriptions.
 
 use super::*;
 use model::histogram::{ResetHint, Span as BucketSpan};
@@ -19,7 +19,7 @@ fn floats(text: &str) -> Vec<Option<f64>> {
 }
 
 #[test]
-fn sequences_unfold() {
+fn float_sequences_expand() {
     let some = |values: &[f64]| values.iter().copied().map(Some).collect::<Vec<_>>();
     assert_eq!(floats("m"), []);
     assert_eq!(floats("m 1 -2\t.5 1e3"), some(&[1.0, -2.0, 0.5, 1000.0]));
@@ -38,7 +38,7 @@ fn sequences_unfold() {
 }
 
 #[test]
-fn labels_may_hold_anything_that_is_quoted() {
+fn quoted_label_names_and_values_may_contain_any_character() {
     let series = parse_series(r#"{"my.metric", "a b"="}\"x", c='y z'} 1"#).unwrap();
     assert_eq!(
         series.labels,
@@ -48,7 +48,7 @@ fn labels_may_hold_anything_that_is_quoted() {
 }
 
 #[test]
-fn histograms_unfold() {
+fn histogram_sequences_expand() {
     let text = "m {{schema:1 sum:-0.3 count:3.1 z_bucket:7.1 z_bucket_w:0.05 buckets:[5.1 10] offset:-3 n_buckets:[4.1] \
                 n_offset:-5 counter_reset_hint:gauge}} {{}}x1 {{sum:1 count:2 buckets:[1 1]}}+{{sum:2 count:1 buckets:[1]}}x1";
     let series = parse_series(text).unwrap();
@@ -105,7 +105,7 @@ fn start_timestamps_are_relative_durations() {
 }
 
 #[test]
-fn what_is_no_series_says_where() {
+fn invalid_descriptions_report_position_and_reason() {
     for (text, message) in [
         ("m 1foo", "1:3: parse error: unexpected \"1foo\" in series values"),
         ("m 1+2", "1:6: parse error: unexpected \"\" in series values"),

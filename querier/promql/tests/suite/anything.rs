@@ -1,7 +1,7 @@
-//! Whatever text comes, and whatever times, the engine answers or refuses: it does not panic, hang, or take more than its budget.
+//! For any query text and times, the engine returns a result or an error. It must not panic, hang or exceed its budget.
 //!
-//! Seeded and bounded, so that it runs everywhere; `make fuzz` runs many seeds (`NARTHEX_SEEDS`), and the target `query` in `fuzz/` goes on
-//! from here with coverage to guide it.
+//! These tests are seeded and bounded, so they run everywhere. `make fuzz` runs more seeds (`NARTHEX_SEEDS`), and the
+//! `query` target in `fuzz/` continues with coverage-guided fuzzing.
 
 #[path = "../../../../fuzz/queries.rs"]
 mod queries;
@@ -13,12 +13,12 @@ use promql::{
     parse::parse,
     script,
 };
-use queries::{source, try_out};
+use queries::{check_query, source};
 
-/// A sequence of numbers that its seed decides.
-struct Chance(u64);
+/// A seeded pseudo-random number generator (SplitMix64).
+struct Rng(u64);
 
-impl Chance {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -31,12 +31,12 @@ impl Chance {
         (self.next() % end as u64) as usize
     }
 
-    fn of<'a>(&mut self, items: &[&'a str]) -> &'a str {
+    fn pick<'a>(&mut self, items: &[&'a str]) -> &'a str {
         items[self.below(items.len())]
     }
 }
 
-/// Pieces of the language.
+/// PromQL tokens and invalid fragments.
 const TOKENS: &[&str] = &[
     "x",
     "y",
@@ -148,7 +148,7 @@ const TOKENS: &[&str] = &[
     "$",
 ];
 
-/// Queries that are right; they are mutilated.
+/// Valid queries to mutate.
 const QUERIES: &[&str] = &[
     "sum by (job) (rate(x[5m])) / on (job) group_left (version) y{a=~\"b.*\",c!=\"d\"}",
     "histogram_quantile(0.9, sum by (le) (rate(x[1m] offset -1m)))",
@@ -162,7 +162,7 @@ const QUERIES: &[&str] = &[
     "limit_ratio(-0.5, x) and count_values(\"v\", h) by (job)",
 ];
 
-fn times(chance: &mut Chance) -> Times {
+fn times(rng: &mut Rng) -> Times {
     let moments = [
         0,
         300_000,
@@ -173,7 +173,7 @@ fn times(chance: &mut Chance) -> Times {
         i64::MAX / 2,
         253_402_300_799_999,
     ];
-    let mut moment = || moments[chance.below(moments.len())];
+    let mut moment = || moments[rng.below(moments.len())];
     match (moment(), moment()) {
         (start, end) if start <= end && end.saturating_sub(start) < 2_000_000 => Times::Range {
             start,
@@ -184,7 +184,8 @@ fn times(chance: &mut Chance) -> Times {
     }
 }
 
-/// The expressions of our own test scripts, about series that are there.
+/// Returns `QUERIES` and the expressions of the project's test scripts, with the latter's selectors rewritten to match
+/// existing series.
 #[expect(clippy::disallowed_methods, reason = "tests read their data themselves")]
 fn corpus() -> Vec<String> {
     let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
@@ -194,7 +195,7 @@ fn corpus() -> Vec<String> {
         .collect();
     paths.sort();
     let mut corpus: Vec<String> = QUERIES.iter().map(|&query| query.to_owned()).collect();
-    let mut chance = Chance(4);
+    let mut rng = Rng(4);
     for path in paths {
         let text = String::from_utf8(std::fs::read(path).unwrap()).unwrap();
         for (_, expression, _) in script::expressions(&text) {
@@ -202,7 +203,7 @@ fn corpus() -> Vec<String> {
                 continue;
             };
             let mut rename = |selector: &mut VectorSelector| {
-                let name = chance.of(&["x", "y", "h", "h_bucket"]);
+                let name = rng.pick(&["x", "y", "h", "h_bucket"]);
                 selector.name = Some(name.to_owned());
                 selector.matchers = vec![Matcher::equal("__name__", name)];
             };
@@ -218,78 +219,78 @@ fn corpus() -> Vec<String> {
     corpus
 }
 
-/// Runs `test` with seeds: one, or as many as `NARTHEX_SEEDS` says.
-fn with_seeds(test: impl Fn(&mut Chance)) {
+/// Runs `test` once per seed. `NARTHEX_SEEDS` sets the number of seeds (default 1).
+fn with_seeds(test: impl Fn(&mut Rng)) {
     let seeds = std::env::var("NARTHEX_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     for seed in 0..seeds.unwrap_or(1u64) {
-        test(&mut Chance(seed.wrapping_mul(0x0123_4567_89ab_cdef)));
+        test(&mut Rng(seed.wrapping_mul(0x0123_4567_89ab_cdef)));
     }
 }
 
 #[test]
-fn random_bytes_are_refused_in_peace() {
+fn random_bytes_do_not_panic() {
     let (engine, source) = (Engine::new(EngineOptions::everything()), source());
-    with_seeds(|chance| {
+    with_seeds(|rng| {
         for _ in 0..3_000 {
-            let bytes: Vec<u8> = (0..chance.below(60)).map(|_| chance.next() as u8).collect();
-            try_out(&engine, &source, &String::from_utf8_lossy(&bytes), Times::Instant(0));
+            let bytes: Vec<u8> = (0..rng.below(60)).map(|_| rng.next() as u8).collect();
+            check_query(&engine, &source, &String::from_utf8_lossy(&bytes), Times::Instant(0));
         }
     });
 }
 
 #[test]
-fn random_tokens_are_evaluated_or_refused() {
+fn random_tokens_are_evaluated_or_rejected() {
     let (engine, source) = (Engine::new(EngineOptions::everything()), source());
-    with_seeds(|chance| {
+    with_seeds(|rng| {
         for _ in 0..20_000 {
             let mut text = String::new();
-            for _ in 0..chance.below(14) {
-                text.push_str(chance.of(TOKENS));
-                text.push_str(chance.of(&["", " ", " "]));
+            for _ in 0..rng.below(14) {
+                text.push_str(rng.pick(TOKENS));
+                text.push_str(rng.pick(&["", " ", " "]));
             }
-            let times = times(chance);
-            try_out(&engine, &source, &text, times);
+            let times = times(rng);
+            check_query(&engine, &source, &text, times);
         }
     });
 }
 
 #[test]
-fn mutilated_queries_are_evaluated_or_refused() {
+fn mutated_queries_are_evaluated_or_rejected() {
     let (engine, source, corpus) = (Engine::new(EngineOptions::everything()), source(), corpus());
-    with_seeds(|chance| {
-        let mut answered = 0;
+    with_seeds(|rng| {
+        let mut succeeded = 0;
         for _ in 0..10_000 {
-            let text = mutilated(chance, &corpus);
-            let times = times(chance);
-            answered += usize::from(try_out(&engine, &source, &text, times));
+            let text = mutated(rng, &corpus);
+            let times = times(rng);
+            succeeded += usize::from(check_query(&engine, &source, &text, times));
         }
         assert!(
-            answered > 1_000,
-            "only {answered} mutants were evaluated: this shows little"
+            succeeded > 1_000,
+            "only {succeeded} mutants were evaluated, too few to be meaningful"
         );
     });
 }
 
-/// A query of the corpus with some pieces cut out, put in, exchanged or repeated, or taken from another one.
-fn mutilated(chance: &mut Chance, corpus: &[String]) -> String {
-    let mut text: Vec<char> = corpus[chance.below(corpus.len())].chars().collect();
-    for _ in 0..chance.below(4) {
-        let (from, to) = (chance.below(text.len() + 1), chance.below(text.len() + 1));
+/// Returns a corpus query with random pieces deleted, inserted, replaced or repeated, or combined with another query.
+fn mutated(rng: &mut Rng, corpus: &[String]) -> String {
+    let mut text: Vec<char> = corpus[rng.below(corpus.len())].chars().collect();
+    for _ in 0..rng.below(4) {
+        let (from, to) = (rng.below(text.len() + 1), rng.below(text.len() + 1));
         let range = from.min(to)..from.max(to).min(from.min(to) + 8);
-        match chance.below(6) {
+        match rng.below(6) {
             0 => drop(text.drain(range)),
-            1 => drop(text.splice(from..from, chance.of(TOKENS).chars())),
-            2 => drop(text.splice(range, chance.of(TOKENS).chars())),
+            1 => drop(text.splice(from..from, rng.pick(TOKENS).chars())),
+            2 => drop(text.splice(range, rng.pick(TOKENS).chars())),
             3 => {
-                let other = format!("({})", corpus[chance.below(corpus.len())]);
+                let other = format!("({})", corpus[rng.below(corpus.len())]);
                 text.splice(from..from, other.chars());
             }
             4 => {
-                let other = &corpus[chance.below(corpus.len())];
+                let other = &corpus[rng.below(corpus.len())];
                 text = format!(
                     "({}) {} ({other})",
                     text.iter().collect::<String>(),
-                    chance.of(OPERATORS)
+                    rng.pick(OPERATORS)
                 )
                 .chars()
                 .collect();
@@ -303,7 +304,7 @@ fn mutilated(chance: &mut Chance, corpus: &[String]) -> String {
     text.into_iter().collect()
 }
 
-/// What stands between two queries.
+/// Binary operators for combining two queries.
 const OPERATORS: &[&str] = &[
     "+",
     "/ on (job) group_left",
@@ -318,7 +319,7 @@ const OPERATORS: &[&str] = &[
 ];
 
 #[test]
-fn deep_and_long_queries_are_refused_or_evaluated() {
+fn deep_and_long_queries_are_evaluated_or_rejected() {
     let (engine, source) = (Engine::new(EngineOptions::everything()), source());
     let around = |levels: usize, open: &str, inner: &str, close: &str| {
         format!("{}{inner}{}", open.repeat(levels), close.repeat(levels))
@@ -340,9 +341,9 @@ fn deep_and_long_queries_are_refused_or_evaluated() {
             ("x offset -(", "1", ")"),
         ] {
             let text = around(levels, open, inner, close);
-            let known = try_out(&engine, &source, &text, Times::Instant(0));
+            let evaluated = check_query(&engine, &source, &text, Times::Instant(0));
             assert!(
-                levels == 100 || !known || text.len() < 1 << 20,
+                levels == 100 || !evaluated || text.len() < 1 << 20,
                 "{open} was not bounded"
             );
         }

@@ -1,4 +1,4 @@
-//! Every expression of Prometheus's test scripts parses, prints, and reads the same when printed.
+//! Every expression in Prometheus's test scripts parses, and its printed form parses to the same tree.
 
 use crate::shared;
 
@@ -6,7 +6,7 @@ use promql::ast::{Expr, ParserOptions};
 use promql::parse::parse;
 use promql::{print, script};
 
-/// The tree without spans, and with matchers in the order of the printer.
+/// Returns the tree without spans and with sorted matchers.
 fn comparable(expr: Expr) -> Expr {
     let mut expr = expr.without_spans();
     expr.walk_mut(&mut |expr| match expr {
@@ -18,7 +18,7 @@ fn comparable(expr: Expr) -> Expr {
 }
 
 #[test]
-fn expressions_survive_printing() {
+fn script_expressions_round_trip_through_the_printer() {
     let mut count = 0;
     for (name, text) in shared::scripts() {
         for (line, expression, fails) in script::expressions(&text) {
@@ -44,7 +44,8 @@ fn expressions_survive_printing() {
     eprintln!("{count} expressions");
 }
 
-/// What must survive printing: the tree, except whether a lone duration was written as a number.
+/// Returns the part of the tree that printing must preserve: everything except whether a literal was written as a
+/// duration or a number.
 fn shape(expr: &Expr) -> String {
     let text = format!("{:?}", comparable(expr.clone()));
     text.replace("duration: true", "duration: _")

@@ -1,10 +1,10 @@
-//! The deepest queries that the parser lets through are evaluated on the stack of an ordinary worker thread.
+//! The deepest queries that the parser accepts can be evaluated on the stack of an ordinary worker thread.
 
 use promql::ast::DEPTH_MAX;
 use promql::script;
 
 #[test]
-fn the_deepest_queries_are_evaluated() {
+fn deepest_accepted_queries_do_not_overflow_the_stack() {
     let levels = DEPTH_MAX - 8;
     let around = |levels: usize, open: &str, close: &str| format!("{}x{}", open.repeat(levels), close.repeat(levels));
     let nested = |open: &str, close: &str| around(levels, open, close);

@@ -1,4 +1,4 @@
-//! The engine from outside: what it asks of a source, what it refuses, what it says about its work.
+//! Black-box tests of the engine: its requests to a source, its errors and its statistics.
 
 use futures::{executor::block_on, future::BoxFuture};
 use model::{
@@ -17,7 +17,7 @@ use std::sync::Mutex;
 
 const MINUTE: i64 = 60_000;
 
-/// `metric{i="…"}` for each of `count`, a sample each 10 s up to 100 s: i, i + 1, …
+/// Returns `count` series `metric{i="…"}` with a sample every 10 s up to 100 s, valued i, i + 1, …
 fn memory(count: usize) -> Memory {
     let mut memory = Memory::new();
     for index in 0..count {
@@ -44,26 +44,26 @@ fn run(engine: &Engine, source: &dyn Select, query: &Query) -> Result<QueryResul
     loaded.evaluate(&Cancel::never())
 }
 
-/// Notes what is asked for, and answers as it is told to.
-struct Witness {
-    asked: Mutex<Vec<SelectRequest>>,
-    answer: fn() -> Result<ReadySet, SelectError>,
+/// A source that records its requests and returns a fixed response.
+struct RecordingSource {
+    requests: Mutex<Vec<SelectRequest>>,
+    response: fn() -> Result<ReadySet, SelectError>,
 }
 
-impl Witness {
-    fn new(answer: fn() -> Result<ReadySet, SelectError>) -> Self {
+impl RecordingSource {
+    fn new(response: fn() -> Result<ReadySet, SelectError>) -> Self {
         Self {
-            asked: Mutex::default(),
-            answer,
+            requests: Mutex::default(),
+            response,
         }
     }
 }
 
-impl Select for Witness {
+impl Select for RecordingSource {
     fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
-        self.asked.lock().unwrap().push(request);
-        let answer = (self.answer)().map(|set| Box::new(set) as Box<dyn SeriesSet>);
-        Box::pin(async move { answer })
+        self.requests.lock().unwrap().push(request);
+        let response = (self.response)().map(|set| Box::new(set) as Box<dyn SeriesSet>);
+        Box::pin(async move { response })
     }
 
     fn label_names(&self, _: Vec<Matcher>, _: TimeRange, _: usize) -> BoxFuture<'_, Result<LabelList, SelectError>> {
@@ -82,7 +82,7 @@ impl Select for Witness {
 }
 
 #[test]
-fn series_of_several_kinds_are_asked_for_again_with_all_labels() {
+fn series_with_differing_metadata_are_reloaded_with_all_labels() {
     let mut memory = Memory::new();
     for (kind, job) in [("counter", "x"), ("gauge", "y")] {
         let labels = Labels::new([("__name__", "metric"), ("__type__", kind), ("job", job)]).unwrap();
@@ -96,10 +96,10 @@ fn series_of_several_kinds_are_asked_for_again_with_all_labels() {
         run(&engine, memory, &query).map(|result| result.value)
     };
     let Ok(Value::Vector(samples)) = sum(&memory) else {
-        panic!("labels that were left out were taken for ones that are not there")
+        panic!("omitted labels were treated as absent")
     };
     assert!(matches!(samples[0].value, Point::Float(value) if (value - 0.2).abs() < 1e-12));
-    // A series that differs from another one by its type alone is still told from it.
+    // Two series that differ only in their type are still detected as colliding.
     let labels = Labels::new([("__name__", "metric"), ("__type__", "gauge"), ("job", "x")]).unwrap();
     let mut samples = SampleBuffer::default();
     (0..=10).for_each(|step| samples.push_float(step * 10_000, 1.0));
@@ -109,17 +109,17 @@ fn series_of_several_kinds_are_asked_for_again_with_all_labels() {
 }
 
 #[test]
-fn selectors_ask_for_what_their_windows_cover() {
+fn selectors_request_the_time_range_of_their_windows() {
     let check = |text: &str, expected: &[(i64, i64)]| {
-        let witness = Witness::new(|| Ok(ReadySet::new(Vec::new(), Vec::new())));
+        let source = RecordingSource::new(|| Ok(ReadySet::new(Vec::new(), Vec::new())));
         let times = Times::Range {
             start: 60 * MINUTE,
             end: 70 * MINUTE,
             step_ms: MINUTE,
         };
-        run(&Engine::new(EngineOptions::everything()), &witness, &query(text, times)).unwrap();
-        let asked = witness.asked.into_inner().unwrap();
-        let found: Vec<(i64, i64)> = asked
+        run(&Engine::new(EngineOptions::everything()), &source, &query(text, times)).unwrap();
+        let requests = source.requests.into_inner().unwrap();
+        let found: Vec<(i64, i64)> = requests
             .iter()
             .map(|request| (request.range.min - 1, request.range.max))
             .collect();
@@ -134,28 +134,28 @@ fn selectors_ask_for_what_their_windows_cover() {
     check("rate(x[20m])", &[(40, 70)]);
     check("rate(x[20m] anchored)", &[(35, 70)]);
     check("rate(x[20m] smoothed)", &[(35, 75)]);
-    // Evaluated at 31 m, 34 m, …, 69 m: the multiples of 3 m behind 30 m.
+    // The subquery's steps are 33 m, 36 m, …, 69 m: the multiples of 3 m after 30 m.
     check("max_over_time(rate(x[2m])[30m:3m])", &[(31, 69)]);
     check("max_over_time(x[30m:3m] offset 6m)", &[(22, 63)]);
     check("info(rate(y[10m]))", &[(50, 70), (55, 70)]);
-    // The same selection is loaded once, another one is not.
+    // Identical selections are loaded once; different ones are loaded separately.
     check("x + x * rate(x[5m])", &[(55, 70), (55, 70)]);
     check("sum(x) + sum(x)", &[(55, 70)]);
     check("1 + 2", &[]);
 }
 
 #[test]
-fn selectors_tell_what_samples_are_for() {
-    let witness = Witness::new(|| Ok(ReadySet::new(Vec::new(), Vec::new())));
+fn selectors_pass_function_grouping_and_step_hints() {
+    let source = RecordingSource::new(|| Ok(ReadySet::new(Vec::new(), Vec::new())));
     let times = Times::Range {
         start: 0,
         end: 10 * MINUTE,
         step_ms: MINUTE,
     };
     let text = "sum by (job) (x) + max without (pod) (rate(y[5m]))";
-    run(&Engine::default(), &witness, &query(text, times)).unwrap();
-    let asked = witness.asked.into_inner().unwrap();
-    let hints: Vec<_> = asked.iter().map(|request| &request.hints).collect();
+    run(&Engine::default(), &source, &query(text, times)).unwrap();
+    let requests = source.requests.into_inner().unwrap();
+    let hints: Vec<_> = requests.iter().map(|request| &request.hints).collect();
     assert_eq!(
         (hints[0].function.as_str(), hints[0].by, hints[0].step_ms),
         ("sum", true, MINUTE)
@@ -165,21 +165,21 @@ fn selectors_tell_what_samples_are_for() {
 }
 
 #[test]
-fn what_a_source_cannot_do_is_passed_on() {
-    let failing = Witness::new(|| Err(SelectError::Unavailable("peer 3 is away".into())));
+fn source_errors_and_warnings_are_propagated() {
+    let failing = RecordingSource::new(|| Err(SelectError::Unavailable("peer 3 is away".into())));
     let error = run(&Engine::default(), &failing, &query("x", Times::Instant(0))).unwrap_err();
     assert_eq!(
         error,
         QueryError::Select(SelectError::Unavailable("peer 3 is away".into()))
     );
     assert_eq!(error.to_string(), "expanding series: peer 3 is away");
-    let partial = Witness::new(|| Ok(ReadySet::new(Vec::new(), vec!["block 7 is missing".into()])));
+    let partial = RecordingSource::new(|| Ok(ReadySet::new(Vec::new(), vec!["block 7 is missing".into()])));
     let result = run(&Engine::default(), &partial, &query("x + y", Times::Instant(0))).unwrap();
     assert_eq!(result.warnings, ["block 7 is missing"]);
 }
 
 #[test]
-fn queries_that_make_no_sense_are_refused_before_anything_is_loaded() {
+fn invalid_queries_are_rejected_before_loading() {
     let check = |text: &str, times: Times, expected: &str| {
         let error = Engine::default().prepare(&query(text, times)).unwrap_err();
         assert!(matches!(error, QueryError::Parse(_)), "{text}: {error:?}");
@@ -210,7 +210,7 @@ fn queries_that_make_no_sense_are_refused_before_anything_is_loaded() {
 }
 
 #[test]
-fn samples_are_bounded() {
+fn sample_limit_is_enforced() {
     let source = memory(10);
     let times = Times::Range {
         start: 0,
@@ -231,13 +231,13 @@ fn samples_are_bounded() {
         limited("sum_over_time(metric[30s])", 109),
         Err(QueryError::TooManySamples)
     );
-    // A query over more steps than it may hold samples need not begin.
+    // A query with more steps than the sample limit fails before evaluation.
     assert_eq!(limited("vector(1)", 10), Err(QueryError::TooManySamples));
     assert_eq!(
         limited("sum_over_time(vector(1)[1y:1ms])", 1000),
         Err(QueryError::TooManySamples)
     );
-    // What is aggregated on the way is not held.
+    // Series that are aggregated as they are evaluated do not count against the limit.
     assert!(limited("sum(metric)", 30).is_ok());
     let text = QueryError::TooManySamples.to_string();
     assert_eq!(
@@ -247,7 +247,7 @@ fn samples_are_bounded() {
 }
 
 #[test]
-fn evaluation_stops_when_told_to() {
+fn evaluation_stops_on_cancellation_and_timeout() {
     let source = memory(3);
     let load = || {
         let prepared = Engine::default()
@@ -264,9 +264,9 @@ fn evaluation_stops_when_told_to() {
 }
 
 #[test]
-fn work_is_counted() {
+fn stats_count_queryable_samples_and_series() {
     let source = memory(2);
-    let looked_at = |text: &str, times: Times| {
+    let stats_of = |text: &str, times: Times| {
         let stats = run(&Engine::default(), &source, &query(text, times)).unwrap().stats;
         (stats.total_queryable_samples, stats.series)
     };
@@ -275,18 +275,18 @@ fn work_is_counted() {
         end: 100_000,
         step_ms: 20_000,
     };
-    assert_eq!(looked_at("metric", Times::Instant(100_000)), (2, 2));
-    assert_eq!(looked_at("metric", range), (12, 2));
-    assert_eq!(looked_at("sum(metric)", range), (12, 2));
+    assert_eq!(stats_of("metric", Times::Instant(100_000)), (2, 2));
+    assert_eq!(stats_of("metric", range), (12, 2));
+    assert_eq!(stats_of("sum(metric)", range), (12, 2));
     // Windows of 1, 3, 3, 3, 3 and 3 samples.
-    assert_eq!(looked_at("sum_over_time(metric[30s])", range), (2 * 16, 2));
-    assert_eq!(looked_at("rate(metric[30s])", range), (2 * 16, 2));
-    assert_eq!(looked_at("metric[30s]", Times::Instant(100_000)), (6, 2));
-    assert_eq!(looked_at("1", range), (0, 0));
+    assert_eq!(stats_of("sum_over_time(metric[30s])", range), (2 * 16, 2));
+    assert_eq!(stats_of("rate(metric[30s])", range), (2 * 16, 2));
+    assert_eq!(stats_of("metric[30s]", Times::Instant(100_000)), (6, 2));
+    assert_eq!(stats_of("1", range), (0, 0));
 }
 
 #[test]
-fn many_series_give_the_same_in_the_same_order() {
+fn parallel_evaluation_keeps_all_series_and_their_order() {
     let source = memory(500);
     let times = Times::Range {
         start: 0,
@@ -308,9 +308,9 @@ fn many_series_give_the_same_in_the_same_order() {
     assert_eq!(vector[0].value, Point::Float((0..500).sum::<i32>() as f64));
 }
 
-/// Series are added up by several threads before all come together.
+/// Uses enough series that several threads compute partial results, which are then merged.
 #[test]
-fn groups_of_many_series_are_those_of_their_values() {
+fn parallel_aggregation_matches_direct_computation() {
     const GROUPS: usize = 7;
     let mut memory = Memory::new();
     let value = |index: usize, step: i64| ((index * 37 + step as usize * 11) % 101) as f64 - 50.0;
@@ -363,7 +363,7 @@ fn groups_of_many_series_are_those_of_their_values() {
 }
 
 #[test]
-fn names_are_dropped_at_once_or_at_the_end() {
+fn metric_names_are_dropped_immediately_or_delayed() {
     let mut source = Memory::new();
     for name in ["a", "b"] {
         let mut samples = SampleBuffer::default();
@@ -371,8 +371,8 @@ fn names_are_dropped_at_once_or_at_the_end() {
         let labels = Labels::new([("__name__", name), ("job", "x")]).unwrap();
         source.load(LoadedSeries { labels, samples }).unwrap();
     }
-    let at_once = Engine::default();
-    let at_the_end = Engine::new(EngineOptions {
+    let immediate = Engine::default();
+    let delayed = Engine::new(EngineOptions {
         delayed_name_removal: true,
         ..EngineOptions::default()
     });
@@ -388,10 +388,10 @@ fn names_are_dropped_at_once_or_at_the_end() {
     };
     let renamed = "label_replace(rate({job='x'}[1m]), 'was', '$1', '__name__', '(.*)')";
     let same = QueryError::Execution("vector cannot contain metrics with the same labelset".into());
-    assert_eq!(run(&at_once, renamed), Err(same.clone()));
+    assert_eq!(run(&immediate, renamed), Err(same.clone()));
     let both = ["{job=\"x\", was=\"a\"}".to_owned(), "{job=\"x\", was=\"b\"}".to_owned()];
-    assert_eq!(run(&at_the_end, renamed), Ok(both.to_vec()));
-    for engine in [&at_once, &at_the_end] {
+    assert_eq!(run(&delayed, renamed), Ok(both.to_vec()));
+    for engine in [&immediate, &delayed] {
         assert_eq!(run(engine, "rate({job='x'}[1m])"), Err(same.clone()));
         assert_eq!(run(engine, "-a"), Ok(vec!["{job=\"x\"}".to_owned()]));
         assert_eq!(
@@ -399,8 +399,8 @@ fn names_are_dropped_at_once_or_at_the_end() {
             Ok(vec!["{__name__=\"a\", job=\"x\"}".to_owned()])
         );
     }
-    // A name that is made of a value, or of the other side, is none of those that are dropped.
-    for engine in [&at_once, &at_the_end] {
+    // A name created by `count_values` or copied from the other operand is kept, unless that operand drops it.
+    for engine in [&immediate, &delayed] {
         let counted = run(engine, "count_values('__name__', -a)");
         assert_eq!(counted, Ok(vec!["{__name__=\"-10\"}".to_owned()]));
         let taken = run(engine, "-a * on(job) group_left(__name__) b");
@@ -408,21 +408,21 @@ fn names_are_dropped_at_once_or_at_the_end() {
         let lost = run(engine, "a * on(job) group_left(__name__) -b");
         assert_eq!(lost, Ok(vec!["{job=\"x\"}".to_owned()]));
     }
-    // Aggregated straight from a range function, names that make the difference are noticed as well.
-    assert_eq!(run(&at_once, "sum(rate({job='x'}[1m]))"), Err(same));
-    assert_eq!(run(&at_the_end, "sum(rate({job='x'}[1m]))"), Ok(vec!["{}".to_owned()]));
+    // Collisions from dropped names are also detected when a range function is aggregated directly.
+    assert_eq!(run(&immediate, "sum(rate({job='x'}[1m]))"), Err(same));
+    assert_eq!(run(&delayed, "sum(rate({job='x'}[1m]))"), Ok(vec!["{}".to_owned()]));
     assert_eq!(
-        run(&at_once, "sum by (__name__) (rate(a[1m]))"),
+        run(&immediate, "sum by (__name__) (rate(a[1m]))"),
         Ok(vec!["{}".to_owned()])
     );
 }
 
 #[test]
-fn odd_bits_are_values_and_only_the_stale_marker_is_not() {
+fn signalling_nan_is_a_value_but_the_stale_marker_is_not() {
     let mut source = Memory::new();
     let mut samples = SampleBuffer::default();
-    let odd = f64::from_bits(STALE_NAN.to_bits() + 1);
-    [1.0, odd, STALE_NAN]
+    let signalling_nan = f64::from_bits(STALE_NAN.to_bits() + 1);
+    [1.0, signalling_nan, STALE_NAN]
         .into_iter()
         .enumerate()
         .for_each(|(step, value)| samples.push_float(step as i64 * 1000, value));
@@ -457,7 +457,7 @@ fn odd_bits_are_values_and_only_the_stale_marker_is_not() {
 }
 
 #[test]
-fn the_end_of_a_query_is_the_one_asked_for() {
+fn end_is_the_requested_end_not_the_last_step() {
     let source = memory(1);
     let times = Times::Range {
         start: 0,
@@ -471,7 +471,7 @@ fn the_end_of_a_query_is_the_one_asked_for() {
             other => panic!("{other:?}"),
         }
     };
-    // The last step is at 90 s; the sample at 100 s is not yet there at the end.
+    // The last step is at 90 s and the end at 99.999 s, just before the sample at 100 s.
     assert_eq!(first_value("metric @ end() offset -1ms"), (4, 10.0));
     assert_eq!(first_value("metric @ end()"), (4, 9.0));
     assert_eq!(first_value("vector(end())"), (4, 99.999));
@@ -479,7 +479,7 @@ fn the_end_of_a_query_is_the_one_asked_for() {
 }
 
 #[test]
-fn a_pairing_is_ambiguous_whatever_the_values_are() {
+fn ambiguous_matches_fail_regardless_of_comparison_result() {
     let mut source = Memory::new();
     for (name, label, value) in [("many", "a", 0.0), ("many", "b", 1.0), ("one", "", 1.0)] {
         let mut samples = SampleBuffer::default();
@@ -509,7 +509,7 @@ fn a_pairing_is_ambiguous_whatever_the_values_are() {
         let text = format!("many {op} on(job) group_left(label) one");
         assert_eq!(outcome(text), Err(expected.to_owned()), "{op}");
     }
-    // The side "one" must be unique whatever the values are.
+    // The "one" side must be unique regardless of the values.
     for op in ["==", ">", "<", "+", "== bool"] {
         let expected = "found duplicate series for the match group {job=\"x\"} on the right hand-side of the operation: \
                         [{__name__=\"many\", job=\"x\", label=\"a\"}, {__name__=\"many\", job=\"x\", label=\"b\"}]\
@@ -523,7 +523,7 @@ fn a_pairing_is_ambiguous_whatever_the_values_are() {
 }
 
 #[test]
-fn an_answer_is_charged_until_it_is_dropped() {
+fn result_stays_charged_until_it_is_dropped() {
     let (engine, memory) = (Engine::default(), memory(10));
     let range = Times::Range {
         start: 0,

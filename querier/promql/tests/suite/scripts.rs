@@ -1,14 +1,14 @@
-//! Test scripts on the engine: our own, and those of Prometheus where they are at hand.
+//! Runs test scripts on the engine: the project's own, and Prometheus's if they are available.
 
 use crate::shared;
 
 use promql::script;
 
-/// Evaluations that must pass. It only ever rises.
+/// Minimum number of evaluations in Prometheus's scripts that must pass. Never lower it.
 const PASSED_MIN: usize = 1328;
 
 #[test]
-fn our_own_scripts_pass() {
+fn project_scripts_pass() {
     let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
     let mut passed = 0;
     for entry in std::fs::read_dir(directory).unwrap() {
@@ -23,7 +23,7 @@ fn our_own_scripts_pass() {
 }
 
 #[test]
-fn scripts_pass() {
+fn prometheus_scripts_pass() {
     let scripts = shared::scripts();
     if scripts.is_empty() {
         return;

@@ -1,8 +1,8 @@
-//! Where the test data lies.
+//! Locates Prometheus's test scripts.
 
 use std::path::PathBuf;
 
-/// Name and text of each script, or nothing when they are not at hand.
+/// Returns the name and text of each script, or nothing if the scripts are not available.
 #[expect(clippy::disallowed_methods, reason = "tests read their data themselves")]
 pub(crate) fn scripts() -> Vec<(String, String)> {
     let sibling = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../../shared");
@@ -10,7 +10,7 @@ pub(crate) fn scripts() -> Vec<(String, String)> {
     let directory = root.join("promqltest/dev");
     let Ok(entries) = std::fs::read_dir(&directory) else {
         eprintln!(
-            "SKIPPED: no scripts in {}; set NARTHEX_SHARED to their place",
+            "SKIPPED: no scripts in {}; set NARTHEX_SHARED to their location",
             directory.display()
         );
         return Vec::new();

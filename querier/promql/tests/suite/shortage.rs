@@ -1,4 +1,5 @@
-//! Regular expressions that other queries have in use leave no room for more. A test of its own process, which it leaves without room.
+//! A query fails temporarily when other queries hold all the memory for regular expressions. The test exhausts that
+//! process-wide budget.
 
 use model::matcher::{MatchOp, Matcher};
 use promql::{
@@ -7,7 +8,7 @@ use promql::{
 };
 
 #[test]
-fn a_query_without_room_for_its_expressions_may_be_asked_again() {
+fn exhausted_regex_memory_is_a_retryable_error() {
     let query = Query {
         text: "up{job=~\"a+\"}".to_owned(),
         times: Times::Instant(0),
@@ -15,7 +16,7 @@ fn a_query_without_room_for_its_expressions_may_be_asked_again() {
         samples_max: None,
         stats_by_step: false,
     };
-    // Each counts as 32 MiB for its length, and takes little.
+    // Each regex is charged 32 MiB because of its length, but actually uses little memory.
     let long = format!("a+{}", "(?:)".repeat(33_000));
     let in_use: Vec<Matcher> = (0..16)
         .map(|_| Matcher::new(MatchOp::Regex, "job", &long).unwrap())

@@ -1,14 +1,14 @@
-//! Sums, means and extremes of all windows of a series at once.
+//! Sums, means, minima and maxima of all windows of a series in one pass.
 //!
-//! Windows that begin evenly spaced are gone through side by side: first the first sample of each, then the second. So many are added at
-//! once where one window alone would wait for each of its additions. Each window still takes its samples in their order, and the
-//! results are those of [`crate::function::over_time`], bit for bit.
+//! Evenly spaced windows are processed in lockstep: the first sample of each, then the second, and so on. The additions
+//! of different windows are independent and run in parallel, whereas within one window each depends on the last. Every
+//! window still sees its samples in order, so results are bit-identical to those of [`crate::function::over_time`].
 
 use super::Run;
 use crate::{function::over_time::Mean, operator::column::Cells};
 use model::{cpu::on_this, histogram::compensated::kahan_add};
 
-/// What is made of the samples of a window.
+/// The aggregate to compute for each window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fold {
     Sum,
@@ -17,16 +17,16 @@ pub(crate) enum Fold {
     Least,
 }
 
-/// Windows that are gone through side by side: what is known about them stays near.
+/// Number of windows processed in lockstep; few enough that their state stays in the L1 cache.
 const TILE: usize = 64;
 
-/// Windows whose sums fit into registers.
+/// Number of windows whose sums fit in registers.
 const GROUP: usize = 8;
 
-/// The results of a run of windows.
+/// Appends the results for a run of windows.
 pub(super) fn fold(run: Run, values: &[f64], fold: Fold, cells: &mut Cells) {
     let width = run.to - run.from;
-    // Windows that do not move are all the same one.
+    // With a stride of 0, all windows of the run are identical.
     let windows = if run.stride == 0 { 1 } else { run.count };
     for begin in (0..windows).step_by(TILE) {
         let count = TILE.min(windows - begin);
@@ -50,35 +50,35 @@ pub(super) fn fold(run: Run, values: &[f64], fold: Fold, cells: &mut Cells) {
     }
 }
 
-/// The samples of some windows.
+/// The samples of up to `TILE` evenly spaced windows.
 #[derive(Clone, Copy)]
 struct Samples<'a> {
-    /// From the first sample of the first window on.
+    /// The values, starting at the first sample of the first window.
     values: &'a [f64],
-    /// From one window to the next.
+    /// Number of samples from the start of one window to the start of the next.
     stride: usize,
     count: usize,
-    /// Samples in each.
+    /// Number of samples per window.
     width: usize,
 }
 
 impl Samples<'_> {
-    /// Visits the sample number `index` of each window, with what is kept for the window.
+    /// Calls `visit` with sample `index` of each window and that window's state.
     #[inline(always)]
-    fn each<K>(self, index: usize, kept: &mut [K], mut visit: impl FnMut(f64, &mut K)) {
+    fn each<K>(self, index: usize, state: &mut [K], mut visit: impl FnMut(f64, &mut K)) {
         let values = &self.values[index..];
         if self.stride == 1 {
-            // Known to be as many as there are windows, so that several are visited at once.
-            let pairs = values[..self.count].iter().zip(&mut kept[..self.count]);
-            pairs.for_each(|(value, kept)| visit(*value, kept));
+            // Slicing both to the same length lets the loop vectorise.
+            let pairs = values[..self.count].iter().zip(&mut state[..self.count]);
+            pairs.for_each(|(value, state)| visit(*value, state));
         } else {
             let values = values.iter().step_by(self.stride.max(1));
-            let pairs = values.zip(&mut kept[..self.count]);
-            pairs.for_each(|(value, kept)| visit(*value, kept));
+            let pairs = values.zip(&mut state[..self.count]);
+            pairs.for_each(|(value, state)| visit(*value, state));
         }
     }
 
-    /// Adds the samples from number `first` on to the compensated sum of each window.
+    /// Adds each window's samples from index `first` on to its sum. Returns the Kahan compensation terms.
     fn accumulate(self, first: usize, sums: &mut [f64; TILE]) -> [f64; TILE] {
         if self.stride > 1 && self.count >= GROUP && self.width >= 4 * GROUP {
             return on_this(
@@ -91,7 +91,7 @@ impl Samples<'_> {
             || {
                 let (mut errors, mut gathered) = ([0.0; TILE], [0.0; TILE]);
                 for index in first..self.width {
-                    // In a contiguous row, several windows are added at once.
+                    // Use a contiguous row, so that the additions vectorise.
                     let row = if self.stride == 1 {
                         &self.values[index..][..self.count]
                     } else {
@@ -107,7 +107,8 @@ impl Samples<'_> {
         )
     }
 
-    /// The same for long windows that lie apart: the sums of a group stay in registers.
+    /// Like [`Self::accumulate`], for long windows with a stride above 1. Keeps the sums of `GROUP` windows in
+    /// registers.
     #[inline(always)]
     fn accumulate_wide(self, first: usize, sums: &mut [f64; TILE]) -> [f64; TILE] {
         let (mut errors, length) = ([0.0; TILE], self.width - first);
@@ -119,7 +120,7 @@ impl Samples<'_> {
         for (begin, (sums, errors)) in (0..self.count).step_by(GROUP).zip(groups) {
             let mut windows = [self.values; GROUP];
             for (lane, window) in windows.iter_mut().enumerate() {
-                // Spare lanes repeat the last window.
+                // Unused SIMD lanes repeat the last window.
                 *window = &self.values[(begin + lane).min(self.count - 1) * self.stride + first..][..length];
             }
             let (mut sum, mut error) = (*sums, [0.0; GROUP]);
@@ -152,7 +153,7 @@ impl Samples<'_> {
         }
     }
 
-    /// The mean of one window whose sum is not finite.
+    /// Computes the mean of one window whose sum is not finite.
     #[cold]
     fn mean_of(self, window: usize) -> f64 {
         let values = &self.values[window * self.stride..][..self.width];
@@ -180,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_windows_have_the_means_of_single_ones() {
+    fn mean_of_long_windows_equals_per_window_mean() {
         let mut values = Vec::from_iter((0..4000).map(|index| f64::from(index).sin() * 10f64.powi(index % 17)));
         (values[100], values[900]) = (f64::INFINITY, f64::NAN);
         let (run, mut cells) = (
@@ -190,7 +191,7 @@ mod tests {
                 from: 3,
                 to: 53,
                 stride: 41,
-                far: true,
+                short_lead: true,
             },
             Cells::with_capacity(75),
         );

@@ -1,6 +1,6 @@
-//! Texts that are no queries, and what the parser says about them.
+//! Invalid queries and their error messages.
 
-use super::good;
+use super::parse_ok;
 use crate::ast::ParserOptions;
 use crate::parse::parse;
 
@@ -13,7 +13,7 @@ fn check(text: &str, expected: &str) {
 }
 
 #[test]
-fn syntax_errors_say_what_stands_where() {
+fn syntax_errors_report_token_and_position() {
     for (text, expected) in [
         ("", "unknown position no expression found in input"),
         ("# only this", "1:1 no expression found in input"),
@@ -118,7 +118,7 @@ fn syntax_errors_say_what_stands_where() {
 }
 
 #[test]
-fn what_cannot_mean_anything_is_refused() {
+fn semantically_invalid_queries_are_rejected() {
     for (text, expected) in [
         ("{}", "1:1 vector selector must contain at least one non-empty matcher"),
         (
@@ -271,5 +271,5 @@ fn what_cannot_mean_anything_is_refused() {
     ] {
         check(text, expected);
     }
-    good("info(x, {a=~\".*\"})");
+    parse_ok("info(x, {a=~\".*\"})");
 }
